@@ -291,10 +291,6 @@ impl Worker {
         if !plan::may_mark_handoff(view, others, round.unsettled) {
             return;
         }
-        // A store that cannot say what it holds vouches for nothing.
-        if let Err(error) = self.local.list(&[]).await {
-            return round.trouble(|| error.to_string());
-        }
         if self.is_superseded(view) {
             round.superseded = true;
             return;

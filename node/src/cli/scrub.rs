@@ -66,12 +66,15 @@ impl Scrub {
             let mut admin = admin_client::connect(&self.node).await?;
             let answer = admin.scrub(request).await.map_err(admin_client::explain)?;
             note(&answer.into_inner().message);
-            if !self.wait {
+            if self.wait {
+                match self.wait(&before).await? {
+                    Some(status) => after = status,
+                    None => return Ok(ExitCode::FAILURE),
+                }
+            } else if self.json {
+                after = admin_client::status(&self.node).await?.1;
+            } else {
                 return Ok(ExitCode::SUCCESS);
-            }
-            match self.wait(&before).await? {
-                Some(status) => after = status,
-                None => return Ok(ExitCode::FAILURE),
             }
         }
         let nodes = self.chosen(&after)?;

@@ -43,7 +43,8 @@ impl Core {
         let size = bytes_text(bytes);
         let why = match bytes > limit {
             true => format!(
-                "{size} are more than this node may keep in all ({}); raise store.capacity",
+                "{size} are more than this node may keep in all ({}); raise store.capacity, or \
+                 free space on its volume",
                 bytes_text(limit)
             ),
             false => {
