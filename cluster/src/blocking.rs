@@ -4,7 +4,10 @@
 //! A simulated thread (`crate::simulation`) does all of it on the spot, so that a
 //! run depends on its seed alone.
 
-use std::ops::{Deref, DerefMut};
+use std::{
+    ops::{Deref, DerefMut},
+    time::{Duration, Instant},
+};
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -37,6 +40,39 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         // There is no other thread.
         _ => work(),
+    }
+}
+
+/// Throttle of long blocking work: it takes half of a core or of the disk at most, in short turns.
+///
+/// The tempting alternative, a thread of low priority, does nothing for the disk, never ends on
+/// a busy machine, and holds up those who wait for its locks.
+pub(crate) struct Throttle {
+    working_since: Instant,
+}
+
+impl Throttle {
+    /// Shortest turn: less than a request takes, more than a sleep costs.
+    const TURN: Duration = Duration::from_micros(500);
+    /// Longest rest: a longer turn was spent waiting for others.
+    const LONGEST_REST: Duration = Duration::from_millis(10);
+
+    pub(crate) fn new() -> Self {
+        let working_since = Instant::now();
+        Self { working_since }
+    }
+
+    /// Sleeps for as long as was worked, if a turn is over.
+    pub(crate) fn rest(&mut self) {
+        #[cfg(all(test, tokio_unstable))]
+        if entropy::simulated::is_on() {
+            return;
+        }
+        let worked = self.working_since.elapsed();
+        if worked >= Self::TURN {
+            std::thread::sleep(worked.min(Self::LONGEST_REST));
+            self.working_since = Instant::now();
+        }
     }
 }
 

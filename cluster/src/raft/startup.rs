@@ -187,6 +187,7 @@ impl RaftConsensus {
         // It may not have been read since it was written, perhaps for months.
         machine.snapshots().request_check();
         tokio::spawn(repair::run(machine.clone()));
+        tokio::spawn(machine.clone().keep_compact());
         tokio::spawn(machine.clone().persist_state());
         network.attach_metrics(raft.metrics());
         if is_unused || is_alone(&raft, &machine, me) {

@@ -15,7 +15,7 @@
 //!
 //! Rows are trusted if they were closed, or if this boot had them open. An
 //! opening that did not end may have been ended by damage, or from outside, as it
-//! reads all refs: it is tried once more. The tempting alternative, to catch the
+//! reads all of sled: it is tried once more. The tempting alternative, to catch the
 //! panic, finds only damage that sled itself notices.
 
 use std::{
@@ -25,7 +25,9 @@ use std::{
 
 use crate::journal::disk::{RealDisk, replace_file};
 
-const NAME: &str = "mark";
+/// A new layout of the rows takes a new name here: each version then finds no rows of the other,
+/// and makes its own from the snapshot.
+const NAME: &str = "current";
 
 /// Openings in a row that may end the process before the rows are made anew.
 const ATTEMPTS_LIMIT: u32 = 2;

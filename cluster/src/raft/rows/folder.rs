@@ -1,8 +1,8 @@
 //! Folder of the applied state: the current database, and others beside it.
 //!
 //! ```text
-//!   mark           names the current database, and how it was closed
-//!   rows-8f3a…/    a database of sled
+//!   current        names the current database, and how it was closed
+//!   rows-8f3a…/    a database: its table of refs, and sled's files
 //!   rows-02bc…/    another, that is being filled or removed
 //! ```
 
@@ -14,11 +14,8 @@ use std::{
     sync::Arc,
 };
 
-use super::{RowStore, RowStores, clean_marker::CleanMarker, sled_rows::SledRows};
+use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_rows::SledRows};
 use crate::entropy;
-
-/// Memory for sled's pages. sled uses several times this.
-const CACHE_BYTES: u64 = 32 << 20;
 
 const PREFIX: &str = "rows-";
 
@@ -66,13 +63,13 @@ impl RowsFolder {
             tracing::warn!(
                 dir = %folder.path().display(),
                 distrust,
-                "applied state cannot be trusted; rebuilding it from the snapshot and the journal"
+                "applied state cannot be trusted; rebuilding it"
             );
             return Ok(None);
         }
         self.marker.set_opening(&state)?;
         let dir = folder.path();
-        match SledRows::open(folder) {
+        match open_rows(folder) {
             Ok(rows) => {
                 rows.make_current()?;
                 Ok(Some(rows))
@@ -81,7 +78,7 @@ impl RowsFolder {
                 tracing::warn!(
                     dir = %dir.display(),
                     %error,
-                    "applied state is damaged; rebuilding it from the snapshot and the journal"
+                    "applied state is damaged; rebuilding it"
                 );
                 Ok(None)
             }
@@ -97,9 +94,26 @@ impl RowsFolder {
         Ok(rows)
     }
 
+    /// Replaces the current rows by new ones that begin at the same base, which takes the same
+    /// time however many refs that has. Fails if there is no base that can be read.
+    fn create_over_base(&self) -> io::Result<SledRows> {
+        let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
+        let (old, new) = (self.dir.join(state.folder), self.new_folder());
+        fs::create_dir(new.path())?;
+        fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
+        File::open(new.path())?.sync_all()?;
+        remove(&old)?;
+        let rows = open_rows(new)?;
+        rows.make_current()?;
+        Ok(rows)
+    }
+
     fn create_empty(&self) -> io::Result<SledRows> {
-        let name = format!("{PREFIX}{:016x}", entropy::random::<u64>());
-        SledRows::open(self.folder(name))
+        open_rows(self.new_folder())
+    }
+
+    fn new_folder(&self) -> Folder {
+        self.folder(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
     }
 
     fn folder(&self, name: String) -> Folder {
@@ -113,9 +127,13 @@ impl RowsFolder {
 
 impl RowStores for RowsFolder {
     fn open(&self) -> io::Result<Arc<dyn RowStore>> {
-        match self.open_trusted()? {
-            Some(rows) => Ok(Arc::new(rows)),
-            None => self.recreate(),
+        let trusted = self.open_trusted()?;
+        match trusted.map_or_else(|| self.create_over_base(), Ok) {
+            Ok(rows) => Ok(Arc::new(rows)),
+            Err(error) => {
+                tracing::debug!(%error, "applied state begins without a table of refs");
+                self.recreate()
+            }
         }
     }
 
@@ -128,37 +146,15 @@ impl RowStores for RowsFolder {
     }
 }
 
-impl SledRows {
-    fn open(folder: Folder) -> io::Result<Self> {
-        // Recovery of a damaged file may panic (sled issue 1387). Where a panic
-        // ends the process instead, the next start sees it by the marker.
-        let opened = catch_unwind(AssertUnwindSafe(|| -> io::Result<Self> {
-            let db = sled::Config::new()
-                .path(folder.path())
-                .cache_capacity(CACHE_BYTES)
-                .flush_every_ms(Some(1_000))
-                .open()?;
-            let rows = Self {
-                refs: db.open_tree("refs")?,
-                recent: db.open_tree("recent")?,
-                meta: db.open_tree("meta")?,
-                db,
-                folder,
-            };
-            // All of it is read once: damage that shows later may end the process
-            // when a ref is read.
-            rows.position()?;
-            rows.state()?;
-            rows.recent()?;
-            rows.refs.iter().try_for_each(|row| row.map(drop))?;
-            Ok(rows)
-        }));
-        opened.unwrap_or_else(|_| Err(io::Error::other("opening it panicked")))
-    }
+fn open_rows(folder: Folder) -> io::Result<SledRows> {
+    // Recovery of a damaged file may panic (sled issue 1387). Where a panic
+    // ends the process instead, the next start sees it by the marker.
+    let opened = catch_unwind(AssertUnwindSafe(|| SledRows::open(folder)));
+    opened.unwrap_or_else(|_| Err(io::Error::other("opening it panicked")))
 }
 
 impl Folder {
-    fn path(&self) -> PathBuf {
+    pub(super) fn path(&self) -> PathBuf {
         self.dir.join(&self.name)
     }
 
@@ -186,7 +182,8 @@ impl Drop for Folder {
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
+    // Twice, since a compaction may name its file meanwhile.
+    match fs::remove_dir_all(dir).or_else(|_| fs::remove_dir_all(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -197,7 +194,7 @@ fn sync_folder(dir: &Path) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             sync_folder(&entry.path())?;
-        } else {
+        } else if entry.file_name() != base::TEMPORARY {
             File::open(entry.path())?.sync_all()?;
         }
     }

@@ -22,13 +22,12 @@ pub(crate) fn encode_key(key: &RefKey) -> Vec<u8> {
         .into_iter()
         .chain(qualifiers)
     {
-        for byte in text.bytes() {
+        for part in text.as_bytes().split_inclusive(|byte| *byte <= 1) {
+            out.extend_from_slice(part);
             // Zero and one are written as two bytes, in an order that keeps
             // that of the texts.
-            match byte {
-                0 => out.extend([1, 1]),
-                1 => out.extend([1, 2]),
-                byte => out.push(byte),
+            if let Some(byte) = out.pop_if(|byte| *byte <= 1) {
+                out.extend([1, byte + 1]);
             }
         }
         out.push(0);

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{Batch, Position, RequestBatch, RowStore, RowStores};
 use crate::{
     Error,
-    raft::snapshot::SnapshotHeader,
+    raft::snapshot::{Reader, SnapshotHeader},
     state::{ClusterState, Ref, RefKey, RefRows},
 };
 
@@ -148,16 +148,28 @@ impl RowStore for MemoryRows {
         Ok(())
     }
 
-    fn refs(&self) -> Box<dyn Iterator<Item = io::Result<(RefKey, Ref)>> + Send> {
-        Box::new(self.lock().refs.clone().into_iter().map(Ok))
-    }
-
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.lock();
         let page = applied.refs.range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
         Ok(page.take(most).collect())
+    }
+
+    fn verify(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
+    fn gains_by(&self, _: &Position) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn compact(&self, _: &SnapshotHeader, _: Reader) -> io::Result<()> {
+        Ok(())
     }
 
     fn close(&self) -> io::Result<()> {

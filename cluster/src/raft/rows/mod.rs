@@ -5,18 +5,23 @@
 //! the journal. What matters is that the rows are *consistent*: one batch of
 //! applied entries is one transaction, with last-applied in it.
 //!
+//! Refs as of the last snapshot are in an immutable sorted file ([`base`]); sled has only what
+//! changed since. So neither a start nor memory grows with the number of refs (docs/adr/0013).
+//!
 //! A snapshot is filled into a database of its own beside the current one
 //! ([`folder`]), and then takes its place in one step; the old one is removed as
 //! files. The tempting alternatives: to clear the rows and fill them again lets a
 //! reader meanwhile miss a ref that was there all along, and a second tree in the
 //! same database is emptied by sled row by row.
 
+mod base;
 mod clean_marker;
 mod folder;
 mod key_codec;
 #[cfg(all(test, tokio_unstable))]
 pub(crate) mod memory;
 mod sled_rows;
+mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -24,12 +29,14 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use crate::{
     raft::{
-        snapshot::SnapshotHeader,
+        codec::{self, Codec},
+        snapshot::{Reader, SnapshotHeader},
         types::{LogId, StoredMembership},
     },
     state::{ClusterState, Ref, RefKey, RefRows, RequestId},
 };
 
+pub(crate) use base::DamagedBase;
 pub(crate) use folder::RowsFolder;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_codec::{decode_key, encode_key};
@@ -74,7 +81,7 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
     /// Writes a batch and its position, all or nothing.
     fn write(&self, batch: &Batch, position: &Position) -> io::Result<()>;
 
-    /// Adds refs to new rows, before anything else is written to them.
+    /// Adds refs to new rows, in the order of their keys, before anything else is written.
     fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()>;
 
     /// Ends the filling of new rows with the rest of a snapshot. Without it the rows
@@ -85,11 +92,21 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
     /// were. Takes the same time however many refs there are.
     fn make_current(&self) -> io::Result<()>;
 
-    /// Every ref, in order of its key.
-    fn refs(&self) -> Box<dyn Iterator<Item = io::Result<(RefKey, Ref)>> + Send>;
-
-    /// A page of at most `most` refs from behind the key `after`, in that order.
+    /// A page of at most `most` refs from behind the key `after`, in the order of their keys.
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>>;
+
+    /// Reads what opening has left unread, to find damage.
+    fn verify(&self) -> io::Result<()>;
+
+    /// `true` if a read has met damage that [`Self::compact`] mends.
+    fn is_damaged(&self) -> bool;
+
+    /// `true` if a snapshot as of this position can be used for [`Self::compact`], and is worth it.
+    fn gains_by(&self, snapshot: &Position) -> io::Result<bool>;
+
+    /// Replaces the changes up to a snapshot by its refs. Readers and the writer go on
+    /// meanwhile and see no difference. One compaction at a time.
+    fn compact(&self, head: &SnapshotHeader, refs: Reader) -> io::Result<()>;
 
     /// Makes the rows durable and marks them so. Nothing may be written after it.
     fn close(&self) -> io::Result<()>;
@@ -97,8 +114,8 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
 /// The current rows of a node, and others that are filled beside them.
 pub(crate) trait RowStores: Send + Sync {
-    /// Opens the current rows; empty ones if there are none that can be read and
-    /// trusted.
+    /// Opens the current rows. If they cannot be read and trusted: rows as of an earlier
+    /// position, or empty ones.
     fn open(&self) -> io::Result<Arc<dyn RowStore>>;
 
     /// Replaces the current rows by empty ones. The old ones are removed first: on a
@@ -109,4 +126,8 @@ pub(crate) trait RowStores: Send + Sync {
     /// Creates empty rows beside the current ones. Dropped before they are made
     /// current, they leave nothing.
     fn create_spare(&self) -> io::Result<Arc<dyn RowStore>>;
+}
+
+fn decode<T: Codec>(bytes: &[u8]) -> io::Result<T> {
+    codec::decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

@@ -7,11 +7,14 @@ use std::{
     },
 };
 
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
 use super::*;
 use crate::{
     Digest,
-    raft::types::CommittedLeaderId,
+    raft::{snapshot::Snapshots, types::CommittedLeaderId},
     state::{RefKind, RefValue},
+    testing::SimDisk,
 };
 
 pub(crate) fn key(number: u64) -> RefKey {
@@ -69,7 +72,7 @@ fn open(dir: &Path) -> (RowsFolder, Arc<dyn RowStore>) {
 fn folders(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    names.filter(|name| name != "mark").collect()
+    names.filter(|name| name != "current").collect()
 }
 
 #[test]
@@ -93,7 +96,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
             };
             let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
             let text = text.replace("ROWS", rows).replace("BOOT", boot.trim());
-            fs::write(dir.path().join("mark"), text).unwrap();
+            fs::write(dir.path().join("current"), text).unwrap();
         }
         let (_, rows) = open(dir.path());
         let expected = if is_trusted { 7 } else { 0 };
@@ -106,7 +109,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
 #[test]
 fn closed_rows_are_believed_after_the_machine_was_off() {
     let dir = tempfile::tempdir().unwrap();
-    let mark = || fs::read_to_string(dir.path().join("mark")).unwrap();
+    let mark = || fs::read_to_string(dir.path().join("current")).unwrap();
     let (_, rows) = open(dir.path());
     set(&*rows, 7);
     rows.close().unwrap();
@@ -139,7 +142,7 @@ fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
         for round in 1..=5 {
             let refs = (1..=ROWS).map(|number| (key(number), row(round * 1_000 + number)));
             let rows = folder.create_spare().unwrap();
-            let filled = rows.fill(refs.collect());
+            let filled = rows.fill(BTreeMap::from_iter(refs).into_iter().collect());
             finish(&*rows, round * 1_000);
             // Said before it may fail, or the reader would go on for ever.
             done.store(round == 5 || filled.is_err(), Ordering::SeqCst);
@@ -167,7 +170,7 @@ fn refs_are_read_page_by_page_each_once() {
             break;
         }
     }
-    let all: Vec<_> = rows.refs().map(|row| row.unwrap()).collect();
+    let all: Vec<_> = rows.refs_after(None, usize::MAX).unwrap();
     assert_eq!(all.len(), 7);
     assert_eq!(seen, all);
     // From a ref that is not there any more.
@@ -198,4 +201,96 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     drop((rows, torn));
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap().index(), 0);
+}
+
+/// Compacts rows with a snapshot of these refs.
+fn compact(rows: &dyn RowStore, index: u64, refs: &BTreeMap<RefKey, Ref>) {
+    let head = SnapshotHeader {
+        position: position(index),
+        ..SnapshotHeader::default()
+    };
+    let snapshots = Snapshots::open(Arc::new(SimDisk::new())).unwrap();
+    let mut writer = snapshots.write(&head).unwrap();
+    for (key, row) in refs.clone() {
+        writer.push(key, row).unwrap();
+    }
+    let file = snapshots.publish(&head.position, writer.finish().unwrap());
+    assert!(rows.gains_by(&head.position).unwrap());
+    rows.compact(&head, snapshots.read(&file.unwrap()).unwrap().1)
+        .unwrap();
+    assert!(!rows.gains_by(&head.position).unwrap());
+}
+
+#[test]
+fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
+    const KEYS: u64 = 60;
+    let dir = tempfile::tempdir().unwrap();
+    let rows = RowsFolder::open(dir.path())
+        .unwrap()
+        .create_current()
+        .unwrap();
+    let (mut random, mut model, mut index) = (SmallRng::seed_from_u64(1), BTreeMap::new(), 0);
+    for _ in 0..20 {
+        std::thread::scope(|scope| {
+            let (rows, snapshot) = (&rows, model.clone());
+            if index > 0 {
+                scope.spawn(move || compact(rows, index, &snapshot));
+            }
+            for _ in 0..50 {
+                index += 1;
+                let [changed, asked] = [(); 2].map(|()| key(random.random_range(0..KEYS)));
+                let new = random.random_bool(0.6).then(|| row(index));
+                model.remove(&changed);
+                model.extend(new.clone().map(|new| (changed.clone(), new)));
+                let batch = Batch {
+                    refs: [(changed, new)].into(),
+                    ..Batch::default()
+                };
+                rows.write(&batch, &position(index)).unwrap();
+
+                assert_eq!(rows.get(&asked).unwrap().as_ref(), model.get(&asked));
+                let most = random.random_range(0..20);
+                let behind = model.clone().into_iter().filter(|(key, _)| *key > asked);
+                let expected = Vec::from_iter(behind.take(most));
+                assert_eq!(rows.refs_after(Some(&asked), most).unwrap(), expected);
+            }
+        });
+    }
+    compact(&rows, index, &model);
+    assert_eq!(rows.changes(), 0, "sled grows with the history");
+    assert_eq!(
+        rows.refs_after(None, usize::MAX).unwrap(),
+        Vec::from_iter(model)
+    );
+    assert!(
+        !rows.gains_by(&position(index + 1)).unwrap(),
+        "it is ahead of the rows"
+    );
+}
+
+#[test]
+fn a_power_cut_leaves_the_base_and_a_lost_base_leaves_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, rows) = open(dir.path());
+    (1..=2).for_each(|index| set(&*rows, index));
+    compact(&*rows, 1, &[(key(1), row(1))].into());
+    drop(rows);
+    let marker = format!("open {} another-boot", folders(dir.path())[0]);
+    fs::write(dir.path().join("current"), marker).unwrap();
+    let (_, rows) = open(dir.path());
+    assert_eq!(rows.position().unwrap(), position(1));
+    assert_eq!(rows.refs_after(None, 9).unwrap(), [(key(1), row(1))]);
+
+    set(&*rows, 2);
+    drop(rows);
+    let [folder] = &folders(dir.path())[..] else {
+        panic!("not one folder of rows")
+    };
+    fs::remove_file(dir.path().join(folder).join(base::NAME)).unwrap();
+    let (_, rows) = open(dir.path());
+    assert_eq!(
+        rows.position().unwrap().index(),
+        0,
+        "changes alone were believed"
+    );
 }

@@ -10,13 +10,15 @@ use std::{io, sync::Arc, time::Duration};
 use openraft::{RaftSnapshotBuilder, storage::Snapshot as RaftSnapshot};
 
 use super::{
-    Snapshot, SnapshotData, SnapshotFile, before_images::SnapshotStart, format::Writer,
+    Snapshot, SnapshotData, SnapshotFile,
+    before_images::SnapshotStart,
+    format::{REFS_PER_FRAME, Writer},
     snapshot_meta,
 };
 use crate::{
-    blocking,
+    blocking::{self, Throttle},
     journal::disk::is_shortage,
-    raft::{state_machine::Shared, types::TypeConfig},
+    raft::{rows::DamagedBase, state_machine::Shared, types::TypeConfig},
     state::{Ref, RefKey},
 };
 
@@ -40,17 +42,24 @@ impl Builder {
 enum BuildError {
     /// Another snapshot took its place, or the rows were lost.
     Superseded,
+    /// The rows are damaged, until compaction has mended them.
+    Damaged,
     Io(io::Error),
 }
 
 impl From<io::Error> for BuildError {
     fn from(error: io::Error) -> Self {
-        Self::Io(error)
+        error
+            .downcast::<DamagedBase>()
+            .map_or_else(Self::Io, |_| Self::Damaged)
     }
 }
 
 impl Shared {
     fn build(&self, start: &SnapshotStart) -> Result<SnapshotFile, BuildError> {
+        if start.rows.is_damaged() {
+            return Err(BuildError::Damaged);
+        }
         let mut writer = self.snapshots.write(&start.head)?;
         self.write_rows(start, &mut writer)?;
         let written = writer.finish()?;
@@ -58,13 +67,33 @@ impl Shared {
     }
 
     fn write_rows(&self, start: &SnapshotStart, writer: &mut Writer) -> Result<(), BuildError> {
-        for row in start.rows.refs() {
-            let (key, row) = match row {
-                Ok(row) => row,
+        let mut throttle = Throttle::new();
+        let mut after = None;
+        loop {
+            let page = match start.rows.refs_after(after.as_ref(), REFS_PER_FRAME) {
+                Ok(page) => page,
                 // Rows of a cancelled build need not be readable.
                 Err(_) if !self.is_current(start) => return Err(BuildError::Superseded),
-                Err(error) => return Err(BuildError::Io(error)),
+                Err(error) => return Err(error.into()),
             };
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            self.write_page(start, page, writer)?;
+            throttle.rest();
+        }
+        let images = self
+            .end_before_images(start.id)
+            .ok_or(BuildError::Superseded)?;
+        Ok(write_images(images, writer)?)
+    }
+
+    fn write_page(
+        &self,
+        start: &SnapshotStart,
+        page: Vec<(RefKey, Ref)>,
+        writer: &mut Writer,
+    ) -> Result<(), BuildError> {
+        for (key, row) in page {
             // After the row was read: whoever changes it saves the old one first.
             let images = self
                 .take_before_images(start.id, &key)
@@ -75,10 +104,7 @@ impl Shared {
                 writer.push(key, row)?;
             }
         }
-        let images = self
-            .end_before_images(start.id)
-            .ok_or(BuildError::Superseded)?;
-        Ok(write_images(images, writer)?)
+        Ok(())
     }
 }
 
@@ -117,12 +143,14 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 self.shared.end_before_images(id);
                 match built {
                     Ok(file) => {
+                        self.shared.compaction_due.notify_one();
                         let snapshot = SnapshotData::Own(file);
                         return Ok(RaftSnapshot { meta, snapshot });
                     }
                     Err(BuildError::Superseded) => {
                         tracing::info!("a snapshot was cancelled for another; starting it again")
                     }
+                    Err(BuildError::Damaged) => self.shared.compaction_due.notify_one(),
                     Err(BuildError::Io(error)) if is_shortage(&error) => {
                         tracing::warn!(%error, "a snapshot cannot be written yet");
                     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   "WEIRSNAP" version:u32
 //!   frame(SnapshotHeader)       position, cluster state, recent requests
-//!   frame(Vec<(RefKey, Ref)>)   refs, some thousand a frame, in any order
+//!   frame(Vec<(RefKey, Ref)>)   refs, some hundred a frame, in the order of their keys
 //!   …
 //!   frame([])                   the end: a file without it is torn
 //!
@@ -32,8 +32,8 @@ const VERSION: u32 = 1;
 /// Bytes before the first frame.
 pub(crate) const PREFIX_BYTES: u64 = 12;
 
-/// Refs in one frame: a few hundred KiB.
-const REFS_PER_FRAME: usize = 2_048;
+/// Refs in one frame: less than a millisecond of work, for which a request may wait.
+pub(super) const REFS_PER_FRAME: usize = 256;
 
 /// Largest frame that is read: the head of a cluster of a thousand nodes with
 /// all its recent requests is a tenth of it.
@@ -41,7 +41,7 @@ const FRAME_LIMIT_BYTES: u32 = 64 << 20;
 
 /// Bytes between syncs of a file that is being written. All of a large one at the
 /// end would hold up Raft's journal, which is on the same disk, for as long.
-const SYNC_BYTES: u64 = 16 << 20;
+pub(crate) const SYNC_BYTES: u64 = 512 << 10;
 
 /// Everything in a snapshot but the refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -29,7 +29,7 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::{
-    blocking::BackgroundDrop,
+    blocking::{BackgroundDrop, Throttle},
     entropy,
     journal::disk::{Disk, DiskFile},
     raft::{
@@ -41,7 +41,7 @@ use format::Writer;
 
 pub(crate) use before_images::BeforeImages;
 pub(crate) use builder::Builder;
-pub(crate) use format::{Reader, SnapshotHeader};
+pub(crate) use format::{Reader, SYNC_BYTES, SnapshotHeader};
 pub(crate) use receive::Received;
 
 /// A snapshot in openraft's terms: metadata and [`SnapshotData`].
@@ -233,9 +233,12 @@ impl Drop for TemporarySnapshot {
     }
 }
 
-/// Calls `next` until it returns none.
+/// Calls `next` until it returns none, with rests.
 fn while_some<T>(mut next: impl FnMut() -> io::Result<Option<T>>) -> io::Result<()> {
-    while next()?.is_some() {}
+    let mut throttle = Throttle::new();
+    while next()?.is_some() {
+        throttle.rest();
+    }
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use super::{
     format::{PREFIX_BYTES, Reader, SnapshotHeader, Writer},
 };
 use crate::{
-    blocking::BackgroundDrop,
+    blocking::{BackgroundDrop, Throttle},
     raft::{
         rows::RowStore,
         state_machine::{AppliedState, StateMachine},
@@ -59,6 +59,7 @@ impl Receiving {
     /// Writes the next bytes of the file, and fills the rows from the frames that
     /// are whole by now. An error of kind [`io::ErrorKind::InvalidData`] is damage.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let mut throttle = Throttle::new();
         self.writer.append(bytes)?;
         let written = self.writer.len();
         if self.reader.is_none() && written >= PREFIX_BYTES {
@@ -72,6 +73,7 @@ impl Receiving {
                 self.head = Some(reader.head()?);
             } else if let Some(refs) = reader.next() {
                 self.rows.fill(refs?)?;
+                throttle.rest();
             } else if !reader.is_whole(written) {
                 return Err(damaged("something follows its end"));
             }

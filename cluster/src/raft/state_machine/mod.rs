@@ -14,6 +14,7 @@
 
 mod adapter;
 mod applied;
+mod compaction;
 mod dedup;
 mod rebuild;
 mod state_cache;
@@ -24,7 +25,7 @@ use std::{io, path::Path, sync::Arc};
 
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{
     Error,
@@ -80,6 +81,8 @@ pub(crate) struct Shared {
     /// Of the snapshot that is being built. A blocking mutex: held for short
     /// synchronous sections.
     before_images: Mutex<Option<BeforeImages>>,
+    /// Notified after a snapshot, and after a read that failed.
+    pub(crate) compaction_due: Notify,
     state_cache: StateCache,
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
@@ -128,6 +131,7 @@ impl StateMachine {
             entries: history.entries,
             rows: RwLock::new(Some(Arc::clone(&applied.rows))),
             before_images: Mutex::new(None),
+            compaction_due: Notify::new(),
             state_cache: history.state_cache,
             applied: watch::Sender::new(0),
             removals: history.removals,
@@ -152,7 +156,9 @@ impl StateMachine {
 
     pub(crate) fn get_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
         match self.shared.rows() {
-            Some(rows) => rows.get(key),
+            Some(rows) => rows
+                .get(key)
+                .inspect_err(|_| self.shared.compaction_due.notify_one()),
             None => Err(Error::io("cannot read a ref", being_rebuilt())),
         }
     }
@@ -180,7 +186,8 @@ impl StateMachine {
         most: usize,
     ) -> io::Result<Vec<(RefKey, Ref)>> {
         let rows = self.shared.rows().ok_or_else(being_rebuilt)?;
-        rows.refs_after(after, most)
+        let page = rows.refs_after(after, most);
+        page.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 
     pub(crate) fn snapshots(&self) -> &Snapshots {

@@ -14,7 +14,7 @@ use crate::{blocking, journal::disk::is_shortage, state::Response};
 
 /// Least free space before rows are written: a transaction and what sled writes on
 /// its own, several times over.
-const APPLY_ROOM: u64 = 4 << 20;
+pub(super) const APPLY_ROOM: u64 = 4 << 20;
 /// Pause between checks of the free space.
 const ROOM_PAUSE: Duration = Duration::from_millis(200);
 /// Pause between attempts to rebuild the rows: each may read all refs.

@@ -91,10 +91,10 @@ impl Node {
     }
 
     fn rows(&mut self) -> BTreeMap<RefKey, u64> {
-        let rows = self.machine().shared.rows().unwrap().refs();
-        rows.map(|row| row.map(|(key, row)| (key, row.revision)))
-            .collect::<io::Result<_>>()
-            .unwrap()
+        let rows = self.machine().refs_after(None, usize::MAX).unwrap();
+        rows.into_iter()
+            .map(|(key, row)| (key, row.revision))
+            .collect()
     }
 
     async fn snapshot(&mut self) -> Snapshot {
@@ -282,7 +282,7 @@ async fn rows_lost_to_a_power_cut_come_back_from_the_snapshot() {
     node.set(2, 1).await;
     node.snapshot().await;
     node.set(3, 2).await;
-    std::fs::write(node.dir.path().join("state/mark"), "open another-boot").unwrap();
+    std::fs::write(node.dir.path().join("state/current"), "open another-boot").unwrap();
     node.open();
     // The snapshot gives what it has; openraft applies the rest from the log.
     assert_eq!(node.rows(), revisions(&[(1, 2)]));
@@ -438,4 +438,26 @@ async fn a_damaged_snapshot_is_made_anew_while_another_is_being_built() {
     node.set(3, 2).await;
     let later = building.build_snapshot().await.unwrap();
     assert_eq!(later.meta.last_log_id, Some(log_id(3)));
+}
+
+#[tokio::test]
+async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
+    let mut node = Node::new();
+    node.found().await;
+    node.set(2, 1).await;
+    node.snapshot().await;
+    node.set(3, 2).await;
+    node.machine().compact().unwrap();
+    let folders = std::fs::read_dir(node.dir.path().join("state")).unwrap();
+    let mut tables = folders.map(|entry| entry.unwrap().path().join("refs.table"));
+    let table = tables.find(|path| path.exists()).unwrap();
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[15] ^= 1;
+    std::fs::write(&table, bytes).unwrap();
+    node.machine().get_ref(&key(1)).unwrap_err();
+
+    // The next snapshot waits for the repair: an error would end Raft.
+    tokio::spawn(node.machine().clone().keep_compact());
+    assert_eq!(node.snapshot().await.meta.last_log_id, Some(log_id(3)));
+    assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
 }

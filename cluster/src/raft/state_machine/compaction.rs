@@ -1,0 +1,61 @@
+//! Compaction of the rows: after each snapshot, its refs become their base.
+//!
+//! The same step replaces a base that is damaged. Snapshot and base are two copies of the
+//! refs, and each is made again from the other ([`crate::raft::snapshot::repair`]).
+
+use std::{io, time::Duration};
+
+use super::{StateMachine, rebuild::APPLY_ROOM};
+use crate::blocking;
+
+/// Pause after an attempt that failed: each may write all refs.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+impl StateMachine {
+    /// Checks the rows once, and compacts them whenever that is due, for ever.
+    pub(crate) async fn keep_compact(self) {
+        if let Some(rows) = self.shared.rows()
+            && let Ok(Err(error)) = blocking::run(move || rows.verify()).await
+        {
+            tracing::warn!(%error, "applied state is damaged; restoring it from the snapshot");
+        }
+        loop {
+            let machine = self.clone();
+            match blocking::run(move || machine.compact()).await {
+                Ok(Ok(())) => self.shared.compaction_due.notified().await,
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "applied state cannot be compacted yet");
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                // Raft has stopped.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Compacts the rows with the newest snapshot, if they gain by it. Blocks.
+    pub(super) fn compact(&self) -> io::Result<()> {
+        let Some(rows) = self.shared.rows() else {
+            return Ok(());
+        };
+        let snapshots = self.snapshots();
+        let outcome = snapshots.newest().and_then(|newest| match newest {
+            Some((file, head)) if rows.gains_by(&head.position)? => {
+                if snapshots.disk().free_bytes()? < file.len + APPLY_ROOM {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+                rows.compact(&head, snapshots.read(&file)?.1)
+            }
+            None if rows.is_damaged() => snapshots.find_damage()?.map_or(Ok(()), Err),
+            _ => Ok(()),
+        });
+        match &outcome {
+            Err(error) if rows.is_damaged() && error.kind() == io::ErrorKind::InvalidData => {
+                tracing::error!(%error, "both copies of some refs are damaged; replace this node");
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => snapshots.request_check(),
+            _ => {}
+        }
+        outcome
+    }
+}
