@@ -143,7 +143,6 @@ fn large(c: &mut Criterion) {
     let mut group = c.benchmark_group("large");
     group.sample_size(10);
     group.throughput(Throughput::Bytes(64 << 20));
-    let mut last = None;
     group.bench_function("put 64 MiB", |b| {
         b.iter_batched(
             || {
@@ -162,12 +161,13 @@ fn large(c: &mut Criterion) {
                     }
                     upload.commit().await.unwrap();
                 });
-                last = Some(digest);
             },
             criterion::BatchSize::PerIteration,
         );
     });
-    let digest = last.unwrap();
+    let digest = runtime
+        .block_on(put_bytes(&*store, fresh(64 << 20)))
+        .unwrap();
     group.bench_function("get 64 MiB", |b| {
         b.iter(|| {
             runtime.block_on(async {

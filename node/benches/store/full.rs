@@ -21,7 +21,7 @@ use weir_cluster::{
 };
 use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
 
-use super::fresh;
+use super::{fresh, resident_bytes};
 
 const BLOBS: [u64; 2] = [1_000_000, 10_000_000];
 
@@ -109,8 +109,12 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     drop(store);
     // Eviction begins at 15/16 of what is left beside two segments and two
     // checkpoints.
-    let kept_free = 2 * StoreConfig::default().segment_bytes + 2 * 52 * blobs;
-    open(dir, used / 15 * 16 + kept_free, Durability::Fsync)
+    let kept_free = 2 * StoreConfig::default().segment_bytes + 2 * 60 * blobs;
+    let begun = Instant::now();
+    let store = open(dir, used / 15 * 16 + kept_free, Durability::Fsync);
+    let (took, mib) = (begun.elapsed(), resident_bytes() >> 20);
+    println!("a store of {blobs} blobs opens in {took:.2?}; the process has {mib} MiB");
+    store
 }
 
 /// So many different small blobs, in batches.

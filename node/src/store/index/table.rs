@@ -30,10 +30,11 @@ impl Table {
         self.entries.iter()
     }
 
-    /// Reserves memory for so many more entries.
+    /// Reserves memory for so many more entries, and an eighth beside them. That costs nothing
+    /// until it is used; without it the first uploads after a start would copy the whole index.
     pub(crate) fn reserve(&mut self, more: usize, key: impl Fn(&SmallEntry) -> u64) {
         let Self { entries, places } = self;
-        entries.reserve_exact(more);
+        entries.reserve_exact(more + more / 8);
         places.reserve(more, |place| key(&entries[*place as usize]));
     }
 
@@ -117,6 +118,24 @@ mod tests {
     /// Keys that collide often.
     fn key(digest: &Digest) -> u64 {
         u64::from(digest.hash[0] % 4)
+    }
+
+    #[test]
+    fn a_table_that_was_loaded_takes_more_without_being_copied() {
+        let mut table = Table::default();
+        table.reserve(200, |_| 0);
+        let capacity = table.entries.capacity();
+        for number in 0..220 {
+            let location = Location {
+                segment: 0,
+                offset: 0,
+            };
+            table.insert(
+                SmallEntry::new(&digest(number), location, Retention::default()),
+                |_| 0,
+            );
+        }
+        assert_eq!(table.entries.capacity(), capacity);
     }
 
     proptest! {
