@@ -28,6 +28,9 @@ const LIMIT: Duration = Duration::from_secs(300);
 const FLOOD_TIME: Duration = Duration::from_secs(2);
 const CONNECTIONS: usize = 4;
 
+/// Pause between two reads of the client that is measured.
+const PACE: Duration = Duration::from_millis(1);
+
 /// A node closes what does not become a request after 10 s, or after 30 s if it has begun.
 const IDLE_LIMIT: Duration = Duration::from_secs(45);
 
@@ -202,25 +205,35 @@ fn floods_and_half_requests_keep_nobody_else_out() {
         ];
         let stalled =
             beginnings.map(|(address, bytes)| thread::spawn(move || stall(bytes, address)));
+        // The 99th percentile and the longest of reads at a steady pace, for the time of a flood.
+        let latency = || {
+            let (began, mut took) = (Instant::now(), Vec::new());
+            while took.is_empty() || began.elapsed() < FLOOD_TIME {
+                let asked = Instant::now();
+                client.read(digest)?;
+                took.push(asked.elapsed());
+                thread::sleep(PACE);
+            }
+            took.sort();
+            anyhow::Ok((took[took.len() * 99 / 100], took[took.len() - 1]))
+        };
+        trial.step(format!("quiet: p99 {:.1?}", latency()?.0));
         for flood in floods() {
             let before = fleet.usage(0)?.rss_bytes;
-            let slowest = thread::scope(|scope| {
+            let waited = thread::scope(|scope| {
                 let senders = [(); CONNECTIONS].map(|()| scope.spawn(|| send(&flood, address)));
-                let mut slowest = Duration::ZERO;
-                while !senders.iter().all(|sender| sender.is_finished()) {
-                    let asked = Instant::now();
-                    client.read(digest)?;
-                    slowest = slowest.max(asked.elapsed());
-                }
+                let waited = latency()?;
                 for sender in senders {
                     sender.join().expect("it does not panic")?;
                 }
-                anyhow::Ok(slowest)
+                anyhow::Ok(waited)
             });
             let (name, ..) = &flood;
-            let slowest = slowest.with_context(|| format!("during {name}"))?;
+            let (p99, slowest) = waited.with_context(|| format!("during {name}"))?;
             let grown = fleet.usage(0)?.rss_bytes.saturating_sub(before) >> 20;
-            trial.step(format!("{name}: {slowest:.0?} at most, {grown} MiB more"));
+            trial.step(format!(
+                "{name}: p99 {p99:.1?}, {slowest:.0?} at most, {grown} MiB more"
+            ));
             ensure!(
                 slowest < PATIENCE,
                 "others waited {slowest:?} during {name}"

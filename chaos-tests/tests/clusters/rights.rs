@@ -33,7 +33,15 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     let token = fleet.node(0).dir.join("token");
     // Below what it tells people.
     let printed = fleet.weir(0, &create, STEP_LIMIT)?;
-    fs::write(&token, printed.lines().last().unwrap_or_default())?;
+    let (secret, file) = (
+        printed.lines().last().unwrap_or_default(),
+        token.to_string_lossy(),
+    );
+    fleet.weir(
+        0,
+        &["token", "--token", secret, "--write", &file],
+        STEP_LIMIT,
+    )?;
     Ok(token)
 }
 

@@ -7,7 +7,7 @@ use weir_cluster::{NodeId, words::glob::Glob};
 use crate::tls::CertificateNames;
 
 /// The identity of a caller.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Identity {
     /// It has shown no credentials.
     Anonymous,

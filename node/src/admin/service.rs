@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use futures::{Stream, stream};
+use futures::{Stream, TryStreamExt, future::ready, stream};
 use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -115,8 +115,9 @@ impl AdminApi for AdminService {
     type ListRefsStream = RefRows;
 
     async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
-        operator(&request, Right::Pull)?;
+        let operator = operator(&request, Right::Pull)?;
         let rows = self.admin.refs(request.into_inner(), Action::List).await?;
+        let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -137,8 +138,9 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RefFilter>,
     ) -> Result<Response<Self::ListRemovedStream>, Status> {
-        operator(&request, Right::Pull)?;
-        let removed = self.admin.removed_refs(request.into_inner()).await?;
+        let operator = operator(&request, Right::Pull)?;
+        let mut removed = self.admin.removed_refs(request.into_inner()).await?;
+        removed.retain(|row| operator.may_see(&row.instance));
         let removed = stream::iter(removed.into_iter().map(Ok));
         Ok(Response::new(Box::pin(removed)))
     }
@@ -149,8 +151,9 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ResultFilter>,
     ) -> Result<Response<Self::ListResultsStream>, Status> {
-        operator(&request, Right::Pull)?;
+        let operator = operator(&request, Right::Pull)?;
         let rows = self.admin.results(request.into_inner()).await?;
+        let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -168,7 +171,11 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ExplainResultRequest>,
     ) -> Result<Response<ExplainResultResponse>, Status> {
-        operator(&request, Right::Pull)?;
+        if !operator(&request, Right::Pull)?.may_see(&request.get_ref().instance) {
+            return Err(Status::permission_denied(
+                "this needs the right to pull in that instance",
+            ));
+        }
         let explained = self.admin.explain_result(request.into_inner()).await?;
         Ok(Response::new(explained))
     }

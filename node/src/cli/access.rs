@@ -5,6 +5,8 @@ use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use rand::distr::{Alphanumeric, SampleString};
+use serde::Deserialize;
+use toml::Spanned;
 use weir_proto::cluster::{GetAccessRequest, Rules};
 
 use super::{NodeArgs, admin_client, block_on, rules_file, say, terminal::note};
@@ -43,6 +45,7 @@ pub(super) struct Access {
 enum AccessCommand {
     Set(Set),
     Token(Token),
+    Keys(Keys),
     Explain(Explain),
 }
 
@@ -74,6 +77,24 @@ struct Token {
     node: NodeArgs,
     /// Name for rules and logs
     name: String,
+}
+
+/// Replace the public keys of a service that signs tokens
+///
+/// Takes the JWKS file that the service publishes, and leaves the rest of the rules as it is.
+/// Run it daily to follow the service's key rotation.
+///
+/// Example:
+///   curl -f https://gitlab.example.com/oauth/discovery/keys | weir access keys gitlab -
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct Keys {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Name of its jwt entry in the rules
+    name: String,
+    /// The JSON Web Key Set; - for standard input
+    file: PathBuf,
 }
 
 /// Say what somebody may do, and which rule decides it
@@ -117,6 +138,7 @@ impl Access {
                 None => show(&self.node).await?,
                 Some(AccessCommand::Set(set)) => set.run().await?,
                 Some(AccessCommand::Token(token)) => token.run().await?,
+                Some(AccessCommand::Keys(keys)) => keys.run().await?,
                 Some(AccessCommand::Explain(explain)) => explain.run().await?,
             }
             Ok(ExitCode::SUCCESS)
@@ -186,6 +208,34 @@ impl Token {
     }
 }
 
+impl Keys {
+    async fn run(self) -> anyhow::Result<()> {
+        let keys = rules_file::read_text(&self.file)?;
+        let mut rules = get(&self.node).await?;
+        replace_keys(&mut rules.text, &self.name, keys.trim())?;
+        say(set(&self.node, rules).await?);
+        Ok(())
+    }
+}
+
+fn replace_keys(rules: &mut String, name: &str, keys: &str) -> anyhow::Result<()> {
+    #[derive(Deserialize)]
+    struct Document {
+        #[serde(default)]
+        jwt: Vec<Service>,
+    }
+    #[derive(Deserialize)]
+    struct Service {
+        name: String,
+        keys: Spanned<String>,
+    }
+    let mut services = toml::from_str::<Document>(rules)?.jwt.into_iter();
+    let service = services.find(|service| service.name == name);
+    let service = service.with_context(|| format!("the rules have no [[jwt]] named {name:?}"))?;
+    rules.replace_range(service.keys.span(), &toml::Value::from(keys).to_string());
+    Ok(())
+}
+
 impl Explain {
     async fn run(self) -> anyhow::Result<()> {
         let text = match &self.file {
@@ -203,5 +253,19 @@ impl Explain {
         };
         say(format_args!("{} may {may}: {why}", self.who));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_keys_change_nothing_else_in_the_rules() {
+        let old = "[[jwt]]\nname = 'a'\nkeys = '1'\n[[jwt]] # ours\nkeys = '2'\nname = 'b'\n";
+        let mut rules = old.to_owned();
+        replace_keys(&mut rules, "b", r#"{"keys":[]}"#).unwrap();
+        assert_eq!(rules, old.replace('2', r#"{"keys":[]}"#));
+        replace_keys(&mut rules, "c", "").unwrap_err();
     }
 }

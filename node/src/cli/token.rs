@@ -1,20 +1,27 @@
-//! `weir token`: creates join tokens.
+//! `weir token`: creates join tokens, and writes a client's token to a file.
 
-use std::{process::ExitCode, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use weir_proto::cluster::CreateJoinTokenRequest;
 
 use super::{NodeArgs, admin_client, block_on, duration, say};
+use crate::tls::authority::{self, PRIVATE};
 
-/// Create tokens with which machines join the cluster
+/// Create tokens with which machines join the cluster, or write a client's token to a file
 ///
-/// A token is a secret: whoever has it can add a node, and a node can read and change
+/// A join token is a secret: whoever has it can add a node, and a node can read and change
 /// everything. (Clients have other tokens; see `weir access token`.)
 #[derive(Args)]
+#[command(arg_required_else_help = true)]
 pub(super) struct Token {
     #[command(subcommand)]
-    command: TokenCommand,
+    command: Option<TokenCommand>,
+    /// Write the token in WEIR_TOKEN to a file that only you can read, for BuildStream's
+    /// access-token
+    #[arg(long, value_name = "FILE")]
+    write: Option<PathBuf>,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -37,8 +44,17 @@ struct Create {
 
 impl Token {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let TokenCommand::Create(Create { uses, valid }) = self.command;
-        say(block_on(create(&self.node, uses, valid))??);
+        match (self.command, self.write) {
+            (Some(TokenCommand::Create(Create { uses, valid })), None) => {
+                say(block_on(create(&self.node, uses, valid))??);
+            }
+            (None, Some(file)) => {
+                let token = self.node.token.filter(|token| !token.trim().is_empty());
+                let token = token.context("there is no token to write: set WEIR_TOKEN")?;
+                authority::write(&file, token.trim(), PRIVATE)?;
+            }
+            _ => anyhow::bail!("expected either `weir token create` or `weir token --write FILE`"),
+        }
         Ok(ExitCode::SUCCESS)
     }
 }

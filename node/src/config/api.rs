@@ -39,6 +39,9 @@ pub struct ApiConfig {
     /// Stall timeout: a call ends if its client sends nothing for so long in the middle of
     /// a request. Its total time is not limited: slow links may take hours.
     pub stall_seconds: u64,
+    /// Limit of the calls under way of one identity, or without credentials of one address.
+    /// Each takes some memory while it waits. Raise it for a large farm with a single token.
+    pub calls_per_caller: usize,
     /// Time in which an interrupted upload can be resumed under the same resource name.
     /// Afterwards it is dropped.
     pub resume_seconds: u64,
@@ -83,6 +86,7 @@ impl Default for ApiConfig {
             upload_window_bytes: 2 << 20,
             overload_patience_seconds: 60,
             stall_seconds: 60,
+            calls_per_caller: 16_384,
             resume_seconds: 50,
             resume_uploads: 64,
             resume_bytes: 4 << 30,
@@ -128,6 +132,12 @@ impl ApiConfig {
                 DAY_SECONDS,
             ),
             ("api.stall_seconds", self.stall_seconds, 1, DAY_SECONDS),
+            (
+                "api.calls_per_caller",
+                self.calls_per_caller as u64,
+                1,
+                1 << 24,
+            ),
             (
                 "api.closure_digests",
                 closure_digests,

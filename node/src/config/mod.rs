@@ -79,8 +79,8 @@ pub struct ListenConfig {
     /// For health checks, metrics and the `weir` commands. On loopback by default, since
     /// without access rules whoever reaches it by TLS may change the cluster.
     pub admin: SocketAddr,
-    /// Limit of the open connections of each of these, of which one address may have half:
-    /// each takes memory and a file. Those beyond are closed at once.
+    /// Limit of the open connections of each of these, of which one address or certificate may
+    /// have half: each takes memory and a file. Those beyond are closed at once.
     pub connections: usize,
 }
 

@@ -19,8 +19,8 @@ use weir_cluster::blob::SMALL_BLOB_BYTES;
 
 use super::framing::GrpcFraming;
 use crate::listen::admission::{
-    Limits, call_memory::CallMemory, memory_budget::MemoryPermit, request::AdmittedBody,
-    response::attach_permit,
+    Limits, call_memory::CallMemory, calls::counted, memory_budget::MemoryPermit,
+    request::AdmittedBody, response::attach_permit,
 };
 
 /// Path of ByteStream.Write.
@@ -63,6 +63,10 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let call = match self.limits.calls.admit(request.extensions()) {
+            Ok(call) => call,
+            Err(error) => return Box::pin(async { Ok(Status::from(error).into_http()) }),
+        };
         let memory = Arc::new(CallMemory::default());
         request.extensions_mut().insert(memory.clone());
         let first_bytes = match request.uri().path() {
@@ -79,7 +83,7 @@ where
         Box::pin(async move {
             let answer = answer.await;
             drop(memory);
-            answer.map(|answer| attach_permit(answer, Body::new))
+            Ok(attach_permit(answer?, Body::new).map(|body| Body::new(counted(body, call))))
         })
     }
 }

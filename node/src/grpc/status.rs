@@ -15,7 +15,7 @@ use super::resource_name::NameError;
 use crate::{
     access::Denied,
     listen::{
-        admission::{memory_budget::Overloaded, request::RequestError},
+        admission::{calls::TooManyCalls, memory_budget::Overloaded, request::RequestError},
         instance::InstanceError,
     },
     service::{self, error::explain},
@@ -115,24 +115,33 @@ fn code(error: &Error) -> Code {
     }
 }
 
-/// The status has a retry delay (`RetryInfo`), which some clients respect.
 impl From<Overloaded> for Status {
     fn from(error: Overloaded) -> Self {
-        let message = error.to_string();
-        let info = RetryInfo {
-            retry_delay: prost_types::Duration::try_from(Duration::from_secs(1)).ok(),
-        };
-        let status = rpc::Status {
-            code: Code::ResourceExhausted as i32,
-            message: message.clone(),
-            details: vec![prost_types::Any {
-                type_url: "type.googleapis.com/google.rpc.RetryInfo".into(),
-                value: info.encode_to_vec(),
-            }],
-        };
-        let details = Bytes::from(status.encode_to_vec());
-        Self::with_details(Code::ResourceExhausted, message, details)
+        retry_later(error.to_string())
     }
+}
+
+impl From<TooManyCalls> for Status {
+    fn from(error: TooManyCalls) -> Self {
+        retry_later(error.to_string())
+    }
+}
+
+/// RESOURCE_EXHAUSTED with a retry delay (`RetryInfo`), which some clients respect.
+fn retry_later(message: String) -> Status {
+    let info = RetryInfo {
+        retry_delay: prost_types::Duration::try_from(Duration::from_secs(1)).ok(),
+    };
+    let status = rpc::Status {
+        code: Code::ResourceExhausted as i32,
+        message: message.clone(),
+        details: vec![prost_types::Any {
+            type_url: "type.googleapis.com/google.rpc.RetryInfo".into(),
+            value: info.encode_to_vec(),
+        }],
+    };
+    let details = Bytes::from(status.encode_to_vec());
+    Status::with_details(Code::ResourceExhausted, message, details)
 }
 
 /// The message `google.rpc.RetryInfo`.

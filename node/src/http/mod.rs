@@ -47,7 +47,7 @@ use self::{
 };
 use crate::{
     listen::{
-        admission::Limits,
+        admission::{Limits, calls::counted},
         caller::{Caller, Connection},
     },
     service::{
@@ -75,13 +75,17 @@ impl HttpCache {
     /// Answers a request.
     pub(crate) async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
+        let call = match self.limits.calls.admit(&head.extensions) {
+            Ok(call) => call,
+            Err(error) => return Refusal::from(error).into_response(),
+        };
         let mut body = UploadBody::new(&head, body, &self.limits);
         let outcome = self.serve(&head, &mut body).await;
         body.finish(outcome.is_ok()).await;
         let answer = outcome.unwrap_or_else(Refusal::into_response);
         match head.method {
             Method::HEAD => answer.map(|_| Body::empty()),
-            _ => answer,
+            _ => answer.map(|body| Body::new(counted(body, call))),
         }
     }
 

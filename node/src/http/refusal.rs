@@ -14,7 +14,10 @@ use weir_cluster::Error;
 use super::whole;
 use crate::{
     access::Denied,
-    listen::{admission::request::RequestError, instance::InstanceError},
+    listen::{
+        admission::{calls::TooManyCalls, request::RequestError},
+        instance::InstanceError,
+    },
     service,
 };
 
@@ -103,6 +106,12 @@ impl From<service::Error> for Refusal {
             TargetAbsent { .. } | RootAbsent(_) | NotResumable(_) => StatusCode::CONFLICT,
         };
         Self::new(status, error.to_string())
+    }
+}
+
+impl From<TooManyCalls> for Refusal {
+    fn from(error: TooManyCalls) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
     }
 }
 

@@ -20,7 +20,12 @@ use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
 use super::{
-    batched_writes::BatchedWrites, caller::Connection, connections::Place, greeting::Greeting,
+    batched_writes::BatchedWrites,
+    caller::Connection,
+    connections::Place,
+    flood::{self, FloodMeter},
+    greeting::Greeting,
+    port::Port,
 };
 use crate::tls::Revocation;
 
@@ -28,7 +33,7 @@ use crate::tls::Revocation;
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). A request of HTTP/1.1 is longer.
-const PREFACE_BYTES: usize = 24;
+pub(super) const PREFACE_BYTES: usize = 24;
 const PREFACE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Accepts the connections of a port. Greetings go on side by side, so that no client
@@ -90,6 +95,9 @@ pub(super) struct Accepted {
     revocation: Option<Revocation>,
     /// None once it was received.
     preface: Option<Preface>,
+    meter: FloodMeter,
+    /// Nothing is read until it ends.
+    pause: Option<Pin<Box<Sleep>>>,
     _place: Place,
 }
 
@@ -116,6 +124,8 @@ impl Accepted {
             connection,
             revocation,
             preface: Some(preface),
+            meter: FloodMeter::new(),
+            pause: None,
             _place: place,
         }
     }
@@ -144,8 +154,19 @@ impl AsyncRead for Accepted {
             let why = "the certificate of the other end is no longer accepted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
+        if let Some(pause) = &mut self.pause
+            && pause.as_mut().poll(context).is_pending()
+        {
+            // Answers leave all the same.
+            std::task::ready!(self.stream.poll_batch(context))?;
+            return Poll::Pending;
+        }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        // Peers have no limit of streams that the meter could go by.
+        let is_flood =
+            self.connection.port != Port::Peer && self.meter.receive(&buffer.filled()[before..]);
+        self.pause = is_flood.then(|| Box::pin(sleep(flood::PAUSE)));
         if let Some(preface) = &mut self.preface {
             let received = buffer.filled().len() - before;
             preface.missing = preface.missing.saturating_sub(received);
@@ -162,11 +183,11 @@ impl AsyncRead for Accepted {
 
 impl AsyncWrite for Accepted {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -174,7 +195,11 @@ impl AsyncWrite for Accepted {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, pieces);
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.meter.send(bytes);
+        }
+        written
     }
 
     fn is_write_vectored(&self) -> bool {

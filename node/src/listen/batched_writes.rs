@@ -82,7 +82,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes the batch now.
+    pub(super) fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.batch.is_empty() {
             ready!(self.poll_write_through(context, &[]))?;
         }

@@ -56,11 +56,24 @@ impl Connection {
     /// Checks that an operator may look at the cluster (`pull`) or change it (`admin`).
     /// Whoever is on the node's own machine may: no rule can lock everybody out.
     pub(crate) fn check_operator(&self, right: Right) -> Result<(), Denied> {
-        let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
-        if self.port == Port::Admin && self.address.as_ref().is_some_and(is_local) {
+        if self.is_local_operator() {
             return Ok(());
         }
         self.check(right, "").map(drop)
+    }
+
+    /// `true` if an operator may see the names of refs and results in an instance.
+    pub(crate) fn may_see(&self, instance: &str) -> bool {
+        let is_admin = || {
+            self.verdict("")
+                .is_ok_and(|verdict| verdict.may == Some(Right::Admin))
+        };
+        self.is_local_operator() || is_admin() || self.check(Right::Pull, instance).is_ok()
+    }
+
+    fn is_local_operator(&self) -> bool {
+        let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
+        self.port == Port::Admin && self.address.as_ref().is_some_and(is_local)
     }
 
     fn check(&self, right: Right, instance: &str) -> Result<Permit, Denied> {

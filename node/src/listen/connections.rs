@@ -1,22 +1,22 @@
-//! Limit of the open connections of a port, of which one address may have half.
+//! Limit of the open connections of a port, of which one address or certificate may have half.
 //!
 //! A connection takes memory and a file before anybody knows whose it is. So one machine that
 //! opens them without end cannot keep others out.
 
-use std::{
-    collections::HashMap,
-    net::{IpAddr, Ipv6Addr},
-    sync::Arc,
-};
+use std::{net::IpAddr, sync::Arc};
 
-use parking_lot::Mutex;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::port::Port;
+use super::{
+    port::Port,
+    quota::{Holder, Quota, QuotaPermit},
+};
+use crate::access::Identity;
 
 /// Open connections of each port, and those that were refused. Clones share them.
 #[derive(Clone, Debug)]
@@ -32,22 +32,17 @@ struct PortLabel {
 
 /// The connections of one port.
 pub(super) struct Connections {
-    limit: usize,
-    open: Mutex<Open>,
+    all: Arc<Semaphore>,
+    each: Arc<Quota>,
     gauge: Gauge,
     refused: Counter,
-}
-
-#[derive(Default)]
-struct Open {
-    all: usize,
-    by_address: HashMap<IpAddr, usize>,
 }
 
 /// Counts as an open connection until it is dropped.
 pub(super) struct Place {
     connections: Arc<Connections>,
-    address: IpAddr,
+    _of_all: OwnedSemaphorePermit,
+    of_holders: Vec<QuotaPermit>,
 }
 
 impl Default for ConnectionCounts {
@@ -85,8 +80,8 @@ impl Connections {
     pub(super) fn new(port: Port, limit: usize, counts: &ConnectionCounts) -> Arc<Self> {
         let (gauge, refused) = counts.of(port);
         Arc::new(Self {
-            limit,
-            open: Mutex::default(),
+            all: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+            each: Quota::new(limit.div_ceil(2)),
             gauge,
             refused,
         })
@@ -94,42 +89,42 @@ impl Connections {
 
     /// Counts a new connection; none if it is one too many.
     pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
-        let address = machine(address);
-        let mut open = self.open.lock();
-        let own = open.by_address.get(&address).copied().unwrap_or_default();
-        if open.all >= self.limit || own >= self.limit.div_ceil(2) {
+        let Ok(of_all) = Arc::clone(&self.all).try_acquire_owned() else {
             self.refused.inc();
             return None;
-        }
-        open.all += 1;
-        open.by_address.insert(address, own + 1);
+        };
         self.gauge.inc();
-        Some(Place {
+        let place = Place {
             connections: Arc::clone(self),
-            address,
-        })
+            _of_all: of_all,
+            of_holders: Vec::new(),
+        };
+        place.held_by(Holder::machine(address))
+    }
+}
+
+impl Place {
+    /// Counts the connection for the identity of its certificate, too; none if it is one too many.
+    pub(super) fn identified(self, identity: &Identity) -> Option<Self> {
+        match Holder::proven(identity) {
+            Some(holder) => self.held_by(holder),
+            None => Some(self),
+        }
+    }
+
+    fn held_by(mut self, holder: Holder) -> Option<Self> {
+        let Some(permit) = self.connections.each.take(holder) else {
+            self.connections.refused.inc();
+            return None;
+        };
+        self.of_holders.push(permit);
+        Some(self)
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut open = self.connections.open.lock();
-        open.all -= 1;
-        if let Some(own) = open.by_address.get_mut(&self.address) {
-            *own -= 1;
-            if *own == 0 {
-                open.by_address.remove(&self.address);
-            }
-        }
         self.connections.gauge.dec();
-    }
-}
-
-/// The address that a machine cannot change at will: of IPv6, its network (64 bits).
-fn machine(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address @ IpAddr::V4(_) => address,
     }
 }
 
@@ -151,6 +146,20 @@ mod tests {
         assert!(admit("192.0.2.7").is_some());
         drop(other);
         assert_eq!(connections.gauge.get(), 0);
-        assert!(connections.open.lock().by_address.is_empty());
+    }
+
+    #[test]
+    fn one_certificate_gets_half_from_any_addresses() {
+        let connections = Connections::new(Port::Client, 4, &ConnectionCounts::default());
+        let identity = Identity::Certificate(Arc::default());
+        let admit = |host| {
+            connections
+                .admit([192, 0, 2, host].into())?
+                .identified(&identity)
+        };
+        assert_eq!(
+            [1, 2, 3].map(admit).map(|place| place.is_some()),
+            [true, true, false]
+        );
     }
 }

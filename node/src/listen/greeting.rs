@@ -61,7 +61,8 @@ enum Refused {
     #[error("it speaks plain text, and this port TLS; use https://")]
     PlainOnTlsPort,
     #[error(
-        "too many connections are open, of all clients or of this address (listen.connections)"
+        "too many connections are open, of all clients, or of this address or certificate \
+         (listen.connections)"
     )]
     TooMany,
     #[error("TLS handshake failed: {0}")]
@@ -133,6 +134,7 @@ impl Greeting {
         let stream = stream.await.map_err(|error| self.refusal(&error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let (identity, revocation) = self.identify(chain, &server);
+        let place = place.identified(&identity).ok_or(Refused::TooMany)?;
         let connection = Connection {
             identity,
             is_secure: true,

@@ -21,10 +21,12 @@ pub(crate) mod admission;
 mod batched_writes;
 pub(crate) mod caller;
 mod connections;
+mod flood;
 mod greeting;
 mod identify;
 pub(crate) mod instance;
 mod port;
+mod quota;
 mod server;
 #[cfg(test)]
 mod tls_tests;

@@ -5,7 +5,7 @@ use std::fmt;
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 /// The names that a CA has confirmed for a client.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct CertificateNames {
     /// DNS names, e-mail addresses and URIs of the subject (SAN), in their order.
     pub(crate) alternative: Vec<String>,

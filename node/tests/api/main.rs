@@ -4,6 +4,7 @@ mod action_cache;
 mod asset;
 mod bad_inputs;
 mod bytestream;
+mod calls;
 mod cas;
 mod closures;
 mod compression;

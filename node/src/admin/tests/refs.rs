@@ -12,7 +12,7 @@ use weir_proto::cluster::RefFilter;
 use super::Cluster;
 use crate::admin::refs::Action;
 
-async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, uri: &str) {
+pub(super) async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, uri: &str) {
     let key = RefKey {
         kind: RefKind::Blob,
         instance: instance.into(),

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use http::{Request, Response, header::CONTENT_TYPE};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::body::Body;
@@ -140,4 +140,38 @@ fn the_table_has_every_method() {
     let known = NEEDED.map(|(what, _)| what).into_iter();
     let known: BTreeSet<_> = known.filter(|what| !what.starts_with('/')).collect();
     assert_eq!(methods, known);
+}
+
+#[tokio::test]
+async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
+    let rules = "[[rule]]\nwho = 'anyone'\ninstance = 'secret'\nmay = 'nothing'\n\
+                 [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+    let access = AccessSource::fixed(Access::parse(rules).unwrap());
+    let cluster = Cluster::of(1, 1, 1);
+    super::refs::push(&cluster, "token:ci", 1, "", "urn:open").await;
+    super::refs::push(&cluster, "token:ci", 1, "secret/team", "urn:hidden").await;
+    for (address, sees_all) in [("127.0.0.1:7", true), ("192.0.2.7:7", false)] {
+        let connection = Connection {
+            port: Port::Admin,
+            local_port: 8982,
+            address: Some(address.parse().unwrap()),
+            identity: Identity::Anonymous,
+            is_secure: true,
+            is_tls: true,
+            access: access.now(),
+        };
+        for what in ["ListRefs"] {
+            let answer = cluster
+                .admin
+                .routes()
+                .oneshot(request(what, connection.clone()));
+            let body = answer.await.unwrap().collect().await.unwrap().to_bytes();
+            let shows = |uri| String::from_utf8_lossy(&body).contains(uri);
+            assert_eq!(
+                (shows("urn:open"), shows("urn:hidden")),
+                (true, sees_all),
+                "{what}"
+            );
+        }
+    }
 }

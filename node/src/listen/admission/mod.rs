@@ -25,10 +25,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use self::memory_budget::{MemoryBudget, MemoryPermit, Overloaded};
+use self::{
+    calls::Calls,
+    memory_budget::{MemoryBudget, MemoryPermit, Overloaded},
+};
 use crate::config::ApiConfig;
 
 pub(crate) mod call_memory;
+pub(crate) mod calls;
 pub(crate) mod memory_budget;
 pub(crate) mod request;
 pub(crate) mod response;
@@ -38,11 +42,12 @@ pub(crate) mod response;
 /// as an owner for other gateways.
 const COPIES: u64 = 8;
 
-/// Memory budgets and stall timeout, shared by all services of the node.
+/// Memory budgets, limit of calls and stall timeout, shared by all services of the node.
 pub(crate) struct Limits {
     requests: MemoryBudget,
     pub(crate) answers: MemoryBudget,
     pub(crate) encoders: MemoryBudget,
+    pub(crate) calls: Calls,
     stall: Duration,
 }
 
@@ -57,6 +62,7 @@ impl Limits {
             requests: budget(config.memory_bytes, COPIES),
             answers: budget(config.memory_bytes, 1),
             encoders: budget(config.memory_bytes / ENCODERS_SHARE, 1),
+            calls: Calls::new(config.calls_per_caller),
             stall: config.stall(),
         })
     }
