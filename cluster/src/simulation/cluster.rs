@@ -23,7 +23,7 @@ use crate::{
     entropy,
     placement::view::View,
     raft::{Barred, Consensus, RaftConfig},
-    state::{ClusterState, Command, MemberStatus, Response, Settings},
+    state::{ClusterState, Command, MemberStatus, Response, Settings, settings::MAX_INITIAL_NODES},
     testing::MemoryStore,
 };
 
@@ -82,7 +82,7 @@ impl Cluster {
         let settings = Settings {
             replicas: 3,
             write_quorum: 2,
-            initial_nodes: count as u32,
+            initial_nodes: MAX_INITIAL_NODES.min(count as u32),
             ..Settings::default()
         };
         let first = self.add(Some(settings));

@@ -37,6 +37,7 @@ mod node;
 mod operator;
 mod raft;
 mod recorder;
+mod scale;
 mod tests;
 
 use std::{

@@ -31,7 +31,7 @@ pub(super) struct Recorder {
 
 #[derive(Default)]
 pub(super) struct Record {
-    trace: String,
+    pub(super) trace: String,
     violations: Vec<String>,
     pub(super) counts: Counts,
     pub(super) history: History,

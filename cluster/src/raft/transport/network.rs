@@ -264,6 +264,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             network: self.clone(),
             to: target,
             first_address: node.peer_address.clone(),
+            next_heartbeat: None,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &RaftNode) -> Peer {
+        let next_heartbeat = Some(tokio::time::Instant::now());
+        Peer {
+            next_heartbeat,
+            ..self.new_client(target, node).await
         }
     }
 }

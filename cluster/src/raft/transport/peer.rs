@@ -4,7 +4,7 @@
 //! all that waits. A native stream would have to poll for entries before it
 //! dials: dialling first retries a dead peer thousands of times a second.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, io, time::Duration};
 
 use openraft::{
     RaftNetworkV2,
@@ -16,6 +16,7 @@ use openraft::{
         VoteRequest, VoteResponse,
     },
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
 
@@ -43,11 +44,32 @@ pub(crate) struct Peer {
     pub(super) to: u64,
     /// Address at which it was added, until the node table has a newer one.
     pub(super) first_address: String,
+    /// Time from which a learner needs another heartbeat; none unless this client is for those.
+    pub(super) next_heartbeat: Option<Instant>,
 }
 
 pub(super) type RpcError = RPCError<TypeConfig>;
 
 impl Peer {
+    /// `true` for a heartbeat to a learner that has had one within `interval`. openraft sends
+    /// them to all nodes for each read barrier, though only voters count.
+    fn skips_heartbeat(&mut self, interval: Duration) -> bool {
+        let metrics = self.network.shared.metrics.get();
+        let (Some(due), Some(metrics)) = (&mut self.next_heartbeat, metrics) else {
+            return false;
+        };
+        let now = Instant::now();
+        if now >= *due {
+            *due = now + interval;
+            return false;
+        }
+        let metrics = metrics.borrow_watched();
+        metrics
+            .membership_config
+            .voter_ids()
+            .all(|voter| voter != self.to)
+    }
+
     async fn call<M: Codec, A: Codec, F>(
         &self,
         message: &M,
@@ -77,8 +99,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+        if self.skips_heartbeat(option.soft_ttl()) {
+            // As if it were lost. A made-up success could count for a node that has just become
+            // a voter.
+            let skipped = io::Error::other("a learner needs no heartbeat yet");
+            return Err(RPCError::Network(NetworkError::new(&skipped)));
+        }
         let metrics = self.network.shared.metrics.get();
         self.call(&request, APPEND_DEADLINE, |mut peer, mut message| {
             if let Some(metrics) = metrics {

@@ -1,0 +1,186 @@
+//! Scale: what grows with the number of nodes. The tables of docs/scale.md are printed here.
+//!
+//! Protects: a large cluster is balanced, a change moves a small part of its blobs, and a
+//! client's call costs no more messages than it has to.
+
+#![allow(clippy::print_stdout, reason = "the tables are read with --nocapture")]
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref, simulate};
+use crate::{
+    NodeId, Slot,
+    blob::{BlobStore, Lease, Summaries, Summary, Version, put_bytes},
+    placement::{Placement, view::View},
+    raft::Consensus,
+    repair::{
+        peer_summaries::{PeerSummaries, SparseSummaries},
+        plan,
+    },
+    state::Command,
+    testing::{
+        sample,
+        states::{epoch_of, state_of},
+    },
+};
+
+/// Calls of a kind over which messages are averaged.
+const CALLS: u64 = 50;
+const BLOBS_PER_NODE: usize = 20;
+
+#[test]
+fn placement_is_balanced_and_changes_move_little() {
+    println!("| nodes | fullest to mean | moved by a join | by a loss | new view | repair plan |");
+    // The limits are those that docs/scale.md states, and short of its aims.
+    for (count, fullest_limit, moved_limit) in
+        [(10, 1.05, 1.35), (100, 1.05, 1.25), (1_000, 1.06, 1.75)]
+    {
+        // Five zones, so that all have the same size.
+        let zones = Vec::from_iter(
+            ["a", "b", "c", "d", "e"]
+                .into_iter()
+                .cycle()
+                .take(count + 1),
+        );
+        let all = state_of(&zones, 3, 2);
+        let view_of = |nodes: usize| {
+            let mut state = Arc::unwrap_or_clone(epoch_of(&all, &Vec::from_iter(1..=nodes as u64)));
+            state.epochs.remove(0);
+            View::from_state(NodeId(1), &Arc::new(state), None)
+        };
+        let (view, viewing) = timed(|| view_of(count));
+        let (more, fewer) = (view_of(count + 1), view_of(count - 1));
+        let [now, joined, lost] = [&view, &more, &fewer].map(|view| view.current().unwrap());
+
+        let mean = |placement: &Placement| {
+            (3 * Slot::all().count()) as f64 / placement.nodes().len() as f64
+        };
+        let fullest = now.nodes().map(|node| now.slots_of(node)).max().unwrap() as f64 / mean(now);
+        let by_join = moved(now, joined) / joined.slots_of(NodeId(count as u64 + 1)) as f64;
+        let by_loss = moved(now, lost) / now.slots_of(NodeId(count as u64)) as f64;
+
+        let mut held: PeerSummaries = lost
+            .nodes()
+            .map(|node| (node, summaries(now, node)))
+            .collect();
+        let own = held.remove(&NodeId(1)).unwrap();
+        let (_, planning) = timed(|| plan::comparisons(&fewer, &own, &held, &Default::default()));
+        println!(
+            "| {count} | {fullest:.3} | {by_join:.2} | {by_loss:.2} | {viewing:.0?} | {planning:.0?} |"
+        );
+        assert!(fullest <= fullest_limit);
+        assert!(by_join.max(by_loss) <= moved_limit);
+    }
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let begun = Instant::now();
+    (work(), begun.elapsed())
+}
+
+/// Copies of slots that have another owner.
+fn moved(from: &Placement, to: &Placement) -> f64 {
+    let new = |slot| {
+        to.owners(slot)
+            .filter(|new| from.owners(slot).all(|old| old != *new))
+            .count()
+    };
+    Slot::all().map(new).sum::<usize>() as f64
+}
+
+/// The summaries of a node that holds what it owns.
+fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
+    let slots = Slot::all().map(|slot| {
+        let owns = placement.owners(slot).any(|owner| owner == node);
+        Summary {
+            blobs: owns.into(),
+            sum: owns.into(),
+        }
+    });
+    let (version, slots) = (Version::default(), slots.collect());
+    Arc::new(SparseSummaries::of(&Summaries { version, slots }))
+}
+
+/// `WEIR_NODES` says how many nodes; ten if it is not set.
+#[test]
+fn a_large_cluster_serves_grows_and_heals() {
+    let nodes = std::env::var("WEIR_NODES").map_or(10, |nodes| nodes.parse().unwrap());
+    let outcome = simulate(1, |cluster| async move {
+        cluster.begin(nodes).await;
+        count_messages(&cluster, nodes).await;
+
+        let begun = Instant::now();
+        operator::join(&cluster).await;
+        cluster.converge().await;
+        println!("whole after a join in {:.1?}", begun.elapsed());
+
+        let (begun, id) = (Instant::now(), cluster.nodes()[&(nodes - 1)].identity.id);
+        cluster.retire(nodes - 1);
+        cluster.agree(Command::Remove { id, force: true }).await;
+        cluster.converge().await;
+        println!("whole after a loss in {:.1?}", begun.elapsed());
+    });
+    assert_eq!(outcome.violations, [""; 0]);
+}
+
+/// Prints the calls between nodes, by method, that calls of clients to a learner cause.
+async fn count_messages(cluster: &Cluster, nodes: usize) {
+    let process = cluster.process(nodes - 1).unwrap();
+    assert_ne!(known_leader(cluster, 0), Some(nodes - 1));
+    let (gateway, raft) = (&process.gateway, &process.consensus);
+    let upload = async |seed| {
+        let blob = put_bytes(gateway, sample(seed, 100)).await.unwrap();
+        cluster.recorder().record().blobs.push(blob);
+    };
+    futures::future::join_all((CALLS..).take(nodes * BLOBS_PER_NODE).map(&upload)).await;
+    cluster.converge().await;
+
+    calls_of(cluster, "a tenth of an idle second", async |_| {
+        sleep(Duration::from_millis(100)).await
+    })
+    .await;
+    calls_of(cluster, "an upload", upload).await;
+    let blobs = cluster.recorder().record().blobs.clone();
+    for digests in [1, 200] {
+        let ask = async |_| {
+            assert_eq!(
+                gateway
+                    .find_missing(&blobs[..digests], Lease::of(60))
+                    .await
+                    .unwrap(),
+                [0; 0]
+            )
+        };
+        let calls = calls_of(cluster, &format!("FindMissing of {digests}"), ask).await;
+        assert!(calls["FindMissing"] <= (3 * digests).min(nodes) as f64 + 0.1);
+    }
+    calls_of(cluster, "a push", async |at| {
+        drop(raft.propose(set_ref("urn:a", at).1).await.unwrap())
+    })
+    .await;
+    let miss = async |_| raft.barrier().await.unwrap();
+    let heartbeats = calls_of(cluster, "a miss of a ref", miss).await["AppendEntries"];
+    // Four other voters, and what all get in that time anyway.
+    assert!(heartbeats < 4.0 + nodes as f64 / 4.0, "learners are asked");
+}
+
+/// Prints and returns the calls between all nodes while something is done once, by method.
+async fn calls_of(cluster: &Cluster, what: &str, work: impl AsyncFn(u64)) -> BTreeMap<String, f64> {
+    let (from, begun) = (cluster.recorder().record().trace.len(), Instant::now());
+    for number in 0..CALLS {
+        work(number).await;
+    }
+    let mut calls = BTreeMap::new();
+    for line in cluster.recorder().record().trace[from..].lines() {
+        if let [_, _, ">", _, method] = Vec::from_iter(line.split(' '))[..] {
+            *calls.entry(method.to_owned()).or_default() += 1.0 / CALLS as f64;
+        }
+    }
+    println!(
+        "{what}, {:.0?}: {calls:.1?}",
+        begun.elapsed() / CALLS as u32
+    );
+    calls
+}
