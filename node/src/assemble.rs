@@ -14,16 +14,14 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::Context;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
-use tracing::{info, warn};
 use weir_cluster::{
-    Error, NodeId,
     action_cache::ActionCache,
     blob::BlobStore,
     journal::disk::RealDisk,
@@ -34,40 +32,34 @@ use weir_cluster::{
         server::{PeerParts, PeerService, ReportSource, ScrubTrigger},
     },
     placement::view,
-    raft::{Barred, Consensus, DeferredConsensus, RaftConsensus, Setup, StartError},
+    raft::{Consensus, DeferredConsensus, RaftConsensus, Setup, StartError},
     replication::Replicated,
     retention::{self, Keeper, Retention, RetentionParts},
-    state::{ClusterVersion, Command, Member, MemberStatus, Response},
+    state::{ClusterVersion, Member},
 };
 
 use crate::{
     access::AccessSource,
     admin::{Admin, AdminParts},
     background::{self, BackgroundParts},
-    config::{Addresses, Config},
-    data_dir::{Boots, DataDir, Founding, Identity, Origin, REMOVED},
+    config::Config,
+    data_dir::{Boots, DataDir, HISTORY, Identity, REMOVED},
     grpc::Health,
     http::Usage,
-    joining::{JoiningService, token_name},
-    listen::ConnectionCounts,
+    joining::JoiningService,
     readiness::Readiness,
     removals::RemovalLog,
     store::LocalStore,
-    telemetry::{
-        MeteredStore,
-        metrics::{Metrics, RequestTimes},
-    },
+    telemetry::{MeteredStore, metrics::Metrics},
     tls::{NodeTls, Tls, unix_now},
 };
 
 mod client_port;
 mod peer_port;
 mod raft_files;
+mod taking_part;
 
 pub use client_port::{ClientPort, ClientPortParts};
-
-/// Pause before a start is announced again, as when the cluster has no leader.
-const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
 
 /// A running node, without its sockets.
 pub struct Node {
@@ -77,6 +69,7 @@ pub struct Node {
     consensus: Arc<DeferredConsensus>,
     readiness: Arc<Readiness>,
     health: Health,
+    admin: Arc<Admin>,
     metrics: Metrics,
     access: AccessSource,
     peer_tls: Arc<NodeTls>,
@@ -105,7 +98,7 @@ impl Node {
     ) -> anyhow::Result<(Self, NodeRoutes, Starting)> {
         let identity = data.identity().clone();
         let (cluster, me) = (identity.cluster, identity.node);
-        let member = member(config);
+        let member = taking_part::member(config);
 
         // First, since it frees space on a full disk.
         let raft_dir = data.subfolder("raft")?;
@@ -201,9 +194,11 @@ impl Node {
         tokio::spawn(client.health.clone().follow(Arc::clone(&readiness)));
         let comparing = Arc::clone(&repair);
         let reporting = Arc::clone(&store);
+        let counted = metrics.clone();
         let started = Instant::now();
         let report: ReportSource = Arc::new(move || {
             let mut report = reporting.report();
+            report.traffic = counted.traffic();
             report.repair = repair.report();
             report.raft_lacking_bytes = raft.lacking();
             report.unkept_pushes = unkept.load(Relaxed);
@@ -245,6 +240,7 @@ impl Node {
             keeper,
             results: client.results,
             removal_log,
+            history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
             me,
             cluster,
             consensus: Arc::clone(&consensus) as _,
@@ -277,6 +273,7 @@ impl Node {
             consensus,
             readiness,
             health: client.health,
+            admin,
             metrics,
             access,
             peer_tls,
@@ -290,44 +287,13 @@ impl Node {
     pub fn take_part(&self, starting: Starting) -> JoinHandle<anyhow::Error> {
         let early = Arc::clone(&self.consensus);
         let (identity, member) = (self.identity.clone(), self.member.clone());
-        tokio::spawn(async move {
-            let Starting { boots, raft } = starting;
-            let consensus = match raft.await {
-                Ok(Ok(consensus)) => consensus,
-                Ok(Err(error)) => return raft_files::cannot_take_part(error, &identity.name),
-                Err(error) => return error.into(),
-            };
-            early.started(Arc::clone(&consensus));
-            let start = boots.start().clone();
-            if let Err(barred) = consensus.check_in(&start).await {
-                return barred.into();
-            }
-            let founding_and_announcing = async {
-                if let Origin::Founder(founding) = identity.origin {
-                    while let Err(error) = found(&consensus, &founding, &member).await {
-                        info!(%error, "the cluster is not founded yet");
-                        tokio::time::sleep(ANNOUNCE_RETRY).await;
-                    }
-                }
-                announce(&consensus, identity.node, &member, boots).await
-            };
-            tokio::select! {
-                error = founding_and_announcing => error,
-                barred = consensus.expelled(&start) => barred.into(),
-            }
-        })
+        tokio::spawn(taking_part::run(starting, early, identity, member))
     }
 
-    /// The counters of requests, for the layers of the listeners.
+    /// The counters of requests and connections, for the listeners.
     #[must_use]
-    pub fn request_times(&self) -> RequestTimes {
-        self.metrics.requests.clone()
-    }
-
-    /// The counters of connections, for the listeners.
-    #[must_use]
-    pub fn connection_counts(&self) -> ConnectionCounts {
-        self.metrics.connections.clone()
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
     }
 
     /// TLS of the peer port.
@@ -357,104 +323,11 @@ impl Node {
         }
     }
 
-    /// Closes the blob store.
+    /// Saves the traffic history, and closes the blob store.
     pub async fn close(self) -> anyhow::Result<()> {
+        self.admin.save_history().await;
         let store = self.store;
         tokio::task::spawn_blocking(move || store.close()).await?;
         Ok(())
     }
-}
-
-/// Founds the cluster, with the access rules and the join token with which it begins. Changes
-/// nothing if that was done at an earlier start.
-async fn found(
-    consensus: &RaftConsensus,
-    founding: &Founding,
-    member: &Member,
-) -> Result<(), Error> {
-    let Founding {
-        settings,
-        access,
-        join_token,
-    } = founding;
-    consensus
-        .init_cluster(settings.clone(), access.clone(), member.clone())
-        .await?;
-    let now = unix_now();
-    let valid = join_token.iter().filter(|token| token.expires_at > now);
-    for token in valid.cloned() {
-        let name = token_name(&token.key);
-        let create = Command::CreateJoinToken { name, token, now };
-        consensus.propose(create).await?;
-    }
-    Ok(())
-}
-
-/// This node's row of the node table.
-fn member(config: &Config) -> Member {
-    let node = &config.node;
-    let Addresses {
-        client,
-        peer,
-        admin,
-    } = config.addresses();
-    Member {
-        name: node.name.clone(),
-        zone: node.zone.clone(),
-        host: node.host.clone(),
-        weight: node.weight,
-        peer_address: peer,
-        client_address: client,
-        admin_address: admin,
-        status: MemberStatus::Joining,
-        boot: 0,
-    }
-}
-
-/// Announces this start and this node's addresses to the cluster. Returns only if
-/// that is refused: the node may not take part.
-async fn announce(
-    consensus: &RaftConsensus,
-    me: NodeId,
-    member: &Member,
-    mut boots: Boots,
-) -> anyhow::Error {
-    let command = Command::Announce {
-        id: me,
-        peer_address: member.peer_address.clone(),
-        client_address: member.client_address.clone(),
-        admin_address: member.admin_address.clone(),
-        boot: boots.start().boot,
-        known_boots: boots.start().known_boots.clone(),
-    };
-    // Not after a barrier: where the leader does not know this node's address
-    // yet, nothing new is applied here before it has been told.
-    let refusal = loop {
-        match consensus.propose(command.clone()).await {
-            Ok(Response::Done { .. }) => break None,
-            Ok(Response::Refused { reason }) => break Some(reason),
-            Err(error) => info!(%error, "the cluster does not know of this start yet"),
-        }
-        tokio::time::sleep(ANNOUNCE_RETRY).await;
-    };
-    if let Some(why) = refusal {
-        if consensus.state().borrow().removed.contains(&me) {
-            return Barred::Removed { node: me }.into();
-        }
-        return Barred::Outdated { node: me, why }.into();
-    }
-    info!("the cluster knows of this start and this node's addresses");
-    if let Some(known) = consensus.state().borrow().members.get(&me)
-        && (known.zone != member.zone || known.host != member.host || known.weight != member.weight)
-    {
-        warn!(
-            "zone, host or weight in weir.toml differ from the node table, which takes precedence"
-        );
-    }
-    // Without this mark the node only keeps more of its older starts in memory.
-    let marked = tokio::task::spawn_blocking(move || boots.announced()).await;
-    if let Ok(Err(error)) = marked {
-        warn!(%error, "cannot record that the cluster knows of this start");
-    }
-    std::future::pending().await
 }

@@ -11,6 +11,7 @@
 //!   state/      applied state; can be rebuilt from raft/
 //!   blobs/      segments, files, index
 //!   removed/    which refs were removed, and why; may be deleted
+//!   history/    traffic for the dashboard; may be deleted
 //!   left/       what the node knew of clusters that were lost; may be deleted
 //! ```
 //!
@@ -53,6 +54,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 const BLOBS: &str = "blobs";
 /// Folder of the log of removed refs.
 pub const REMOVED: &str = "removed";
+/// Folder of the traffic history.
+pub const HISTORY: &str = "history";
 /// Folder with what a node knew of clusters that it has left.
 const LEFT: &str = "left";
 
@@ -222,7 +225,15 @@ impl DataDir {
         fs::create_dir_all(&aside).map_err(|source| failed(&aside, source))?;
         // The identity last: until then this can be done again.
         let boots = boots::BOOTS_FILE;
-        for name in ["raft", "state", REMOVED, boots, CA_FILE, IDENTITY_FILE] {
+        for name in [
+            "raft",
+            "state",
+            REMOVED,
+            HISTORY,
+            boots,
+            CA_FILE,
+            IDENTITY_FILE,
+        ] {
             let file = path.join(name);
             match fs::rename(&file, aside.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

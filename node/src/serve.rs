@@ -51,18 +51,18 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     // Peers first: this node may have to take part in an election before it
     // can serve anybody.
-    let counted = |callers| RequestLayer::new(node.request_times(), callers);
+    let counted = |callers| RequestLayer::new(node.metrics(), callers);
     let others = counted(Callers::Others);
     let everybody = AccessSource::fixed(Access::default());
     let access = node.access();
     let [peer, admin] = [listeners.peer, listeners.admin]
-        .map(|listener| listener.counted(node.connection_counts()));
+        .map(|listener| listener.counted(node.metrics().connections.clone()));
     let peer = peer.between_nodes(node.peer_tls());
     let peer = peer.serve(others.layer(routes.peer), everybody);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
     let service = counted(Callers::Clients).layer(routes.client);
     let clients = listeners.clients.into_iter().map(|listener| {
-        let listener = listener.counted(node.connection_counts());
+        let listener = listener.counted(node.metrics().connections.clone());
         listener.serve(service.clone(), access.clone())
     });
     let clients: Vec<_> = clients.collect();

@@ -57,7 +57,7 @@ pub fn by(settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 's
         let endpoint = settings(&address);
         async move {
             let opened = endpoint?.connect().await;
-            opened.map(channel).map_err(|error| chain(&error))
+            opened.map(channel).map_err(|error| root_cause(&error))
         }
         .boxed()
     })
@@ -65,7 +65,7 @@ pub fn by(settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 's
 
 /// Transport settings of connections between nodes.
 pub fn endpoint(url: &str) -> Result<Endpoint, String> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| chain(&error))?;
+    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| root_cause(&error))?;
     Ok(endpoint
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_DEADLINE)
@@ -77,15 +77,12 @@ pub fn endpoint(url: &str) -> Result<Endpoint, String> {
         .keep_alive_while_idle(true))
 }
 
-/// Text of a transport error with its sources, the last of which says most.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text = format!("{text}: {error}");
-        source = error.source();
+/// Text of the last source of a transport error. The others say nothing to an operator.
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
     }
-    text
+    error.to_string()
 }
 
 #[cfg(test)]

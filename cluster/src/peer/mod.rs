@@ -26,12 +26,14 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 pub mod trace_context;
+mod traffic;
 
 pub(crate) use codec::check_in::{check_in_answer, check_in_message};
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
 pub use repair_service::Offered;
 pub use report::{CertificateReport, RepairReport, Report, ScrubReport, Usage, VolumeState};
+pub use traffic::Traffic;
 
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Traffic;
 use crate::state::ClusterVersion;
 
 /// Status report of a node.
@@ -30,6 +31,8 @@ pub struct Report {
     pub newest_version: ClusterVersion,
     pub repair: RepairReport,
     pub scrub: ScrubReport,
+    /// Of clients, since the start.
+    pub traffic: Traffic,
     /// None if clients connect without TLS.
     pub certificate: Option<CertificateReport>,
 }

@@ -1,6 +1,9 @@
 //! Retention on request of an operator: to have refs kept at once, and to try out rules.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use tokio::sync::watch;
 
@@ -9,7 +12,7 @@ use super::{
     judge::Judge,
     pass::{Pass, closure},
     rules::{Kept, Rules},
-    stores::{Found, Stores},
+    stores::{Found, Stores, further_holders},
     survey::Survey,
 };
 use crate::{
@@ -25,6 +28,15 @@ use crate::{
 #[derive(Clone)]
 pub struct Keeper {
     stores: Arc<Stores>,
+}
+
+/// The answer of one node about its copy of a blob.
+#[derive(Debug)]
+pub struct Holding {
+    pub node: NodeId,
+    pub is_owner: bool,
+    /// Time since the last use of the copy; none if the node lacks it.
+    pub idle_seconds: Result<Option<u32>, Error>,
 }
 
 impl Keeper {
@@ -100,6 +112,24 @@ impl Keeper {
             true => Ok(Box::pin(futures::stream::empty())),
             false => self.stores.open(blob).await,
         }
+    }
+
+    /// Asks for a blob without using it: the answers of its owners, and of others that hold it.
+    pub async fn locate(&self, blob: Digest) -> Vec<Holding> {
+        let view = self.stores.view.borrow().clone();
+        let nodes = BTreeSet::from_iter(view.live_owners(blob).chain(further_holders(&view, blob)));
+        let view = &view;
+        let asking = nodes.into_iter().map(|node| async move {
+            let idle = self.stores.idle(view, node, &[blob]).await;
+            Holding {
+                node,
+                is_owner: view.owns(node, blob),
+                idle_seconds: idle.map(|mut idle| idle.pop().flatten()),
+            }
+        });
+        let mut holdings = futures::future::join_all(asking).await;
+        holdings.retain(|it| it.is_owner || matches!(it.idle_seconds, Ok(Some(_))));
+        holdings
     }
 
     /// Judges a page of refs, as [`Consensus::applied_refs`] gives it.

@@ -58,7 +58,10 @@ use tokio::{
     task::AbortHandle,
 };
 
-pub use self::{keeper::Keeper, source::RulesSource};
+pub use self::{
+    keeper::{Holding, Keeper},
+    source::RulesSource,
+};
 use crate::{
     Digest, NodeId, blob::Inventory, peer::Peers, placement::view::View, raft::Consensus,
     state::RefKey,

@@ -116,7 +116,7 @@ impl Stores {
     }
 
     /// Asks a node for the idle time of blobs, at the epoch of this view.
-    async fn idle(
+    pub(super) async fn idle(
         &self,
         view: &View,
         node: NodeId,
@@ -328,7 +328,7 @@ fn questions(
 }
 
 /// Members that may hold a blob beside its owners.
-fn further_holders(view: &View, blob: Digest) -> Vec<NodeId> {
+pub(super) fn further_holders(view: &View, blob: Digest) -> Vec<NodeId> {
     let holders = view.holders(blob);
     [holders.former, holders.stand_ins].concat()
 }

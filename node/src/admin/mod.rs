@@ -1,4 +1,4 @@
-//! The admin listener: status, metrics, health, and every change that an
+//! The admin listener: dashboard, status, metrics, health, and every change that an
 //! operator makes.
 //!
 //! Whoever reaches it may change the cluster, so it listens on loopback unless
@@ -13,7 +13,9 @@
 
 mod change_settings;
 mod copies;
+mod dashboard;
 mod degraded;
+mod history;
 mod join_tokens;
 mod member_reports;
 mod members;
@@ -25,8 +27,10 @@ mod restore;
 mod results;
 mod retention;
 mod scrub;
+mod search;
 mod service;
 mod status;
+mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upgrade;
@@ -41,7 +45,7 @@ use axum::{
     extract::{Request, State},
     http::StatusCode,
     middleware::{self, Next},
-    response::Response as AxumResponse,
+    response::{IntoResponse, Response as AxumResponse},
     routing::get,
 };
 use parking_lot::Mutex;
@@ -49,6 +53,7 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 use weir_cluster::{
     ClusterId, NodeId,
+    journal::disk::Disk,
     peer::{
         Peers,
         server::{ReportSource, ScrubTrigger},
@@ -59,20 +64,26 @@ use weir_cluster::{
 };
 use weir_proto::cluster::admin_server::AdminServer;
 
-use self::{degraded::Tracker, member_reports::MemberReports, service::AdminService};
+use self::{
+    degraded::Tracker,
+    history::{History, Period},
+    member_reports::MemberReports,
+    service::AdminService,
+};
 use crate::{
-    access::{Denied, Right},
-    listen::caller::Connection,
-    readiness::Readiness,
-    removals::RemovalLog,
-    service::result_finder::ResultFinder,
-    status::ClusterStatus,
-    telemetry::metrics::Metrics,
+    access::Right, http::refusal::Refusal, listen::caller::Connection, readiness::Readiness,
+    removals::RemovalLog, service::result_finder::ResultFinder, status::ClusterStatus,
+    telemetry::metrics::Metrics, tls::unix_now,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
 /// known to this precision.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for each member of a large cluster, so that a node's idle traffic does not grow.
+const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
+
+/// Most traffic history that a crash costs.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Dependencies of the admin listener.
 pub struct AdminParts {
@@ -84,6 +95,8 @@ pub struct AdminParts {
     /// Has refs kept that are pinned.
     pub keeper: Keeper,
     pub removal_log: RemovalLog,
+    /// Keeps the traffic history through restarts.
+    pub history_folder: Arc<dyn Disk>,
     /// Finds the results of the action cache.
     pub(crate) results: ResultFinder,
     /// Makes this node's own report.
@@ -100,6 +113,8 @@ pub struct AdminParts {
 pub struct Admin {
     parts: AdminParts,
     tracker: Tracker,
+    // A blocking mutex: never held across an await.
+    history: Mutex<History>,
     // A blocking mutex: held to take or put a pointer, never across an await.
     last: Mutex<Option<Arc<MemberReports>>>,
 }
@@ -110,6 +125,7 @@ impl Admin {
     #[must_use]
     pub fn start(parts: AdminParts) -> Arc<Self> {
         let this = Arc::new(Self {
+            history: Mutex::new(History::load(&*parts.history_folder)),
             parts,
             tracker: Tracker::default(),
             last: Mutex::new(None),
@@ -119,14 +135,15 @@ impl Admin {
     }
 
     /// Routes of the gRPC service and, over HTTP, of `/healthz` (the process
-    /// lives), `/readyz` (it can answer reads), `/status`, and `/metrics` for
-    /// Prometheus.
+    /// lives), `/readyz` (it can answer reads), the dashboard, `/status`, and
+    /// `/metrics` for Prometheus.
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = Router::new()
             .route("/status", get(status_page))
             .route("/metrics", get(metrics_page))
             .route_layer(middleware::from_fn(check_pull))
+            .merge(dashboard::routes())
             .route("/healthz", get(|| async { "ok\n" }))
             .route("/readyz", get(ready))
             .with_state(Arc::clone(self));
@@ -138,7 +155,24 @@ impl Admin {
     pub async fn status(&self) -> ClusterStatus {
         let reports = self.poll_members().await;
         let promises = self.promises(&reports);
-        status::document(&self.parts, &reports, promises)
+        let last_hour = self.history.lock().total(Period::Hour, unix_now());
+        status::document(&self.parts, &reports, promises, last_hour)
+    }
+
+    /// Writes the traffic history to disk. A failure costs nothing but a part of the charts.
+    pub async fn save_history(&self) {
+        let (history, folder) = (
+            self.history.lock().clone(),
+            Arc::clone(&self.parts.history_folder),
+        );
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || history.save(&*folder)).await {
+            tracing::debug!(%error, "the traffic history is not saved");
+        }
+    }
+
+    async fn metrics_text(&self) -> String {
+        let (parts, reports) = (&self.parts, self.last_reports().await);
+        metrics::text(parts.me, &parts.metrics, &(parts.report)(), &reports)
     }
 
     /// Asks every member for its report, and keeps the answers.
@@ -170,30 +204,32 @@ impl Admin {
 }
 
 async fn poll_in_background(admin: Weak<Admin>) {
-    loop {
-        match admin.upgrade() {
-            Some(admin) => _ = admin.poll_members().await,
-            None => return,
+    let (started, mut saved) = (Instant::now(), Instant::now());
+    while let Some(admin) = admin.upgrade() {
+        let reports = admin.poll_members().await;
+        let (now, watched) = (unix_now(), started.elapsed().as_secs());
+        for (node, report) in reports.answers() {
+            admin.history.lock().record(now, watched, node, report);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if saved.elapsed() >= SAVE_INTERVAL {
+            saved = Instant::now();
+            // A disk that hangs must not end the polls.
+            let admin = Arc::clone(&admin);
+            tokio::spawn(async move { admin.save_history().await });
+        }
+        drop(admin);
+        let members = reports.members().len() as u32;
+        tokio::time::sleep(POLL_INTERVAL.max(POLL_INTERVAL_EACH * members)).await;
     }
 }
 
-/// Lets those pass who may look at the cluster.
-async fn check_pull(request: Request, next: Next) -> Result<AxumResponse, (StatusCode, String)> {
+/// Lets those pass who may look at the cluster. A browser asks others for a token.
+async fn check_pull(request: Request, next: Next) -> AxumResponse {
     let connection = request.extensions().get::<Connection>();
-    let checked = connection.map(|connection| connection.check_operator(Right::Pull));
-    match checked {
-        Some(Ok(())) => Ok(next.run(request).await),
-        Some(Err(denied)) => {
-            let code = match denied {
-                Denied::NoRules => StatusCode::SERVICE_UNAVAILABLE,
-                Denied::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-                Denied::Forbidden(_) | Denied::Insecure => StatusCode::FORBIDDEN,
-            };
-            Err((code, format!("{denied}\n")))
-        }
-        None => Err((StatusCode::INTERNAL_SERVER_ERROR, String::new())),
+    match connection.map(|connection| connection.check_operator(Right::Pull)) {
+        Some(Ok(())) => next.run(request).await,
+        Some(Err(denied)) => Refusal::from(denied).into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
@@ -211,8 +247,6 @@ async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatu
 async fn metrics_page(
     State(admin): State<Arc<Admin>>,
 ) -> ([(&'static str, &'static str); 1], String) {
-    let reports = admin.last_reports().await;
-    let parts = &admin.parts;
-    let text = metrics::text(parts.me, &parts.metrics, &(parts.report)(), &reports);
+    let text = admin.metrics_text().await;
     ([("content-type", metrics::CONTENT_TYPE)], text)
 }

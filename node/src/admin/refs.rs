@@ -24,7 +24,7 @@ use super::Admin;
 use crate::{grpc, tls::unix_now};
 
 /// Refs that are read at once.
-const PAGE_REFS: usize = 2_000;
+pub(super) const PAGE_REFS: usize = 2_000;
 
 /// Refs in one proposal: with the longest keys 2 MiB.
 const REFS_AT_ONCE: usize = 128;
@@ -166,8 +166,17 @@ impl Admin {
     /// The refs that were removed, as far as this node remembers, and are not there again. Only
     /// what the filter says of names counts.
     pub(super) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
-        let (log, filter) = (self.parts.removal_log.clone(), Filter::new(filter));
-        let reading = move || log.find(|key| filter.fits_key(key));
+        let filter = Filter::new(filter);
+        self.removed_where(move |key| filter.fits_key(key)).await
+    }
+
+    /// The same for any condition.
+    pub(super) async fn removed_where(
+        &self,
+        fits: impl Fn(&RefKey) -> bool + Send + 'static,
+    ) -> Result<Vec<RemovedRef>, Status> {
+        let log = self.parts.removal_log.clone();
+        let reading = move || log.find(fits);
         let read = tokio::task::spawn_blocking(reading).await;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
@@ -260,7 +269,7 @@ impl Admin {
     }
 
     /// The names of the rules that keep each ref of a page.
-    async fn kept_by(
+    pub(super) async fn kept_by(
         &self,
         page: &[(RefKey, Ref)],
     ) -> Result<HashMap<RefKey, Vec<String>>, Status> {
@@ -282,7 +291,7 @@ impl Admin {
     }
 }
 
-fn row(key: RefKey, found: Ref) -> RefRow {
+pub(super) fn row(key: RefKey, found: Ref) -> RefRow {
     let without = found.without.names();
     let Ref { value, pin, .. } = found;
     let kind = match key.kind {

@@ -131,7 +131,7 @@ impl Admin {
         (events, results.find(instance, action).await)
     }
 
-    fn name_of(&self, node: NodeId) -> String {
+    pub(super) fn name_of(&self, node: NodeId) -> String {
         let state = self.parts.consensus.state().borrow().clone();
         let member = state.members.get(&node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())

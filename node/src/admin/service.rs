@@ -2,19 +2,19 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use futures::{Stream, TryStreamExt, future::ready, stream};
+use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
 use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use weir_cluster::state::Pin as RefPin;
 use weir_proto::cluster::{
-    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, DrainRequest,
-    ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
-    GetRetentionRequest, PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest,
-    PlanRetentionResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow, RelabelRequest,
-    RemoveRequest, RemovedRef, RestoreRefsResponse, ResultFilter, ResultRow, Rules,
-    ScrubNodesRequest, SettleRequest, StatusRequest, StatusResponse,
-    admin_server::Admin as AdminApi,
+    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest,
+    DiagnosticsResponse, DrainRequest, ExplainResultRequest, ExplainResultResponse,
+    FinalizeRequest, GetAccessRequest, GetRetentionRequest, PinRefsRequest, PlanRequest,
+    PlanResponse, PlanRetentionRequest, PlanRetentionResponse, ReadBlobsRequest, ReadBlobsResponse,
+    RefFilter, RefRow, RelabelRequest, RemoveRequest, RemovedRef, RequestFilter, RequestRow,
+    RestoreRefsResponse, ResultFilter, ResultRow, Rules, ScrubNodesRequest, SettleRequest,
+    StatusRequest, StatusResponse, admin_server::Admin as AdminApi,
 };
 
 use super::{Admin, refs::Action};
@@ -61,6 +61,31 @@ impl AdminApi for AdminService {
         let json = json(&self.admin.status().await)?;
         let client_ca = self.admin.parts.client_ca.clone();
         Ok(Response::new(StatusResponse { json, client_ca }))
+    }
+
+    async fn diagnostics(
+        &self,
+        request: Request<DiagnosticsRequest>,
+    ) -> Result<Response<DiagnosticsResponse>, Status> {
+        operator(&request, Right::Admin)?;
+        let state = self.admin.parts.consensus.state().borrow().clone();
+        Ok(Response::new(DiagnosticsResponse {
+            metrics: self.admin.metrics_text().await,
+            access_rules: state.access.text.clone(),
+            retention_rules: state.retention.rules.text.clone(),
+        }))
+    }
+
+    type TailStream = Pin<Box<dyn Stream<Item = Result<RequestRow, Status>> + Send>>;
+
+    async fn tail(
+        &self,
+        request: Request<RequestFilter>,
+    ) -> Result<Response<Self::TailStream>, Status> {
+        operator(&request, Right::Admin)?;
+        Ok(Response::new(Box::pin(
+            self.admin.tail(request.into_inner()).map(Ok),
+        )))
     }
 
     async fn create_join_token(
@@ -270,7 +295,8 @@ impl AdminApi for AdminService {
         &self,
         request: Request<PlanRetentionRequest>,
     ) -> Result<Response<Self::PlanRetentionStream>, Status> {
-        operator(&request, Right::Pull)?;
+        // What rules of one's choice match tells the names of refs in every instance.
+        operator(&request, Right::Admin)?;
         let planned = self.admin.plan_retention(&request.get_ref().rules).await?;
         Ok(Response::new(planned))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use weir_cluster::{
     NodeId,
-    peer::{RepairReport, Report, ScrubReport, VolumeState},
+    peer::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
     placement::{
         Placement,
         failure_impact::{impact_by_node, impact_by_zone},
@@ -23,6 +23,7 @@ pub(super) fn document(
     parts: &AdminParts,
     reports: &MemberReports,
     promises: Vec<DegradedPromise>,
+    last_hour: Traffic,
 ) -> ClusterStatus {
     let view = &reports.view;
     let settings = &view.state().settings;
@@ -63,6 +64,7 @@ pub(super) fn document(
         eta_seconds: left.seconds(),
         zones,
         singles,
+        last_hour,
         settings: settings_of(settings),
         retention: reports.view.state().retention.usage.clone(),
         copies: copies::by_slot(reports),

@@ -95,6 +95,7 @@ impl Cluster {
             peers: Arc::new(peers.clone()),
             report: Arc::new(move || reporting.lock().unwrap().clone()),
             scrub: Arc::new(|| {}),
+            history_folder: Arc::new(weir_cluster::testing::SimDisk::new()),
             metrics: Metrics::default(),
             client_ca: String::new(),
         });

@@ -12,8 +12,9 @@ use super::{
     admin_client::{self, Client},
     block_on, say,
     terminal::note,
-    times::{moment, time_text},
+    times::moment,
 };
+use crate::status::time_text;
 
 /// Look into the action cache, and remove results from it
 ///

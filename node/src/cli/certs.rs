@@ -63,7 +63,11 @@ enum CertsCommand {
         name: String,
     },
     /// List certificates with their expiry
-    Show,
+    Show {
+        /// Print one JSON document
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 #[derive(Args)]
@@ -110,7 +114,7 @@ impl Certs {
             CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
             CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
             CertsCommand::Revoke { name } => self.revoke(name)?,
-            CertsCommand::Show => self.show()?,
+            CertsCommand::Show { json } => self.show(*json)?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -187,7 +191,7 @@ impl Certs {
         Ok(())
     }
 
-    fn show(&self) -> anyhow::Result<()> {
+    fn show(&self, json: bool) -> anyhow::Result<()> {
         let dir = &self.dir;
         let entries = dir.read_dir();
         let entries = entries.with_context(|| format!("cannot read {}", dir.display()))?;
@@ -196,8 +200,12 @@ impl Certs {
             .collect::<Result<_, _>>()?;
         files.retain(|file| !authority::is_record(file));
         files.sort();
-        let rows = files.iter().filter_map(|file| row(file)).collect();
-        say(table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows).trim_end());
+        let listed: Vec<_> = files.iter().filter_map(|file| Listed::read(file)).collect();
+        let rows = listed.iter().map(Listed::row).collect();
+        match json {
+            true => say(serde_json::to_string_pretty(&listed)?),
+            false => say(table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows).trim_end()),
+        }
         Ok(())
     }
 }
@@ -219,19 +227,36 @@ fn absolute(path: &Path) -> anyhow::Result<String> {
     Ok(std::path::absolute(path)?.display().to_string())
 }
 
-/// A row for a file that begins with a certificate.
-fn row(file: &Path) -> Option<[String; 3]> {
-    let text = std::fs::read(file).ok()?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;
-    let names = CertificateNames::of(&pem.contents);
-    let expiry = match seconds_until(certificate_expiry(&pem.contents).ok()?) {
-        0 => "has expired".to_owned(),
-        seconds => format!("in {}", duration_text(seconds)),
-    };
-    let all = match names.alternative.is_empty() {
-        true => names.common.unwrap_or_default(),
-        false => names.alternative.join(", "),
-    };
-    let file = file.file_name()?.to_string_lossy().into_owned();
-    Some([file, all, expiry])
+/// A certificate, as it is listed.
+#[derive(serde::Serialize)]
+struct Listed {
+    file: String,
+    names: Vec<String>,
+    /// Unix second.
+    expires_at: u64,
+}
+
+impl Listed {
+    /// None unless the file begins with a certificate.
+    fn read(file: &Path) -> Option<Self> {
+        let text = std::fs::read(file).ok()?;
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;
+        let names = CertificateNames::of(&pem.contents);
+        Some(Self {
+            file: file.file_name()?.to_string_lossy().into_owned(),
+            names: match names.alternative.is_empty() {
+                true => Vec::from_iter(names.common),
+                false => names.alternative,
+            },
+            expires_at: certificate_expiry(&pem.contents).ok()?,
+        })
+    }
+
+    fn row(&self) -> [String; 3] {
+        let expiry = match seconds_until(self.expires_at) {
+            0 => "has expired".to_owned(),
+            seconds => format!("in {}", duration_text(seconds)),
+        };
+        [self.file.clone(), self.names.join(", "), expiry]
+    }
 }

@@ -11,8 +11,8 @@ use jsonwebtoken::dangerous::insecure_decode_claims;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{say, times::time_text};
-use crate::tls::authority::read;
+use super::say;
+use crate::{status::time_text, tls::authority::read};
 
 /// Give a token to Bazel or buildbox-casd
 ///

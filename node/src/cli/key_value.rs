@@ -11,11 +11,10 @@ use super::{
     action_cache::{each_result, purge},
     admin_client::{self, Client},
     block_on, say,
-    times::time_text,
 };
 use crate::{
     access::SPACES,
-    status::{bytes_text, table},
+    status::{bytes_text, table, time_text},
 };
 
 /// Look at the spaces of the key-value cache, and clear them

@@ -2,7 +2,7 @@
 //!
 //! Commands write their result to standard output, and progress and errors to
 //! standard error. The exit status is 0 on success, 1 on failure and 2 for wrong
-//! arguments; `weir fsck` has one more.
+//! arguments; `weir fsck` and `weir status --check` have more.
 
 mod access;
 mod action_cache;
@@ -22,6 +22,7 @@ mod import;
 mod init;
 mod join;
 mod key_value;
+mod manuals;
 mod node;
 mod plan;
 mod ready;
@@ -32,6 +33,8 @@ mod scrub;
 mod serve;
 mod settings;
 mod status;
+mod support;
+mod tail;
 mod terminal;
 mod times;
 mod token;
@@ -65,6 +68,7 @@ enum Command {
     Join(join::Join),
     Token(token::Token),
     Status(status::Status),
+    Tail(tail::Tail),
     Ready(ready::Ready),
     Node(node::Node),
     Plan(plan::Plan),
@@ -85,6 +89,9 @@ enum Command {
     CheckConfig(check_config::CheckConfig),
     Certs(certs::Certs),
     Fsck(fsck::Fsck),
+    Support(support::Support),
+    Completions(manuals::Completions),
+    Man(manuals::Man),
 }
 
 /// Arguments of commands that read a configuration file.
@@ -150,6 +157,7 @@ pub fn main() -> ExitCode {
         Command::Join(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Status(command) => command.run(),
+        Command::Tail(command) => command.run(),
         Command::Ready(command) => command.run(),
         Command::Node(command) => command.run(),
         Command::Plan(command) => command.run(),
@@ -170,6 +178,9 @@ pub fn main() -> ExitCode {
         Command::CheckConfig(command) => command.run(),
         Command::Certs(command) => command.run(),
         Command::Fsck(command) => command.run(),
+        Command::Support(command) => command.run(),
+        Command::Completions(command) => command.run(),
+        Command::Man(command) => command.run(),
     };
     match outcome {
         Ok(code) => code,

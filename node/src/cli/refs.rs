@@ -13,8 +13,9 @@ use weir_proto::cluster::{Pin, PinRefsRequest, RefFilter, RefRow, RemovedRef};
 use super::{
     NodeArgs, admin_client, block_on, export, rules_file, say,
     terminal::note,
-    times::{end, moment, time_text},
+    times::{end, moment},
 };
+use crate::status::time_text;
 
 /// List, pin and remove refs: what artifacts, sources and other results are found by
 ///

@@ -5,12 +5,14 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::{NodeArgs, admin_client, block_on, say};
+use crate::status::Health;
 
 /// Show the nodes, the leader, and promises that are weaker than configured
 ///
 /// Examples:
 ///   weir status
 ///   weir status --node http://cache-2:8982 --json
+///   weir status --check || echo "look at the cache"
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Status {
@@ -19,6 +21,9 @@ pub(super) struct Status {
     /// Print one JSON document
     #[arg(long)]
     json: bool,
+    /// Exit with 3 if the cluster is degraded, and with 4 if it is unavailable (1: no answer)
+    #[arg(long)]
+    check: bool,
 }
 
 impl Status {
@@ -29,6 +34,10 @@ impl Status {
         } else {
             say(status.to_text().trim_end());
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(match status.health() {
+            Health::Degraded if self.check => ExitCode::from(3),
+            Health::Unavailable if self.check => ExitCode::from(4),
+            _ => ExitCode::SUCCESS,
+        })
     }
 }

@@ -39,16 +39,10 @@ fn unix(time: OffsetDateTime) -> Result<u64, String> {
     Ok(time.unix_timestamp().try_into().unwrap_or(0))
 }
 
-/// A Unix second as RFC 3339 has it.
-pub(super) fn time_text(unix_second: u64) -> String {
-    let time = i64::try_from(unix_second).map(OffsetDateTime::from_unix_timestamp);
-    let text = time.ok().and_then(|time| time.ok()?.format(&Rfc3339).ok());
-    text.unwrap_or_else(|| unix_second.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::time_text;
 
     #[test]
     fn times_are_read_as_people_write_them() {

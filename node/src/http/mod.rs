@@ -22,7 +22,7 @@
 mod blobs;
 mod coding;
 mod pages;
-mod refusal;
+pub(crate) mod refusal;
 mod results;
 mod target;
 mod upload_body;

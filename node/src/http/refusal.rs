@@ -23,7 +23,7 @@ use crate::{
 
 /// An answer that says why nothing is given or stored.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     status: StatusCode,
     text: String,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -82,7 +82,7 @@ impl Refusal {
         &self.text
     }
 
-    pub(super) fn into_response(self) -> Response<Body> {
+    pub(crate) fn into_response(self) -> Response<Body> {
         let text = format!("{}\n", self.text);
         let mut response = whole(self.status, "text/plain; charset=utf-8", text);
         for (name, value) in self.headers {

@@ -1,7 +1,12 @@
 //! Callers: the connection that a request came by, the identity behind it, and the
 //! instance that it names.
 
-use std::{fmt, net::SocketAddr, time::Duration};
+use std::{
+    fmt,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use weir_cluster::{DigestFunction, Keyspace};
 
@@ -28,6 +33,8 @@ pub(crate) struct Connection {
     pub(crate) is_tls: bool,
     /// The rules for this request; none if this node has none that it can read.
     pub(crate) access: Option<AppliedAccess>,
+    /// Receives the instance that the request names, while somebody runs `weir tail`.
+    pub(crate) named_instance: Option<Arc<OnceLock<String>>>,
 }
 
 /// The sender of a call, within the instance that the call names. The functions of
@@ -87,6 +94,9 @@ impl Connection {
 
     /// The same for an instance name that was checked already.
     pub(crate) fn within(&self, scope: InstanceScope) -> Caller {
+        if let Some(named) = &self.named_instance {
+            named.get_or_init(|| scope.name().to_owned());
+        }
         Caller {
             connection: self.clone(),
             scope,
@@ -200,6 +210,7 @@ mod tests {
             is_secure: false,
             is_tls: false,
             access: None,
+            named_instance: None,
         };
         let caller = connection.caller("main").unwrap();
         assert_eq!(caller.to_string(), "anonymous@192.0.2.7:41234/main");

@@ -173,6 +173,7 @@ impl Greeting {
             is_secure: false,
             is_tls: false,
             access: None,
+            named_instance: None,
         }
     }
 

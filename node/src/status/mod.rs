@@ -11,7 +11,7 @@ mod text;
 
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
-    peer::{Usage, VolumeState},
+    peer::{Traffic, Usage, VolumeState},
     placement::failure_impact::FailureImpact,
     state::retention::Usage as RetentionUsage,
 };
@@ -19,7 +19,8 @@ use weir_cluster::{
 pub use plan::{Plan, PlanNode};
 pub use promises::{PROMISES, promise_name, promises_text};
 pub use retention::{RetentionPlan, evicted_text, kept_text, usage_text};
-pub use text::{bytes_text, duration_text, share_text, table, used_text};
+pub use summary::Health;
+pub use text::{bytes_text, duration_text, share_text, table, time_text, used_text};
 
 /// The whole status document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +81,9 @@ pub struct ClusterStatus {
     /// What the last retention pass has counted.
     #[serde(default)]
     pub retention: RetentionUsage,
+    /// Traffic of the clients of all nodes.
+    #[serde(default)]
+    pub last_hour: Traffic,
 }
 
 /// Slots (of 16,384) by the copies of their blobs.
@@ -258,6 +262,16 @@ impl NodeStatus {
 }
 
 impl ClusterStatus {
+    /// The sum of a figure over all nodes.
+    pub(crate) fn sum(&self, of: fn(&NodeStatus) -> u64) -> u64 {
+        self.nodes.iter().map(of).sum()
+    }
+
+    /// The least of a figure over the nodes that have it.
+    pub(crate) fn least(&self, of: fn(&NodeStatus) -> Option<u64>) -> Option<u64> {
+        self.nodes.iter().filter_map(of).min()
+    }
+
     /// Finds a member by name or by id.
     #[must_use]
     pub fn node(&self, named: &str) -> Option<&NodeStatus> {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weir_cluster::{peer::Usage, placement::failure_impact::FailureImpact, words::ids::SLOTS};
 
 use super::{ClusterStatus, NodeLoss, NodeStatus, RepairStatus, ZoneLoss};
@@ -191,6 +192,14 @@ pub fn duration_text(seconds: u64) -> String {
         }
     }
     format!("{seconds}s")
+}
+
+/// A Unix second as RFC 3339 has it.
+#[must_use]
+pub fn time_text(unix_second: u64) -> String {
+    let time = i64::try_from(unix_second).map(OffsetDateTime::from_unix_timestamp);
+    let text = time.ok().and_then(|time| time.ok()?.format(&Rfc3339).ok());
+    text.unwrap_or_else(|| unix_second.to_string())
 }
 
 /// A table with aligned columns.

@@ -67,6 +67,11 @@ struct SizeCounts {
 }
 
 impl SizeHistogram {
+    /// Sum of all sizes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.counts.lock().bytes
+    }
+
     pub(super) fn observe(&self, sizes: impl IntoIterator<Item = u64>) {
         let mut new = SizeCounts::default();
         for size in sizes {

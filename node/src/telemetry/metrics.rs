@@ -9,8 +9,10 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
+use weir_cluster::peer::Traffic;
 
 use super::{
+    activity::Activity,
     blob_sizes::BlobSizes,
     request_names::{self, RequestName},
 };
@@ -24,6 +26,7 @@ const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub requests: RequestTimes,
+    pub activity: Activity,
     pub lookups: Lookups,
     pub sizes: BlobSizes,
     /// Uploads and pushes that were answered OK and not kept, as an access rule says.
@@ -32,6 +35,18 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Traffic of clients since the start.
+    pub(crate) fn traffic(&self) -> Traffic {
+        let [hits, misses @ ..] = Lookup::ALL.map(|result| self.lookups.total(result));
+        Traffic {
+            hits,
+            lookups: hits + misses.iter().sum::<u64>(),
+            read_bytes: self.sizes.read.bytes(),
+            written_bytes: self.sizes.written.bytes(),
+            ..self.activity.requests()
+        }
+    }
+
     /// Adds the figures to a page.
     pub(crate) fn register(&self, page: &mut Registry) {
         page.register(
@@ -90,7 +105,11 @@ impl RequestTimes {
 fn labels(name: RequestName, code: &'static str) -> RequestLabels {
     RequestLabels {
         service: name.service,
-        method: name.method,
+        // Each method and code is ten lines, and these have fifty methods.
+        method: match name.service {
+            "Peer" | "Raft" | "Admin" => "all",
+            _ => name.method,
+        },
         code,
     }
 }
@@ -115,6 +134,14 @@ pub enum Lookup {
     Unreachable,
 }
 
+impl Cache {
+    const ALL: [Self; 3] = [Self::Refs, Self::Actions, Self::Values];
+}
+
+impl Lookup {
+    const ALL: [Self; 4] = [Self::Hit, Self::Absent, Self::Incomplete, Self::Unreachable];
+}
+
 /// Number of lookups by outcome. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Lookups(Family<LookupLabels, Counter>);
@@ -128,13 +155,8 @@ struct LookupLabels {
 impl Default for Lookups {
     fn default() -> Self {
         let lookups = Self(Family::default());
-        for result in [
-            Lookup::Hit,
-            Lookup::Absent,
-            Lookup::Incomplete,
-            Lookup::Unreachable,
-        ] {
-            for cache in [Cache::Refs, Cache::Actions, Cache::Values] {
+        for result in Lookup::ALL {
+            for cache in Cache::ALL {
                 drop(lookups.of(cache, result));
             }
         }
@@ -146,6 +168,13 @@ impl Lookups {
     /// Counts a lookup.
     pub fn count(&self, cache: Cache, result: Lookup) {
         self.of(cache, result).inc();
+    }
+
+    fn total(&self, result: Lookup) -> u64 {
+        Cache::ALL
+            .iter()
+            .map(|cache| self.of(*cache, result).get())
+            .sum()
     }
 
     fn of(&self, cache: Cache, result: Lookup) -> impl std::ops::Deref<Target = Counter> {

@@ -4,11 +4,13 @@
 //!   events of `tracing` ─► log      standard error
 //!   spans of `tracing` ──► traces   a collector, by OTLP
 //!   requests, lookups ───► metrics  /metrics, by `admin`
+//!   requests of clients ─► activity the dashboard and `weir tail`
 //! ```
 //!
 //! Spans are at the level DEBUG. Where neither the log nor a collector wants them, one
 //! costs a look at a flag.
 
+pub mod activity;
 mod blob_sizes;
 mod log;
 mod metered_store;

@@ -153,6 +153,8 @@ const OTHER_SERVICES: &[Service] = &[
             "GetAccess",
             "SetAccess",
             "Plan",
+            "Tail",
+            "Diagnostics",
             "Scrub",
         ],
     ),
@@ -200,12 +202,13 @@ pub(super) fn of_grpc_status(value: &[u8]) -> &'static str {
         .unwrap_or(UNKNOWN)
 }
 
-/// The class of an HTTP status.
+/// The class of an HTTP status. A miss is one of its own: it is no error.
 pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
     match status.as_u16() {
         ..200 => "1xx",
         200..300 => "2xx",
         300..400 => "3xx",
+        404 => "404",
         400..500 => "4xx",
         500.. => "5xx",
     }

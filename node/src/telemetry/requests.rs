@@ -19,7 +19,8 @@ use tower::{Layer, Service};
 use tracing::{Span, field::Empty};
 
 use super::{
-    metrics::RequestTimes,
+    activity::{Activity, Observed},
+    metrics::{Metrics, RequestTimes},
     request_names::{self, CANCELLED, RequestName, UNKNOWN},
     traces,
 };
@@ -50,6 +51,7 @@ pub enum Callers {
 #[derive(Clone)]
 pub struct RequestLayer {
     times: RequestTimes,
+    activity: Activity,
     callers: Callers,
 }
 
@@ -62,25 +64,36 @@ pub struct Counted<S> {
 
 impl RequestLayer {
     #[must_use]
-    pub fn new(times: RequestTimes, callers: Callers) -> Self {
-        Self { times, callers }
+    pub fn new(metrics: &Metrics, callers: Callers) -> Self {
+        Self {
+            times: metrics.requests.clone(),
+            activity: metrics.activity.clone(),
+            callers,
+        }
     }
 
     /// Begins to count a request.
-    fn begin(&self, request: &Request<impl Sized>) -> Call {
+    fn begin(&self, request: &mut Request<impl Sized>) -> Call {
         let headers = request.headers();
         let (is_grpc, path) = (is_grpc(headers), request.uri().path());
         let name = match is_grpc {
             true => request_names::of_path(path),
             false => request_names::of_http(request.method(), path),
         };
+        let span = self.span(name, headers);
+        let is_of_client = self.callers == Callers::Clients && name.service != "Health";
+        let mut observed = is_of_client.then(|| self.activity.begin(request));
+        if let Some(observed) = observed.as_mut().filter(|_| !is_grpc) {
+            observed.describe(request.uri().path().as_bytes());
+        }
         Call {
             times: self.times.clone(),
             name,
             is_grpc,
             begun: Instant::now(),
             status: None,
-            span: self.span(name, headers),
+            span,
+            observed,
         }
     }
 
@@ -129,8 +142,8 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let call = self.layer.begin(&request);
+    fn call(&mut self, mut request: Request<Q>) -> Self::Future {
+        let call = self.layer.begin(&mut request);
         let inner = call.span.in_scope(|| self.inner.call(request));
         Answering {
             inner,
@@ -175,6 +188,7 @@ struct Call {
     begun: Instant,
     status: Option<&'static str>,
     span: Span,
+    observed: Option<Observed>,
 }
 
 impl Call {
@@ -188,6 +202,11 @@ impl Call {
     fn trailers(&mut self, trailers: &HeaderMap) {
         if let Some(status) = trailers.get(GRPC_STATUS) {
             self.status = Some(request_names::of_grpc_status(status.as_bytes()));
+            if let Some((observed, message)) =
+                self.observed.as_mut().zip(trailers.get("grpc-message"))
+            {
+                observed.describe(message.as_bytes());
+            }
         }
     }
 }
@@ -195,9 +214,13 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         let status = self.status.unwrap_or(CANCELLED);
-        self.times.record(self.name, status, self.begun.elapsed());
+        let (took, is_fault) = (self.begun.elapsed(), FAULTS.contains(&status));
+        self.times.record(self.name, status, took);
+        if let Some(observed) = self.observed.take() {
+            observed.end(self.name, status, is_fault, took);
+        }
         self.span.record("status", status);
-        if FAULTS.contains(&status) {
+        if is_fault {
             self.span.record("otel.status_code", "error");
         }
     }

@@ -6,7 +6,7 @@ use weir_proto::cluster::{
 };
 
 use crate::{
-    peer::{CertificateReport, RepairReport, Report, ScrubReport, Usage, VolumeState},
+    peer::{CertificateReport, RepairReport, Report, ScrubReport, Traffic, Usage, VolumeState},
     state::ClusterVersion,
 };
 
@@ -60,6 +60,14 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
             damaged: scrub.damaged,
             passes: scrub.passes,
         }),
+        traffic: Some(report_response::Traffic {
+            durations: report.traffic.durations.into(),
+            errors: report.traffic.errors,
+            lookups: report.traffic.lookups,
+            hits: report.traffic.hits,
+            read_bytes: report.traffic.read_bytes,
+            written_bytes: report.traffic.written_bytes,
+        }),
         certificate: report
             .certificate
             .map(|certificate| report_response::Certificate {
@@ -73,6 +81,7 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
     let repair = message.repair.unwrap_or_default();
     let scrub = message.scrub.unwrap_or_default();
     let volume = message.volume.unwrap_or_default();
+    let traffic = message.traffic.unwrap_or_default();
     Report {
         blobs: message.blobs,
         bytes: message.bytes,
@@ -120,6 +129,14 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
             verified_bytes: scrub.verified_bytes,
             damaged: scrub.damaged,
             passes: scrub.passes,
+        },
+        traffic: Traffic {
+            durations: traffic.durations.try_into().unwrap_or_default(),
+            errors: traffic.errors,
+            lookups: traffic.lookups,
+            hits: traffic.hits,
+            read_bytes: traffic.read_bytes,
+            written_bytes: traffic.written_bytes,
         },
         certificate: message.certificate.map(|certificate| CertificateReport {
             expires_at: certificate.expires_at,

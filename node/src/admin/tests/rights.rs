@@ -25,7 +25,7 @@ const SERVICE: &str = "weir.cluster.v1.Admin";
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
 /// Every method and page, with the right that it needs.
-const NEEDED: [(&str, &str); 27] = [
+const NEEDED: [(&str, &str); 31] = [
     ("Status", "pull"),
     ("ListRefs", "pull"),
     ("Plan", "pull"),
@@ -44,11 +44,15 @@ const NEEDED: [(&str, &str); 27] = [
     ("PurgeResults", "admin"),
     ("GetRetention", "pull"),
     ("SetRetention", "admin"),
-    ("PlanRetention", "pull"),
+    ("PlanRetention", "admin"),
     ("GetAccess", "admin"),
     ("SetAccess", "admin"),
     ("Scrub", "admin"),
     ("Finalize", "admin"),
+    ("Tail", "admin"),
+    ("Diagnostics", "admin"),
+    ("/", "pull"),
+    ("/search?q=a", "pull"),
     ("/status", "pull"),
     ("/metrics", "pull"),
     ("/healthz", "nothing"),
@@ -119,6 +123,7 @@ async fn every_method_and_page_needs_its_right() {
                     is_secure,
                     is_tls: is_secure,
                     access: access.now(),
+                    named_instance: None,
                 };
                 let is_local = address.starts_with("127.");
                 let may = rank(right) >= rank(needed) && (is_secure || needed != "admin");
@@ -159,8 +164,9 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
             is_secure: true,
             is_tls: true,
             access: access.now(),
+            named_instance: None,
         };
-        for what in ["ListRefs"] {
+        for what in ["ListRefs", "/search?q=urn"] {
             let answer = cluster
                 .admin
                 .routes()
@@ -173,5 +179,12 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
                 "{what}"
             );
         }
+        let mut rebound = request("/search?q=urn", connection);
+        rebound
+            .headers_mut()
+            .insert("host", "evil.example:8982".parse().unwrap());
+        let answer = cluster.admin.routes().oneshot(rebound).await.unwrap();
+        let body = answer.collect().await.unwrap().to_bytes();
+        assert!(!String::from_utf8_lossy(&body).contains("urn:hidden"));
     }
 }

@@ -21,12 +21,12 @@ pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> Strin
         out,
         "\nBuildStream: paste this into ~/.config/buildstream.conf (any node's URL will do)\n\n\
          {}\n\
-         Other tools: weir client-config bazel --node {}\n\
-         Look again: weir status --node {}\n\
+         Other tools: weir client-config bazel --node {admin}\n\
+         Look again: weir status --node {admin}\n\
+         Dashboard: {admin}\n\
          Stop with Ctrl-C.\n",
         Servers::Whole(Server::plain(first.client_url())).to_buildstream(""),
-        first.admin_url(),
-        first.admin_url()
+        admin = first.admin_url()
     );
     out
 }

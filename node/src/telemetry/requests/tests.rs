@@ -37,7 +37,7 @@ fn grpc_status(code: &str) -> HeaderMap {
 /// Sends one request; returns the series that counted it.
 async fn counted(request: Request<()>, status: Status, client: Client) -> String {
     let metrics = Metrics::default();
-    let layer = RequestLayer::new(metrics.requests.clone(), Callers::Clients);
+    let layer = RequestLayer::new(&metrics, Callers::Clients);
     let service = layer.layer(service_fn(async |_: Request<()>| {
         if let Client::LeavesBefore = client {
             pending::<()>().await;

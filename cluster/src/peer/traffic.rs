@@ -1,0 +1,101 @@
+//! Counters of client traffic, which can be added up over nodes and over time.
+
+use std::{ops::AddAssign, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+/// Requests, lookups and bytes of clients in some time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traffic {
+    /// Requests by duration: see [`Self::bucket`].
+    pub durations: [u64; Self::BUCKETS],
+    /// Requests that failed by a fault of the cluster.
+    pub errors: u64,
+    /// Refs, action results and values that were asked for, and those that were found.
+    pub lookups: u64,
+    pub hits: u64,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+}
+
+impl Traffic {
+    /// Buckets of durations; the last has all from a minute on.
+    pub const BUCKETS: usize = 28;
+
+    /// The first bucket whose bound a duration is below. That of bucket `n` is 2ⁿ µs.
+    #[must_use]
+    pub fn bucket(duration: Duration) -> usize {
+        let bits = u128::BITS - duration.as_micros().leading_zeros();
+        (bits as usize).min(Self::BUCKETS - 1)
+    }
+
+    #[must_use]
+    pub fn requests(&self) -> u64 {
+        self.durations.iter().sum()
+    }
+
+    /// Share of the lookups that were hits, in percent; none without lookups.
+    #[must_use]
+    pub fn hit_percent(&self) -> Option<f64> {
+        (self.lookups > 0).then(|| 100.0 * self.hits as f64 / self.lookups as f64)
+    }
+
+    /// The bound of the bucket that has this percentile of the requests; none without requests.
+    #[must_use]
+    pub fn percentile(&self, percent: u64) -> Option<Duration> {
+        let (rank, mut seen) = ((self.requests() * percent).div_ceil(100).max(1), 0);
+        let bucket = self.durations.iter().position(|count| {
+            seen += count;
+            seen >= rank
+        });
+        bucket.map(|bucket| Duration::from_micros(1 << bucket))
+    }
+
+    /// The growth since an earlier reading; none if a counter has fallen, as after a restart.
+    #[must_use]
+    pub fn since(mut self, mut earlier: Self) -> Option<Self> {
+        for (count, earlier) in self.counters().zip(earlier.counters()) {
+            *count = count.checked_sub(*earlier)?;
+        }
+        Some(self)
+    }
+
+    fn counters(&mut self) -> impl Iterator<Item = &mut u64> {
+        let Self {
+            durations,
+            errors,
+            lookups,
+            hits,
+            read_bytes,
+            written_bytes,
+        } = self;
+        [errors, lookups, hits, read_bytes, written_bytes]
+            .into_iter()
+            .chain(durations)
+    }
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, mut more: Self) {
+        for (count, more) in self.counters().zip(more.counters()) {
+            *count = count.saturating_add(*more);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percentile_is_at_most_twice_the_true_one() {
+        let mut traffic = Traffic::default();
+        assert_eq!(traffic.percentile(99), None);
+        for (micros, count) in [(100, 98), (3_000, 1), (u64::MAX, 1)] {
+            traffic.durations[Traffic::bucket(Duration::from_micros(micros))] += count;
+        }
+        let micros = |percent| traffic.percentile(percent).unwrap().as_micros();
+        assert_eq!([50, 99].map(micros), [128, 4_096]);
+    }
+}

@@ -1,0 +1,131 @@
+//! The dashboard's search page: where something is, who wrote it, why it is gone.
+
+use maud::{Markup, html};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use weir_cluster::{Digest, retention::Holding};
+use weir_proto::cluster::{ExplainResultResponse, RefRow};
+
+use crate::{
+    admin::search::{Findings, Search},
+    status::{bytes_text, duration_text, time_text},
+};
+
+pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
+    html! {
+        h1 { @if search.pinned { "Pins" } @else { "Search" } }
+        form action="search" {
+            input type="search" name="q" value=(search.text) aria-label="What" autofocus
+                placeholder="Element, cache key, or hash of a blob or an action";
+            input name="instance" value=(search.instance) aria-label="Instance"
+                placeholder="Instance of that hash";
+            @if search.pinned { input type="hidden" name="pinned" value="true"; }
+            button { "Find" }
+        }
+        @if let Some(found) = found { (list(found, search.hash().is_some())) }
+    }
+}
+
+fn list(found: &Findings, is_hash: bool) -> Markup {
+    let cards = html! {
+        @for failure in &found.failures {
+            article.degraded { "A part of the search has failed: " (failure.message()) }
+        }
+        @if let Some((digest, holdings)) = &found.blob { (blob(*digest, holdings)) }
+        @if let Some(explained) = &found.action { (action(explained)) }
+        @for row in &found.refs { (present_ref(row)) }
+        @for row in &found.removed {
+            article.unavailable {
+                h3 { "Removed ref" (instance(&row.instance)) }
+                code { (row.uri) }
+                p { "Gone since " (time_text(row.at)) ": " (row.why) }
+            }
+        }
+        @if found.is_partial {
+            p { "More refs may fit. " code { "weir ref list" } " goes through all of them." }
+        }
+    };
+    html! {
+        (cards)
+        @if cards.0.is_empty() {
+            p { "Nothing was found." }
+            @if is_hash {
+                p.note { "A blob that no node has was evicted, or never uploaded to this instance." }
+            }
+        }
+    }
+}
+
+fn instance(name: &str) -> Markup {
+    html! { @if !name.is_empty() { " in " (name) } }
+}
+
+fn present_ref(row: &RefRow) -> Markup {
+    let within = utf8_percent_encode(&row.instance, NON_ALPHANUMERIC);
+    let link = format!("search?q={}&instance={within}", row.digest);
+    html! {
+        article {
+            h3 { "Ref" (instance(&row.instance)) }
+            code { (row.uri) @for qualifier in &row.qualifiers { " " (qualifier) } }
+            p { "Pushed by " b { (row.pushed_by) } " at " (time_text(row.pushed_at)) }
+            p {
+                @if row.kept_by.is_empty() { "No rule keeps it" }
+                @else { "Kept by " (row.kept_by.join(", ")) }
+                @if !row.without.is_empty() { ", without its " (row.without.join(", ")) }
+            }
+            @if let Some(pin) = &row.pin {
+                p {
+                    "Pinned " @if pin.until == 0 { "for ever" } @else { "until " (time_text(pin.until)) }
+                    @if !pin.note.is_empty() { ": " (pin.note) }
+                }
+            }
+            @if row.index_only { p { "Its blobs are on another server" } }
+            @else { p { a href=(link) { "Where is its blob?" } } }
+        }
+    }
+}
+
+fn blob(digest: Digest, holdings: &[(String, Holding)]) -> Markup {
+    html! {
+        article {
+            h3 { "Blob of " (bytes_text(digest.size)) }
+            code { (digest.hash_hex()) }
+            table {
+                tr { th { "Node" } th { "Role" } th { "Copy" } }
+                @for (name, holding) in holdings {
+                    tr {
+                        td { (name) }
+                        td { @if holding.is_owner { "owner" } @else { "stand-in" } }
+                        td {
+                            @match holding.idle_seconds {
+                                Ok(Some(idle)) => { "held, idle for " (duration_text(idle.into())) }
+                                Ok(None) => { "lacking" }
+                                Err(_) => { "no answer" }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn action(explained: &ExplainResultResponse) -> Markup {
+    html! {
+        article.unavailable[!explained.found] {
+            h3 { "Result of an action" }
+            p { (explained.why) }
+            @if let Some(row) = &explained.result {
+                p {
+                    "Written by " b { (row.written_by) } " at " (time_text(row.written_at))
+                    @if !row.tool.is_empty() { ", with " (row.tool) }
+                }
+            }
+            @for event in &explained.events {
+                p.note {
+                    (time_text(event.at)) ": "
+                    @if let Some(who) = &event.refused { (who) " was refused" } @else { "evicted" }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The dashboard's first page: health, traffic, nodes, space and retention.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use weir_cluster::peer::VolumeState;
+
+use super::figure;
+use crate::status::{ClusterStatus, NodeStatus, bytes_text, duration_text, time_text, used_text};
+
+pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
+    let health = status.health().name();
+    html! {
+        header class=(health) {
+            h1 { "The cluster is " (health) }
+            p { (status.facts().join(" · ")) }
+            ul { @for trouble in status.troubles() { li { (trouble) } } }
+        }
+        h2 { "Are builds all right?" }
+        (charts)
+        h2 { "Is the data safe?" }
+        (transfer(status))
+        (zones(status))
+        h2 { "Will it stay so?" }
+        (space(status))
+        (retention(status, retention_rules))
+        footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
+    }
+}
+
+/// Repair and drains of the whole cluster.
+fn transfer(status: &ClusterStatus) -> Markup {
+    html! {
+        @if status.bytes_left > 0 {
+            p role="status" {
+                "Repair has " b { (bytes_text(status.bytes_left)) } " to copy"
+                @if let Some(seconds) = status.eta_seconds {
+                    ", at " (bytes_text(status.bytes_per_second)) " a second: about "
+                    b { (duration_text(seconds)) } " left"
+                }
+                "."
+            }
+        }
+    }
+}
+
+fn zones(status: &ClusterStatus) -> Markup {
+    let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for node in &status.nodes {
+        zones.entry(&node.zone).or_default().push(node);
+    }
+    html! {
+        .zones {
+            @for (zone, nodes) in zones {
+                fieldset {
+                    legend { "Zone " (zone) }
+                    @for one in nodes { (node(one, status.safe_to_stop.contains(&one.name))) }
+                }
+            }
+        }
+    }
+}
+
+fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
+    let (health, state) = match (&*node.state, node.volume) {
+        ("down", _) => ("unavailable", "down"),
+        ("active", VolumeState::Ok) => ("healthy", "active"),
+        (state, VolumeState::Ok) => ("degraded", state),
+        (_, volume) => ("degraded", volume.name()),
+    };
+    let (used, repair) = (node.usage.used_bytes, &node.repair);
+    html! {
+        article class=(health) aria-label=(node.name) {
+            p.title { b { (node.name) } span.state { (state) } }
+            @if node.is_up() {
+                progress value=(used) max=(node.capacity_bytes.max(1)) aria-label="space in use" {}
+                p { (used_text(used, node.capacity_bytes)) " · " (node.blobs) " blobs" }
+                @if repair.lacking_blobs > 0 { p { (bytes_text(repair.lacking_bytes)) " to fetch" } }
+                @if repair.surplus_blobs > 0 {
+                    p { (bytes_text(repair.surplus_bytes)) " to hand over" }
+                }
+                p.note {
+                    (node.role) " · up " (duration_text(node.up_seconds)) " · "
+                    @if is_safe_to_stop { "safe to stop" } @else { b { "do not stop" } }
+                }
+            }
+            @if !node.why.is_empty() { p.note { (node.why) } }
+        }
+    }
+}
+
+fn space(status: &ClusterStatus) -> Markup {
+    let used = status.sum(|node| node.usage.used_bytes);
+    let capacity = status.sum(|node| node.capacity_bytes);
+    let (full_in, why) = match status.least(|node| node.usage.full_in_seconds) {
+        None => ("–".into(), "it does not grow"),
+        Some(0) => ("full".into(), "the normal state of a cache"),
+        Some(seconds) => (
+            duration_text(seconds),
+            "the first node, at the rate of the last hour",
+        ),
+    };
+    let evicted = bytes_text(status.sum(|node| node.usage.evicted_bytes_day));
+    let idle = status.least(|node| node.usage.evicted_idle_seconds);
+    html! {
+        .cards {
+            (figure("Used", &used_text(used, capacity), &html! {
+                progress value=(used) max=(capacity.max(1)) aria-label="space in use" {}
+            }))
+            (figure("Full in", &full_in, &html! { p.note { (why) } }))
+            (figure("Evicted in the last day", &evicted, &html! {
+                @if let Some(idle) = idle {
+                    p.note { "the last blob had been idle for " (duration_text(idle)) }
+                }
+            }))
+        }
+    }
+}
+
+fn retention(status: &ClusterStatus, rules: &str) -> Markup {
+    let usage = &status.retention;
+    html! {
+        article {
+            h3 { "Retention rules and pins" }
+            @if !usage.rules.is_empty() {
+                table {
+                    tr { th { "Kept by" } th { "Refs" } th { "Size" } }
+                    @for row in &usage.rules {
+                        tr { td { (row.name) } td { (row.refs) } td { (bytes_text(row.bytes)) } }
+                    }
+                }
+                p.note { "counted at " (time_text(usage.at)) }
+            }
+            @if rules.trim().is_empty() {
+                p { "There are no rules: what is not pinned goes by last use." }
+            } @else {
+                details { summary { "Show the rules" } pre { (rules) } }
+            }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Search for operators: the refs, the blob and the action result that a text names.
+//!
+//! Refs are read from this node's applied state, so that a search works without a majority.
+
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+use weir_cluster::{
+    BlobHash, Digest, DigestFunction, Error,
+    retention::Holding,
+    state::{Ref, RefKey, refs::artifact_name::normal_element},
+};
+use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
+
+use super::{Admin, refs};
+use crate::{grpc::status::from_error, listen::caller::Connection};
+
+/// Most refs of an answer, and the longest time for which they are looked for.
+const MOST_REFS: usize = 50;
+const SCAN_LIMIT: Duration = Duration::from_secs(15);
+
+/// A question.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct Search {
+    /// Part of a ref's name, or the hash of a blob or an action.
+    #[serde(rename = "q")]
+    pub(super) text: String,
+    /// Instance of that blob or action.
+    pub(super) instance: String,
+    /// Only pinned refs.
+    pub(super) pinned: bool,
+}
+
+/// The answer to a [`Search`].
+#[derive(Default)]
+pub(super) struct Findings {
+    pub(super) refs: Vec<RefRow>,
+    /// `true` if more refs may fit.
+    pub(super) is_partial: bool,
+    pub(super) removed: Vec<RemovedRef>,
+    /// The blob, with the name of each node that holds it or should.
+    pub(super) blob: Option<(Digest, Vec<(String, Holding)>)>,
+    pub(super) action: Option<ExplainResultResponse>,
+    /// Errors of the parts that could not be searched.
+    pub(super) failures: Vec<Status>,
+}
+
+impl Search {
+    /// The hash in a text of the form `HASH` or `HASH/SIZE`.
+    pub(super) fn hash(&self) -> Option<BlobHash> {
+        BlobHash::parse(self.text.trim().split('/').next()?).ok()
+    }
+
+    fn names(&self) -> impl Fn(&RefKey) -> bool + use<> {
+        let text = self.text.trim().to_owned();
+        let is_element = text.ends_with(".bst") || !text.contains(':');
+        let element = is_element.then(|| normal_element(&text));
+        move |key| {
+            element
+                .iter()
+                .chain([&text])
+                .any(|text| key.uri.contains(text))
+        }
+    }
+}
+
+impl Admin {
+    /// Finds what this operator may see. Counts as no use of a ref or a blob.
+    pub(super) async fn search(&self, search: &Search, operator: &Connection) -> Findings {
+        let mut found = Findings::default();
+        let mut outcomes = vec![self.find_refs(search, operator, &mut found).await];
+        if let Some(hash) = search.hash().filter(|_| operator.may_see(&search.instance)) {
+            let blob = self.find_blob(hash, &search.instance, operator).await;
+            outcomes.push(
+                blob.map(|blob| found.blob = blob)
+                    .map_err(|error| from_error(&error)),
+            );
+            let (instance, action) = (search.instance.clone(), hash.to_string());
+            let explained = self
+                .explain_result(ExplainResultRequest { instance, action })
+                .await;
+            let is_known =
+                |it: &ExplainResultResponse| it.result.is_some() || !it.events.is_empty();
+            outcomes.push(explained.map(|action| found.action = Some(action).filter(is_known)));
+        }
+        found.failures = outcomes.into_iter().filter_map(Result::err).collect();
+        found
+    }
+
+    async fn find_refs(
+        &self,
+        search: &Search,
+        operator: &Connection,
+        found: &mut Findings,
+    ) -> Result<(), Status> {
+        let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
+        let fits = |(key, row): &&(RefKey, Ref)| {
+            (names(key) || hash.is_some_and(|blob| blob.hash == row.value.digest.hash))
+                && (row.pin.is_some() || !search.pinned)
+                && operator.may_see(&key.instance)
+        };
+        let mut after = None;
+        while !found.is_partial {
+            let page = self
+                .parts
+                .consensus
+                .applied_refs(after.as_ref(), refs::PAGE_REFS);
+            let mut page = page.await.map_err(|error| from_error(&error))?;
+            let fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
+            if !fitting.is_empty() {
+                let mut kept_by = self.kept_by(&page).await?;
+                found
+                    .refs
+                    .extend(fitting.into_iter().map(|(key, row)| RefRow {
+                        kept_by: kept_by.remove(&key).unwrap_or_default(),
+                        ..refs::row(key, row)
+                    }));
+            }
+            let Some((last, _)) = page.pop() else { break };
+            after = Some(last);
+            found.is_partial = found.refs.len() > MOST_REFS || begun.elapsed() > SCAN_LIMIT;
+        }
+        found.refs.truncate(MOST_REFS);
+        if !search.pinned {
+            found.removed = self.removed_where(search.names()).await?;
+            found.removed.retain(|row| operator.may_see(&row.instance));
+            found.is_partial |= found.removed.len() > MOST_REFS;
+            found.removed.truncate(MOST_REFS);
+        }
+        Ok(())
+    }
+
+    async fn find_blob(
+        &self,
+        hash: BlobHash,
+        instance: &str,
+        operator: &Connection,
+    ) -> Result<Option<(Digest, Vec<(String, Holding)>)>, Error> {
+        let caller = operator.caller(instance);
+        let space = caller
+            .map_err(|error| Error::Invalid(error.to_string()))?
+            .keyspace();
+        for function in DigestFunction::ALL {
+            let hash = hash.within(space.hashed_by(function));
+            if let Some(size) = self.parts.results.store.size_of(hash).await? {
+                let blob = hash.with_size(size);
+                let holdings = self.parts.keeper.locate(blob).await.into_iter();
+                let mut named: Vec<_> = holdings.map(|it| (self.name_of(it.node), it)).collect();
+                named.sort_by(|(one, _), (other, _)| one.cmp(other));
+                return Ok(Some((blob, named)));
+            }
+        }
+        Ok(None)
+    }
+}

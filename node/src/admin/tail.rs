@@ -1,0 +1,87 @@
+//! Live requests of clients for operators, filtered on the node.
+
+use futures::{Stream, StreamExt, future::ready};
+use tokio_stream::wrappers::{BroadcastStream, errors::BroadcastStreamRecvError};
+use weir_cluster::state::refs::is_within;
+use weir_proto::cluster::{RequestFilter, RequestRow};
+
+use super::Admin;
+
+/// Answers that are no errors; a miss is none.
+const GOOD_CODES: [&str; 5] = ["OK", "NOT_FOUND", "2xx", "3xx", "404"];
+
+impl Admin {
+    /// The requests that this node answers from now on, as far as they fit a filter. They end
+    /// when the access rules change: a token that was removed must not listen on for ever.
+    pub(super) fn tail(&self, filter: RequestFilter) -> impl Stream<Item = RequestRow> + use<> {
+        let mut states = self.parts.consensus.state();
+        let revision = states.borrow().access.revision;
+        let changed = async move {
+            drop(
+                states
+                    .wait_for(|state| state.access.revision != revision)
+                    .await,
+            )
+        };
+        let requests = BroadcastStream::new(self.parts.metrics.activity.tail());
+        requests.take_until(changed).filter_map(move |request| {
+            ready(match request {
+                Ok(row) => fits(&filter, &row).then_some(row),
+                Err(BroadcastStreamRecvError::Lagged(missed)) => Some(RequestRow {
+                    missed,
+                    ..RequestRow::default()
+                }),
+            })
+        })
+    }
+}
+
+fn fits(filter: &RequestFilter, row: &RequestRow) -> bool {
+    let is_in = |prefix| {
+        row.instance
+            .as_ref()
+            .is_some_and(|name| is_within(name, prefix))
+    };
+    filter.instance.as_deref().is_none_or(is_in)
+        && row.client.contains(&filter.client)
+        && row.method.contains(&filter.method)
+        && row.micros >= filter.least_micros
+        && !(filter.errors && GOOD_CODES.contains(&&*row.code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_of_a_filter_has_to_fit() {
+        let row = RequestRow {
+            client: "token:ci@192.0.2.7:4".into(),
+            instance: Some("team/a".into()),
+            method: "Fetch/FetchBlob".into(),
+            code: "NOT_FOUND".into(),
+            micros: 10,
+            ..RequestRow::default()
+        };
+        let filter = RequestFilter {
+            instance: Some("team".into()),
+            client: "token:ci".into(),
+            method: "Fetch".into(),
+            least_micros: 10,
+            errors: false,
+        };
+        assert!(fits(&filter, &row) && fits(&RequestFilter::default(), &row));
+        let changes: [fn(&mut RequestFilter); 5] = [
+            |filter| filter.instance = Some("tea".into()),
+            |filter| filter.client = "192.0.2.8".into(),
+            |filter| filter.method = "Push".into(),
+            |filter| filter.least_micros = 11,
+            |filter| filter.errors = true,
+        ];
+        for change in changes {
+            let mut filter = filter.clone();
+            change(&mut filter);
+            assert!(!fits(&filter, &row), "{filter:?}");
+        }
+    }
+}

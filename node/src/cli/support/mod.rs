@@ -1,0 +1,140 @@
+//! `weir support`: writes one redacted archive for a bug report.
+
+mod redact;
+
+use std::{
+    collections::VecDeque,
+    fs::File,
+    io::{self, BufRead, BufReader, Read},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::Context;
+use clap::Args;
+use flate2::{Compression, write::GzEncoder};
+use weir_proto::cluster::DiagnosticsRequest;
+
+use self::redact::Redactor;
+use super::{
+    ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, terminal::note,
+};
+use crate::tls::unix_now;
+
+/// Last lines of a log that are taken: some megabytes.
+const LOG_LINES: usize = 20_000;
+
+/// Write one redacted archive for a bug report
+///
+/// It has the status of all nodes, the rules, and the metrics and configuration of one node. What
+/// cannot be had is named and left out, so it works with a node that is down, too.
+///
+/// Hashes of tokens, comments in rules, credentials in URLs and IP addresses are replaced. Names
+/// of hosts, instances and identities stay, and those of refs in a log: read it before you send it.
+///
+/// Example:
+///   journalctl -u weir | weir support --config /etc/weir/weir.toml --log -
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Support {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Add the end of this log; - for standard input
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// The archive to write
+    #[arg(
+        long,
+        short,
+        value_name = "FILE",
+        default_value = "weir-support.tar.gz"
+    )]
+    output: PathBuf,
+}
+
+/// Names of files with their texts.
+type Files = Vec<(&'static str, String)>;
+
+impl Support {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let config = || Ok(vec![("weir.toml", self.config.load()?.to_toml())]);
+        let parts = [
+            ("the status", block_on(self.status())?),
+            ("metrics and rules", block_on(self.diagnostics())?),
+            ("the configuration", config()),
+            ("a log", self.log()),
+        ];
+        let (mut files, mut about) = (Files::new(), system_text());
+        for (what, part) in parts {
+            match part {
+                Ok(more) => files.extend(more),
+                Err(error) => {
+                    note(&format!("without {what}: {error:#}"));
+                    about += &format!("without {what}\n");
+                }
+            }
+        }
+        files.push(("about.txt", about));
+        let output = self.output.display();
+        create_files_for_owner_alone();
+        write_archive(&self.output, &files).with_context(|| format!("cannot write {output}"))?;
+        let names: Vec<_> = files.iter().map(|(name, _)| *name).collect();
+        say(format_args!("{output} has {}", names.join(", ")));
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn status(&self) -> anyhow::Result<Files> {
+        let (json, status) = admin_client::status(&self.node).await?;
+        let text = status.to_text() + "\n" + &status.nodes_text();
+        Ok(vec![("status.txt", text), ("status.json", json)])
+    }
+
+    async fn diagnostics(&self) -> anyhow::Result<Files> {
+        let mut admin = admin_client::connect(&self.node).await?;
+        let answer = admin.diagnostics(DiagnosticsRequest {}).await;
+        let answer = answer.map_err(admin_client::explain)?.into_inner();
+        Ok(vec![
+            ("metrics.txt", answer.metrics),
+            ("access.toml", redact::rules(&answer.access_rules)?),
+            ("retention.toml", redact::rules(&answer.retention_rules)?),
+        ])
+    }
+
+    fn log(&self) -> anyhow::Result<Files> {
+        let path = self.log.as_ref().context("name one with --log")?;
+        let log: Box<dyn Read> = match path.as_os_str() == "-" {
+            true => Box::new(io::stdin()),
+            false => Box::new(File::open(path)?),
+        };
+        let mut last = VecDeque::new();
+        for line in BufReader::new(log).split(b'\n') {
+            last.push_back(String::from_utf8_lossy(&line?).into_owned() + "\n");
+            last.drain(..last.len().saturating_sub(LOG_LINES));
+        }
+        Ok(vec![("log.txt", last.into_iter().collect())])
+    }
+}
+
+fn system_text() -> String {
+    let system = rustix::system::uname();
+    let parts = [system.sysname(), system.release(), system.machine()];
+    let system = parts.map(|part| part.to_string_lossy()).join(" ");
+    format!("weir {} on {system}\n", env!("CARGO_PKG_VERSION"))
+}
+
+fn write_archive(path: &Path, files: &Files) -> io::Result<()> {
+    let mut archive =
+        tar::Builder::new(GzEncoder::new(File::create(path)?, Compression::default()));
+    let mut redactor = Redactor::default();
+    for (name, text) in files {
+        let text = redactor.text(text);
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o644);
+        header.set_mtime(unix_now());
+        archive.append_data(&mut header, format!("weir-support/{name}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()?.sync_all()
+}

@@ -1,0 +1,181 @@
+//! `weir tail`: shows live requests of clients.
+
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+};
+
+use clap::Args;
+use futures::{StreamExt, future::join_all, stream::SelectAll};
+use serde_json::json;
+use tonic::Streaming;
+use weir_cluster::words::units::parse_duration_ms;
+use weir_proto::cluster::{RequestFilter, RequestRow};
+
+use super::{NodeArgs, admin_client, block_on, terminal::note};
+use crate::status::time_text;
+
+/// Show the requests of clients as they are answered
+///
+/// A line has time, node, status, duration, method, client and instance, and then the message of
+/// an error or the path of an HTTP request. Needs the right admin.
+///
+/// Examples:
+///   weir tail --client 192.0.2.7
+///   weir tail --all --errors --instance main
+///   weir tail --slower 500ms --json
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Tail {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Follow every node whose admin address can be reached from here
+    #[arg(long)]
+    all: bool,
+    /// Only this instance and those below it
+    #[arg(long, value_name = "NAME")]
+    instance: Option<String>,
+    /// Only clients with this in their identity or address
+    #[arg(long, value_name = "TEXT")]
+    client: Option<String>,
+    /// Only methods with this in their name, e.g. Push
+    #[arg(long, value_name = "TEXT")]
+    method: Option<String>,
+    /// Only requests that failed; a miss is no failure
+    #[arg(long)]
+    errors: bool,
+    /// Only requests that took at least this long, e.g. 500ms
+    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    slower: Option<u64>,
+    /// End after so many requests
+    #[arg(long, short = 'n', value_name = "NUMBER")]
+    count: Option<u64>,
+    /// Print a JSON document a line
+    #[arg(long)]
+    json: bool,
+}
+
+fn milliseconds(text: &str) -> Result<u64, &'static str> {
+    parse_duration_ms(text).ok_or("expected a number with ms, s or m")
+}
+
+impl Tail {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        block_on(self.follow())??;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn follow(&self) -> anyhow::Result<()> {
+        let nodes = self.nodes().await?;
+        let opened = join_all(nodes.iter().map(|(_, node)| self.open(node))).await;
+        let mut requests = SelectAll::new();
+        for ((name, _), opened) in nodes.iter().zip(opened) {
+            match opened {
+                Ok(rows) => requests.push(rows.map(move |row| (name, row))),
+                Err(error) if self.all => note(&format!("{name} is left out: {error:#}")),
+                Err(error) => return Err(error),
+            }
+        }
+        let mut shown = 0;
+        while self.count.is_none_or(|count| shown < count) {
+            match requests.next().await {
+                None => {
+                    anyhow::bail!("no node is left to follow, or the access rules have changed")
+                }
+                Some((name, Err(status))) => note(&format!("{name} is gone: {}", status.message())),
+                Some((
+                    name,
+                    Ok(RequestRow {
+                        missed: missed @ 1..,
+                        ..
+                    }),
+                )) => {
+                    note(&format!(
+                        "{missed} requests of {name} came too quickly to be shown"
+                    ));
+                }
+                // A closed pipe (`weir tail | head`) ends it.
+                Some((name, Ok(row))) => match writeln!(io::stdout(), "{}", self.line(name, row)) {
+                    Ok(()) => shown += 1,
+                    Err(_) => break,
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// Names and addresses of the nodes to follow.
+    async fn nodes(&self) -> anyhow::Result<Vec<(String, NodeArgs)>> {
+        let (_, status) = admin_client::status(&self.node).await?;
+        let scheme = self
+            .node
+            .node
+            .split_once("://")
+            .map_or("http", |(scheme, _)| scheme);
+        let mut nodes = vec![(status.seen_by.clone(), self.node.clone())];
+        for other in status
+            .nodes
+            .iter()
+            .filter(|node| self.all && node.name != status.seen_by)
+        {
+            let (name, admin) = (&other.name, &other.admin);
+            // As by default, each on the loopback of its own machine.
+            if status
+                .nodes
+                .iter()
+                .filter(|node| node.admin == *admin)
+                .count()
+                > 1
+            {
+                note(&format!(
+                    "{name} is left out: {admin} is on its own machine (listen.admin)"
+                ));
+                continue;
+            }
+            let node = format!("{scheme}://{admin}");
+            nodes.push((
+                name.clone(),
+                NodeArgs {
+                    node,
+                    ..self.node.clone()
+                },
+            ));
+        }
+        Ok(nodes)
+    }
+
+    async fn open(&self, node: &NodeArgs) -> anyhow::Result<Streaming<RequestRow>> {
+        let filter = RequestFilter {
+            instance: self.instance.clone(),
+            client: self.client.clone().unwrap_or_default(),
+            method: self.method.clone().unwrap_or_default(),
+            least_micros: self.slower.unwrap_or(0).saturating_mul(1_000),
+            errors: self.errors,
+        };
+        let answer = admin_client::connect(node).await?.tail(filter).await;
+        Ok(answer.map_err(admin_client::explain)?.into_inner())
+    }
+
+    fn line(&self, node: &str, row: RequestRow) -> String {
+        let RequestRow {
+            client,
+            instance,
+            method,
+            code,
+            detail,
+            ..
+        } = row;
+        let (time, ms) = (time_text(row.at), row.micros as f64 / 1e3);
+        if self.json {
+            let line = json!({
+                "time": time, "node": node, "code": code, "milliseconds": ms, "method": method,
+                "client": client, "instance": instance, "detail": detail,
+            });
+            return line.to_string();
+        }
+        let instance = instance.unwrap_or_default();
+        let line =
+            format!("{time} {node} {code:9} {ms:8.1} ms  {method}  {client}/{instance}  {detail}");
+        line.trim_end().to_owned()
+    }
+}
