@@ -2,8 +2,8 @@
 //! fourth, each a process of its own, all on this machine.
 //!
 //! Prints one table. Pushes come at a steady pace, so that figures tell of delays
-//! and not of what the machine can do. `WEIR_REFS` says how many refs are loaded
-//! first: a million if it is not set, which takes some minutes.
+//! and not of what the machine can do. `WEIR_REFS` says how many refs the cluster begins
+//! with: a million if it is not set. Ten million take 30 GB of disk.
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
@@ -16,111 +16,119 @@ use std::{
 };
 
 use anyhow::Result;
-use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{TryStreamExt, stream};
 use weir_chaos_tests::{
     Trial,
     client::BlockingClient,
-    fleet::{Fleet, Options, row},
+    fleet::{Fleet, Options, PREPARED_BLOB, prepared_uri, row},
     load::{connection::Connection, content::Digest},
     runtime::single_threaded,
     wait::until,
 };
 use weir_proto::asset::PushBlobRequest;
 
-use self::common::{PACE, measure, print_head};
-
-/// Refs loaded by one call, the most that a call takes.
-const URIS: usize = 64;
-const CALLS_AT_ONCE: usize = 32;
+use self::common::{KEEP_ALL, cores, measure, print_head};
 
 /// Measured time of each line that has no end of its own.
 const MEASURED: Duration = Duration::from_secs(20);
-/// Entries between snapshots: few enough that one falls into that time.
-const SNAPSHOT_ENTRIES: &str = "raft.snapshot_entries=1500";
+/// Entries between snapshots: more than are pushed before the line that measures one.
+const SNAPSHOT_ENTRIES: &str = "raft.snapshot_entries=15000";
 
 /// Time limit for a node to join with all refs, and for everything.
 const JOIN_LIMIT: Duration = Duration::from_secs(3_600);
 const LIMIT: Duration = Duration::from_secs(20_000);
 
 fn main() {
-    Trial::run("bench-refs", LIMIT, compare);
+    Trial::run("bench-refs", LIMIT, |trial| {
+        let refs = std::env::var("WEIR_REFS").map_or(Ok(1_000_000), |refs| refs.parse())?;
+        let mut options = Options {
+            nodes: 1,
+            refs,
+            ..Options::plain()
+        };
+        options.settings.push(SNAPSHOT_ENTRIES.into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        println!("{refs} refs, in {} MiB at most", memory_mib(&fleet)?);
+        measure_starts(&mut fleet)?;
+        for _ in 0..2 {
+            println!("a node joined in {:.1?}", timed(|| join(&mut fleet))?.0);
+        }
+        measure_pushes(&mut fleet)?;
+        println!("memory of a node: {} MiB at most", memory_mib(&fleet)?);
+        Ok(())
+    });
 }
 
-fn compare(trial: &Trial) -> Result<()> {
-    let refs = std::env::var("WEIR_REFS").map_or(Ok(1_000_000), |refs| refs.parse())?;
-    let mut options = Options {
-        nodes: 0,
-        ..Options::plain()
+/// Prints how long the first node takes to serve again, however it has ended.
+fn measure_starts(fleet: &mut Fleet) -> Result<()> {
+    let start = |fleet: &mut Fleet, after: &str| {
+        let (refs, blob) = timed(|| {
+            let served = until_served(fleet, 0)?;
+            fleet.wait_prepared_refs(0).map(|()| served)
+        })?;
+        println!("after {after}: first blob in {blob:.2?}, refs in {refs:.2?}");
+        anyhow::Ok(())
     };
-    options.settings.push(SNAPSHOT_ENTRIES.into());
-    let mut fleet = Fleet::on_loopback(trial, options)?;
-    let first = fleet.make()?;
-    fleet.init(first)?;
-    fleet.start_node(first)?;
-    wait_for(&mut fleet, first)?;
-    let client = BlockingClient::of(fleet.node(first))?;
-    let digest = client.upload(Bytes::from_static(b"the blob of all refs"))?;
-    let (loaded, ()) = timed(|| load(&fleet, digest, refs))?;
-    println!("{refs} refs loaded in {loaded:.1?}");
-    print_head();
-
-    let (joined, second) = timed(|| join(&mut fleet))?;
-    let third = join(&mut fleet)?;
-    let pusher = BlockingClient::of(fleet.node(second))?;
-    let pusher = measure(pusher, digest, "quiet", || {
-        let end = Instant::now() + MEASURED;
-        // Snapshots are measured apart.
-        while is_writing_snapshot(&fleet) || Instant::now() < end {
-            thread::sleep(PACE);
-        }
-        Ok(())
-    })?;
-    let pusher = measure(pusher, digest, "while snapshots are written", || {
-        let began = Instant::now();
-        let mut seen = false;
-        while began.elapsed() < 2 * MEASURED {
-            let is_writing = is_writing_snapshot(&fleet);
-            if seen && !is_writing {
-                break;
-            }
-            seen |= is_writing;
-            thread::sleep(PACE);
-        }
-        println!("  (a snapshot was seen: {seen})");
-        Ok(())
-    })?;
-    let mut fourth = Duration::ZERO;
-    let pusher = measure(pusher, digest, "while a fourth node joins", || {
-        fourth = timed(|| join(&mut fleet))?.0;
-        Ok(())
-    })?;
-    println!("nodes joined in {joined:.1?} and {fourth:.1?}");
-
-    fleet.stop(third)?;
-    let mut served = Duration::ZERO;
-    measure(pusher, digest, "while a node starts again", || {
-        served = until_served(&mut fleet, third, digest)?;
-        wait_for(&mut fleet, third)
-    })?;
-    println!("first blob {served:.2?} after a start in good order");
-    fleet.kill(third);
-    let served = until_served(&mut fleet, third, digest)?;
-    println!("first blob {served:.2?} after a kill");
-    fleet.kill(third);
-    for entry in fs::read_dir(fleet.node(third).data().join("state"))? {
-        let path = entry?.path();
-        if path.is_file() {
-            fs::write(path, "open rows another-boot")?;
+    fleet.stop(0)?;
+    start(fleet, "a stop")?;
+    fleet.kill(0);
+    start(fleet, "a kill")?;
+    fleet.kill(0);
+    // The marker of the applied state ends in the id of the machine's boot.
+    for entry in fs::read_dir(fleet.node(0).data().join("state"))? {
+        let marker = entry?.path();
+        if marker.is_file() {
+            fs::write(&marker, fs::read_to_string(&marker)? + "-another")?;
         }
     }
-    let (rebuilt, served) = timed(|| {
-        let served = until_served(&mut fleet, third, digest)?;
-        wait_for_refs(&fleet, third)?;
-        Ok(served)
+    start(fleet, "a power cut")
+}
+
+/// Prints the latency of pushes through the second node while refs are moved.
+fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
+    print_head();
+    let digest = Digest::of(&PREPARED_BLOB);
+    let wait = || {
+        thread::sleep(MEASURED);
+        Ok(())
+    };
+    let pusher = BlockingClient::of(fleet.node(1))?;
+    let (quiet, _) = cores(fleet, wait)?;
+    let pusher = measure(pusher, digest, "quiet", wait)?;
+    fleet.set_retention(KEEP_ALL)?;
+    // Without pushes, whose cost varies by more than that of a pass.
+    let (busy, _) = cores(fleet, wait)?;
+    let pusher = measure(pusher, digest, "during a retention pass", wait)?;
+    fleet.set_retention("")?;
+    let pusher = measure(pusher, digest, "while a fourth node joins", || {
+        join(fleet).map(drop)
     })?;
-    println!("first blob {served:.2?} after a power cut, refs after {rebuilt:.1?}");
-    fleet.stop(first)
+    fleet.stop(2)?;
+    let pusher = measure(pusher, digest, "while a node starts again", || {
+        fleet.start_node(2)?;
+        wait()
+    })?;
+    push_until_snapshot(fleet)?;
+    measure(pusher, digest, "while snapshots are written", || {
+        // With very many refs the next one is due before one has ended.
+        let end = Instant::now() + 3 * MEASURED;
+        until("the snapshots", JOIN_LIMIT, || {
+            Ok((!is_writing_refs(fleet) || Instant::now() > end).then_some(()))
+        })
+    })?;
+    println!(
+        "a retention pass takes {:.1} % of a core, over all nodes",
+        (busy - quiet) * 100.0
+    );
+    Ok(())
+}
+
+/// Peak resident memory of the node that has had most.
+fn memory_mib(fleet: &Fleet) -> Result<u64> {
+    let mut nodes = fleet.healthy().into_iter();
+    nodes.try_fold(0, |most, node| {
+        Ok(most.max(fleet.usage(node)?.rss_peak_bytes >> 20))
+    })
 }
 
 /// Makes a node that joins, and waits until it has caught up.
@@ -134,6 +142,8 @@ fn join(fleet: &mut Fleet) -> Result<usize> {
 
 /// Waits until a node is a member that has caught up, and knows it.
 fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
+    // First, since asking for the status starts a process each time.
+    fleet.wait_prepared_refs(node)?;
     let name = fleet.node(node).name.clone();
     until(format!("{name} to be active"), JOIN_LIMIT, || {
         fleet.insist_running(node)?;
@@ -144,14 +154,9 @@ fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
     })
 }
 
-/// Waits until a node finds a ref that all have.
-fn wait_for_refs(fleet: &Fleet, node: usize) -> Result<()> {
-    let client = BlockingClient::of(fleet.node(node))?;
-    until("a ref", JOIN_LIMIT, || Ok(client.fetch(&uri(0)).ok())).map(drop)
-}
-
 /// Starts a node; how long it takes until it serves a blob.
-fn until_served(fleet: &mut Fleet, node: usize, digest: Digest) -> Result<Duration> {
+fn until_served(fleet: &mut Fleet, node: usize) -> Result<Duration> {
+    let digest = Digest::of(&PREPARED_BLOB);
     let began = Instant::now();
     fleet.start_node(node)?;
     until("a blob", JOIN_LIMIT, || {
@@ -161,36 +166,37 @@ fn until_served(fleet: &mut Fleet, node: usize, digest: Digest) -> Result<Durati
     Ok(began.elapsed())
 }
 
-fn uri(number: usize) -> String {
-    format!("urn:fdc:example:artifact:project/element-{number:09}/{number:064x}")
-}
-
-/// Pushes so many refs through the first node.
-fn load(fleet: &Fleet, digest: Digest, refs: usize) -> Result<()> {
+/// Pushes quickly until a node begins a snapshot.
+fn push_until_snapshot(fleet: &Fleet) -> Result<()> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, &fleet.node(0).client, JOIN_LIMIT)?;
-        let calls = (0..refs).step_by(URIS).map(|from| {
-            let request = PushBlobRequest {
-                uris: (from..refs.min(from + URIS)).map(uri).collect(),
-                blob_digest: Some(digest.to_wire()),
+        let numbers = (0..).take_while(|_| !is_writing_refs(fleet));
+        let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
+            node.push_blob(PushBlobRequest {
+                uris: vec![prepared_uri(number)],
+                blob_digest: Some(Digest::of(&PREPARED_BLOB).to_wire()),
                 ..PushBlobRequest::default()
-            };
-            node.push_blob(request)
+            })
         });
-        let mut answers = stream::iter(calls).buffer_unordered(CALLS_AT_ONCE);
-        while let Some(answer) = answers.next().await {
-            answer?;
-        }
-        Ok(())
+        Ok(pushes.await?)
     })
 }
 
-/// `true` while any node writes or receives a snapshot.
-fn is_writing_snapshot(fleet: &Fleet) -> bool {
-    let folders = fleet.nodes().iter();
-    let folders = folders.flat_map(|node| fs::read_dir(node.data().join("raft/snapshots")));
-    let mut files = folders.flat_map(|files| files.flatten());
-    files.any(|file| file.file_name().to_string_lossy().ends_with(".temporary"))
+/// `true` while any node writes a snapshot, or a table of its refs.
+fn is_writing_refs(fleet: &Fleet) -> bool {
+    let list = |dir| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let folders = fleet.nodes().iter().map(|node| node.data());
+    let folders =
+        folders.flat_map(|data| list(data.join("state")).chain([data.join("raft/snapshots")]));
+    folders
+        .flat_map(list)
+        .any(|file| file.extension().is_some_and(|end| end == "temporary"))
 }
 
 fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<(Duration, T)> {

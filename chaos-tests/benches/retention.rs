@@ -9,11 +9,11 @@
 mod common;
 
 use std::{
-    fs, thread,
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
 use prost::Message;
@@ -30,9 +30,7 @@ use weir_proto::{
     reapi::{Directory, FileNode},
 };
 
-use self::common::{measure, print_head};
-
-const RULES: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
+use self::common::{KEEP_ALL, cores, measure, print_head};
 
 /// Files of an artifact that no other has.
 const FILES: usize = 20;
@@ -41,8 +39,6 @@ const CALLS_AT_ONCE: usize = 16;
 const QUIET: Duration = Duration::from_secs(20);
 /// Between two looks at the status, which itself costs all nodes something.
 const POLL: Duration = Duration::from_secs(2);
-/// Clock ticks of a second in `/proc`, on all machines that Weir runs on.
-const TICKS: f64 = 100.0;
 
 const PASS_LIMIT: Duration = Duration::from_secs(20_000);
 const CALL_LIMIT: Duration = Duration::from_secs(60);
@@ -76,7 +72,7 @@ fn compare(trial: &Trial) -> Result<()> {
     })?;
     measure(client, digest, "during a retention pass", || {
         (busy, took) = cores(&fleet, || {
-            fleet.set_retention(RULES)?;
+            fleet.set_retention(KEEP_ALL)?;
             until("the pass to end", PASS_LIMIT, || {
                 thread::sleep(POLL);
                 Ok((kept(&fleet)? >= count as u64).then_some(()))
@@ -92,30 +88,6 @@ fn compare(trial: &Trial) -> Result<()> {
         seconds * 1e6 / count as f64
     );
     Ok(())
-}
-
-/// Cores that all nodes together use while something happens, and how long that takes.
-fn cores(fleet: &Fleet, happens: impl FnOnce() -> Result<()>) -> Result<(f64, Duration)> {
-    let (began, before) = (Instant::now(), processor_seconds(fleet)?);
-    happens()?;
-    let took = began.elapsed();
-    let used = processor_seconds(fleet)? - before;
-    Ok((used / took.as_secs_f64(), took))
-}
-
-/// Processor time of all nodes since they began.
-fn processor_seconds(fleet: &Fleet) -> Result<f64> {
-    let mut ticks = 0;
-    for node in fleet.nodes() {
-        let pid = node.pid().context("a node does not run")?;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // Behind the program's name: see proc(5). Fields 14 and 15 are user and system time.
-        let (_, fields) = stat.rsplit_once(") ").context("no stat")?;
-        for field in fields.split(' ').skip(11).take(2) {
-            ticks += field.parse::<u64>()?;
-        }
-    }
-    Ok(ticks as f64 / TICKS)
 }
 
 /// Number of refs that the rule keeps, as the last pass has counted them.

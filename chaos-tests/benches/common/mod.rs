@@ -1,6 +1,7 @@
-//! Latency of pushes at a steady pace, as lines of a table.
+//! Latency of pushes at a steady pace, as lines of a table, and processor time of nodes.
 
 use std::{
+    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -9,17 +10,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
-use weir_chaos_tests::{client::BlockingClient, load::content::Digest};
+use anyhow::{Context, Result};
+use weir_chaos_tests::{client::BlockingClient, fleet::Fleet, load::content::Digest};
 
 /// Between two pushes that are measured.
 pub(super) const PACE: Duration = Duration::from_millis(10);
 
+/// Retention rules that keep every ref.
+pub(super) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
+
+/// Clock ticks of a second in `/proc`, on all machines that Weir runs on.
+const TICKS: f64 = 100.0;
+
 /// Prints the head of the table that [`measure`] adds lines to.
 pub(super) fn print_head() {
     println!(
-        "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7}",
-        "pushes", "p50 ms", "p99 ms", "max ms", "count", "failed"
+        "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7} {:>7}",
+        "pushes", "p50 ms", "p99 ms", "max ms", "count", "failed", "seconds"
     );
 }
 
@@ -44,18 +51,47 @@ pub(super) fn measure(
         }
         (client, took, failed)
     });
-    let happened = happens();
+    let began = Instant::now();
+    let (happened, lasted) = (happens(), began.elapsed());
     has_ended.store(true, Ordering::Relaxed);
     let (client, mut took, failed) = pushing.join().expect("it does not panic");
     happened?;
     took.sort();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize].as_secs_f64() * 1e3;
     println!(
-        "{what:<34} {:>9.1} {:>9.1} {:>9.1} {:>7} {failed:>7}",
+        "{what:<34} {:>9.1} {:>9.1} {:>9.1} {:>7} {failed:>7} {:>7.1}",
         at(0.5),
         at(0.99),
         at(1.0),
-        took.len()
+        took.len(),
+        lasted.as_secs_f64()
     );
     Ok(client)
+}
+
+/// Cores that all nodes together use while something happens, and how long that takes.
+pub(super) fn cores(
+    fleet: &Fleet,
+    happens: impl FnOnce() -> Result<()>,
+) -> Result<(f64, Duration)> {
+    let (began, before) = (Instant::now(), processor_seconds(fleet)?);
+    happens()?;
+    let took = began.elapsed();
+    let used = processor_seconds(fleet)? - before;
+    Ok((used / took.as_secs_f64(), took))
+}
+
+/// Processor time of all nodes since they began.
+fn processor_seconds(fleet: &Fleet) -> Result<f64> {
+    let mut ticks = 0;
+    for node in fleet.nodes() {
+        let pid = node.pid().context("a node does not run")?;
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        // Behind the program's name: see proc(5). Fields 14 and 15 are user and system time.
+        let (_, fields) = stat.rsplit_once(") ").context("no stat")?;
+        for field in fields.split(' ').skip(11).take(2) {
+            ticks += field.parse::<u64>()?;
+        }
+    }
+    Ok(ticks as f64 / TICKS)
 }

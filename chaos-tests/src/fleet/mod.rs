@@ -28,6 +28,8 @@ mod disks;
 mod lifecycle;
 mod members;
 mod node;
+mod options;
+mod prepared_refs;
 mod status;
 mod volumes;
 
@@ -37,75 +39,19 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::json;
 
-pub use self::{commands::Begun, node::Node, status::row};
+pub use self::{
+    commands::Begun,
+    node::Node,
+    options::Options,
+    prepared_refs::{PREPARED_BLOB, prepared_uri},
+    status::row,
+};
 use crate::{
     load::Nodes,
     program,
-    rig::{Backing, EventLog, Namespace, Testbed, VolumeSpec, namespace::NetworkGuard},
+    rig::{Backing, EventLog, Namespace, Testbed, namespace::NetworkGuard},
     trial::Trial,
 };
-
-/// Configuration of a fleet.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Number of nodes at the start; none for a test that makes them one by one.
-    pub nodes: usize,
-    /// The zones that they are spread over, in turn.
-    pub zones: Vec<String>,
-    /// Configuration of every node, as `section.key=value`.
-    pub settings: Vec<String>,
-    /// Settings of the cluster, as `name=value`.
-    pub cluster: Vec<String>,
-    /// Size and disk of each node's volume.
-    pub volume: VolumeSpec,
-    /// `true` if a node may be full while all is well: its store is that small.
-    pub may_fill: bool,
-    /// `true` if clients connect by TLS, with certificates of [`Fleet::certs`].
-    pub tls: bool,
-    /// `true` if wall clocks can be stepped; needs libfaketime.
-    pub clocks: bool,
-    /// Seed of the faults of the network.
-    pub seed: u64,
-    /// Folder of the fleet below that of the trial. Two fleets of one trial need two.
-    pub folder: &'static str,
-}
-
-impl Default for Options {
-    /// Five nodes in three zones, with short timeouts and small volumes.
-    fn default() -> Options {
-        let settings = [
-            "raft.heartbeat_ms=50",
-            "raft.election_min_ms=250",
-            "raft.election_max_ms=500",
-            "store.segment_bytes=4194304",
-        ];
-        Options {
-            nodes: 5,
-            zones: ["a", "b", "c"].map(String::from).to_vec(),
-            settings: settings.map(String::from).to_vec(),
-            cluster: Vec::new(),
-            volume: VolumeSpec::default(),
-            may_fill: false,
-            tls: false,
-            clocks: false,
-            seed: 1,
-            folder: "",
-        }
-    }
-}
-
-impl Options {
-    /// Three nodes in three zones, with the timeouts and the capacity that `weir` has by
-    /// default.
-    #[must_use]
-    pub fn plain() -> Options {
-        Options {
-            nodes: 3,
-            settings: vec![format!("store.capacity={}", 100_u64 << 30)],
-            ..Options::default()
-        }
-    }
-}
 
 /// A running cluster. Dropping it kills every process of it.
 pub struct Fleet {
@@ -191,11 +137,17 @@ impl Fleet {
                 fleet.init(0)?;
                 fleet.start_node(0)?;
                 fleet.wait_founded()?;
+                if fleet.options.refs > 0 {
+                    fleet.prepare_refs()?;
+                }
             } else {
                 // They catch up while the next are made.
                 fleet.join(number)?;
                 fleet.start_node(number)?;
             }
+        }
+        for number in (1..fleet.options.nodes).filter(|_| fleet.options.refs > 0) {
+            fleet.wait_prepared_refs(number)?;
         }
         fleet.wait_all_serving()?;
         fleet.wait_members()?;

@@ -61,7 +61,7 @@ impl Fault for Crowd {
         // A thread is where the one is that starts it.
         let inside = fleet.enter()?;
         let seed = self.seed;
-        let uploads = runtime::spawn("crowd", move || upload_all(seed, urls));
+        let uploads = runtime::spawn("crowd", move || upload_at_once(seed, urls));
         drop(inside);
         self.uploads = Some(uploads?);
         Ok(())
@@ -87,7 +87,8 @@ impl Fault for Crowd {
     }
 }
 
-async fn upload_all(seed: u64, urls: Vec<String>) -> Result<()> {
+/// Uploads the blobs of one crowd to these nodes, and insists that all are taken and found.
+pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
     let connections = (0..CONNECTIONS).map(|number| {
         let at = number % urls.len();
         anyhow::Ok(Arc::new(Connection::at(at as u16, &urls[at], PATIENCE)?))

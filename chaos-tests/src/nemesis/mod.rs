@@ -63,7 +63,7 @@ use self::{
     zone_loss::ZoneLoss,
 };
 pub use self::{
-    crowd::TURNED_AWAY,
+    crowd::{TURNED_AWAY, upload_at_once},
     script::{Hit, Order, Script, Step},
 };
 use crate::{fleet::Fleet, rig::faultdisk::Access};

@@ -164,6 +164,18 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         builders,
     };
     let executed = execute(&mut cluster, &spec, trial.dir(), report)?;
+    for node in cluster
+        .fleet
+        .healthy()
+        .into_iter()
+        .filter(|_| scenario.shape.refs > 0)
+    {
+        note(
+            report,
+            "prepared refs",
+            cluster.fleet.wait_prepared_refs(node),
+        );
+    }
     let taken = watch.finish();
     report.figures.rss_peak_bytes = bounds::rss_peak(&taken);
     note(report, "bounds", bounds::check(&taken, BOUNDS));

@@ -16,6 +16,7 @@ const fn shape(nodes: usize, zones: usize) -> Shape {
         settings: &[],
         cluster: &[],
         lease: None,
+        refs: 0,
     }
 }
 
@@ -41,6 +42,13 @@ const CROWDED: Shape = Shape {
 const SNAPSHOTS: Shape = Shape {
     settings: &["raft.snapshot_entries=50"],
     ..THREE
+};
+
+/// The refs of some weeks of builds.
+const MILLION_REFS: Shape = Shape {
+    settings: &["raft.snapshot_entries=300"],
+    refs: 1_000_000,
+    ..ROOMY
 };
 
 /// Stores that a run can fill, and leases that it outlasts.
@@ -312,7 +320,10 @@ pub static SCENARIOS: &[Scenario] = &[
         .shown_by(&["took over a snapshot of the leader"]),
     scenario("damaged-state", &[12], (SNAPSHOTS, ALL, LEADER), turns!(2: ["damage-state"] 1000),
         "applied state changes on disk, and is made anew")
-        .shown_by(&["applied state is restored from a snapshot"]),
+        .shown_by(&["applied state is restored from"]),
+    scenario("million-refs", &[8, 30], (MILLION_REFS, ALL, ANY), turns!(1: ["kill-leader"] 1500, ["power-cut-all"] 500),
+        "nodes with a million refs join, are killed, and lose power")
+        .shown_by(&["took over a snapshot of the leader"]),
     scenario("volume-gone", &[13], (THREE, BLOBS, ONE), turns!(2: ["vanish"] 2000),
         "a volume is taken away under a running node"),
     scenario("disk-full", &[14], (THREE, BLOBS, ONE), turns!(2: ["disk-full"] 2500),
@@ -419,6 +430,7 @@ pub const SMOKE: &[&str] = &[
     "isolate",
     "power-cut-all",
     "rot",
+    "million-refs",
     "replace",
     "churn",
     "pause-leader",

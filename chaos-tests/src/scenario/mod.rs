@@ -64,6 +64,8 @@ pub struct Shape {
     pub cluster: &'static [&'static str],
     /// Seconds for which blobs are leased, where that is less than the usual.
     pub lease: Option<u64>,
+    /// Refs that the cluster begins with.
+    pub refs: usize,
 }
 
 /// Work of clients: rounds in a second, 0 for none of that kind.
@@ -234,6 +236,7 @@ impl Scenario {
         let mut options = fleet::Options {
             nodes,
             zones: (0..zones).map(|zone| format!("z{zone}")).collect(),
+            refs: self.shape.refs,
             may_fill: self.shape.lease.is_some(),
             clocks: self.has_fault_with(Needs::Clocks)?,
             seed,

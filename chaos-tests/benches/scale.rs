@@ -1,0 +1,119 @@
+//! Benchmark of many real nodes on one machine: processor time of calls, and a join, a loss, a
+//! restart and a drain, after each of which all blobs are read.
+//!
+//! `WEIR_NODES` says how many nodes: 15 if it is not set.
+
+#![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
+
+#[path = "common/mod.rs"]
+#[expect(dead_code, reason = "no retention here")]
+mod common;
+
+use std::{thread, time::Duration};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    client::BlockingClient,
+    fleet::{Fleet, Options},
+    load::{connection::Connection, content::Digest},
+    rng,
+    runtime::single_threaded,
+};
+
+use self::common::{cores, measure, print_head};
+
+/// Calls of each kind, and so the number of blobs and refs.
+const CALLS: usize = 2_000;
+const BLOB_BYTES: usize = 64 << 10;
+const IDLE: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(3_600);
+
+/// A change of the cluster, with its name.
+type Change = (&'static str, fn(&mut Fleet) -> Result<()>);
+
+const CHANGES: [Change; 4] = [
+    ("a join", |fleet| fleet.add("b").map(drop)),
+    ("a loss", |fleet| {
+        fleet.kill(1);
+        fleet.remove_dead(1)
+    }),
+    ("a restart", |fleet| {
+        fleet.stop(2).and_then(|()| fleet.start_all(&[2]))
+    }),
+    ("a drain", |fleet| {
+        fleet.drain(3).and_then(|()| fleet.remove(3))
+    }),
+];
+
+fn main() {
+    Trial::run("bench-scale", LIMIT, |trial| {
+        let nodes = std::env::var("WEIR_NODES").map_or(Ok(15), |nodes| nodes.parse())?;
+        let cluster = vec![format!("initial_nodes={nodes}")];
+        let mut fleet = Fleet::on_loopback(
+            trial,
+            Options {
+                nodes,
+                cluster,
+                ..Options::plain()
+            },
+        )?;
+        fleet.wait_settled()?;
+        let mut client = BlockingClient::of(fleet.node(0))?;
+        let blobs = measure_calls(&fleet, &client)?;
+        print_head();
+        for (name, change) in CHANGES {
+            client = measure(client, blobs[0], &format!("during {name}"), || {
+                change(&mut fleet)?;
+                fleet.wait_settled()
+            })?;
+            client.read_all(&blobs)?;
+        }
+        Ok(())
+    });
+}
+
+/// Prints the processor time of all nodes for each kind of call; returns the uploaded blobs.
+fn measure_calls(fleet: &Fleet, client: &BlockingClient) -> Result<Vec<Digest>> {
+    let (idle, _) = cores(fleet, || {
+        thread::sleep(IDLE);
+        Ok(())
+    })?;
+    println!(
+        "idle: {:.2} % of a core a node",
+        idle * 100.0 / fleet.nodes().len() as f64
+    );
+    let cost = |name: &str, call: &dyn Fn(usize) -> Result<()>| {
+        let (busy, took) = cores(fleet, || (0..CALLS).try_for_each(call))?;
+        println!(
+            "{name}: {:.2} ms",
+            (busy - idle) * took.as_secs_f64() * 1e3 / CALLS as f64
+        );
+        anyhow::Ok(())
+    };
+    let content = |number| rng::bytes(number as u64, BLOB_BYTES);
+    let uri = |number| format!("urn:scale:{number}");
+    let blobs: Vec<_> = (0..CALLS)
+        .map(|number| Digest::of(&content(number)))
+        .collect();
+    cost("upload", &|number| {
+        Ok(client.upload(content(number).into()).map(drop)?)
+    })?;
+    let runtime = single_threaded()?;
+    let node = runtime.block_on(async { Connection::at(0, &fleet.node(0).client, LIMIT) })?;
+    cost("FindMissing of 200", &|_| {
+        ensure!(
+            runtime
+                .block_on(node.find_missing(&blobs[..200]))?
+                .is_empty()
+        );
+        Ok(())
+    })?;
+    cost("push", &|number| {
+        Ok(client.push(&uri(number), blobs[number])?)
+    })?;
+    cost("fetch", &|number| {
+        Ok(client.fetch(&uri(number)).map(drop)?)
+    })?;
+    Ok(blobs)
+}
