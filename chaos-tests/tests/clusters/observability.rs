@@ -1,0 +1,138 @@
+//! Alerts and the dashboard for Grafana, in `deploy/observability`.
+//!
+//! Protects: every alert can fire and says what to do, a healthy cluster fires none, and no
+//! alert or panel is silent because it asks for a metric that nodes do not have.
+
+use std::{collections::BTreeSet, fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weir_chaos_tests::{
+    Trial,
+    client::BlockingClient,
+    fleet::{Fleet, Options},
+    process, program,
+    tools::require,
+};
+
+use crate::support::sample;
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// A node's page of metrics has fewer lines than this.
+const PAGE_LINES: usize = 1_000;
+
+const CONFIGURATION: &str = "deploy/observability/prometheus.yaml";
+const RULES: &str = "deploy/observability/alerts.yaml";
+const RULE_TESTS: &str = "deploy/observability/alerts.test.yaml";
+const DASHBOARD: &str = "deploy/observability/grafana/weir.json";
+const ALERTS_PAGE: &str = "docs/operations/alerts.md";
+const METRICS_PAGE: &str = "docs/operations/monitoring.md";
+
+#[test]
+fn alerts_fire_as_their_tests_say() {
+    Trial::run("observability-alerts", LIMIT, |trial| {
+        promtool(trial, &["check", "config", CONFIGURATION])?;
+        promtool(trial, &["test", "rules", RULE_TESTS])
+    });
+}
+
+#[test]
+fn every_alert_has_its_section_and_its_test() -> Result<()> {
+    let (rules, tests, page) = (read(RULES)?, read(RULE_TESTS)?, read(ALERTS_PAGE)?);
+    let mut alerts = Vec::new();
+    for rule in rules.split("- alert: ").skip(1) {
+        let name = rule.lines().next().context("an alert has a name")?;
+        let link = format!("runbook_url: {ALERTS_PAGE}#{}\n", name.to_lowercase());
+        ensure!(rule.contains(&link), "{name} lacks {link}");
+        let fires = format!("'{{alertname=\"{name}\"}}', value: 1");
+        ensure!(tests.contains(&fires), "{name} fires in no test");
+        alerts.push(name);
+    }
+    let sections = page.lines().filter_map(|line| line.strip_prefix("### "));
+    assert_eq!(alerts, sections.collect::<Vec<_>>());
+    Ok(())
+}
+
+/// promtool reads the queries as those of recording rules.
+#[test]
+fn every_panel_has_a_description_a_unit_and_valid_queries() {
+    Trial::run("observability-panels", LIMIT, |trial| {
+        let dashboard: Value = serde_json::from_str(&read(DASHBOARD)?)?;
+        let panels = dashboard["panels"].as_array().context("no panels")?;
+        let mut rules: Vec<Value> = Vec::new();
+        for panel in panels.iter().filter(|panel| panel["type"] != "row") {
+            let title = &panel["title"];
+            let unit = &panel["fieldConfig"]["defaults"]["unit"];
+            ensure!(unit.is_string(), "{title}: no unit");
+            ensure!(panel["description"].is_string(), "{title}: no description");
+            for target in panel["targets"].as_array().context("no queries")? {
+                let query = target["expr"].as_str().context("no query")?;
+                let query = query.replace("$__rate_interval", "1m");
+                let name = format!("query_{}", rules.len());
+                rules.push(json!({"record": name, "expr": query}));
+            }
+        }
+        let file = trial.dir().join("queries.json");
+        let groups = json!({"groups": [{"name": "panels", "rules": rules}]});
+        fs::write(&file, groups.to_string())?;
+        let file = file.display().to_string();
+        promtool(trial, &["check", "rules", file.as_str()])
+    });
+}
+
+#[test]
+fn nodes_export_what_alerts_and_panels_ask_for_on_a_short_page() {
+    Trial::run("observability-metrics", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        fleet.wait_settled()?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let blob = client.upload(sample(1, 4_096))?;
+        client.read(blob)?;
+        client.push("urn:observed", blob)?;
+        client.fetch("urn:observed")?;
+
+        let asked = [read(RULES)?, read(DASHBOARD)?].concat();
+        let documented = read(METRICS_PAGE)?;
+        let conditional: BTreeSet<&str> = documented
+            .lines()
+            .filter(|row| row.contains("; absent "))
+            .filter_map(|row| row.split('|').nth(1))
+            .flat_map(metrics)
+            .collect();
+        for number in fleet.members() {
+            let (code, page) = fleet.get(number, "/metrics")?;
+            ensure!(code == 200, "{code}: {page}");
+            let lines = page.lines().count();
+            ensure!(lines < PAGE_LINES, "{lines} lines: {page}");
+            let values = page.lines().filter(|line| !line.starts_with('#'));
+            let exported: BTreeSet<&str> = values.flat_map(metrics).collect();
+            for name in metrics(&asked) {
+                ensure!(
+                    exported.contains(name) || conditional.contains(name),
+                    "{name} is not exported, and {METRICS_PAGE} does not say when it is absent"
+                );
+            }
+        }
+        Ok(())
+    });
+}
+
+/// Names of Weir's metrics in a text.
+fn metrics(text: &str) -> Vec<&str> {
+    text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
+        .filter(|word| word.starts_with("weir_"))
+        .collect()
+}
+
+fn promtool(trial: &Trial, words: &[&str]) -> Result<()> {
+    let mut command = Command::new(require("promtool", "prometheus")?);
+    command.args(words).current_dir(program::workspace());
+    let log = trial.dir().join("promtool.log");
+    process::run(trial, "promtool", command, &log, LIMIT).map(drop)
+}
+
+fn read(file: &str) -> Result<String> {
+    fs::read_to_string(program::workspace().join(file)).with_context(|| file.to_owned())
+}

@@ -1,0 +1,227 @@
+# Alerts for Prometheus. They expect the job `weir`, and tell clusters apart by the label
+# `cluster` (prometheus.yaml). Tests: promtool test rules alerts.test.yaml
+groups:
+# Are builds all right?
+- name: weir-builds
+  rules:
+  - alert: WeirRequestsFail
+    expr: |
+      sum by (cluster) (rate(weir_requests_seconds_count{
+        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+",
+        code=~"UNAVAILABLE|INTERNAL|UNKNOWN|DATA_LOSS|5xx"}[5m]))
+      / sum by (cluster) (rate(weir_requests_seconds_count{
+        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+"
+      }[5m])) > 0.01
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value | humanizePercentage }} of the requests of clients fail"
+      runbook_url: docs/operations/alerts.md#weirrequestsfail
+
+  - alert: WeirLookupsFail
+    expr: |
+      sum by (cluster) (rate(weir_cache_lookups_total{result="unreachable"}[5m]))
+      / sum by (cluster) (rate(weir_cache_lookups_total[5m])) > 0.01
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "Too few nodes answer for {{ $value | humanizePercentage }} of the lookups"
+      runbook_url: docs/operations/alerts.md#weirlookupsfail
+
+  - alert: WeirBlobsAreMissing
+    expr: |
+      sum by (cluster) (increase(weir_cache_lookups_total{result="incomplete"}[15m])) > 0
+      unless sum by (cluster) (increase(weir_evicted_blobs_total[1d])) > 0
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: "Lookups miss blobs, though no store evicts"
+      runbook_url: docs/operations/alerts.md#weirblobsaremissing
+
+  - alert: WeirUploadsAreRefused
+    expr: weir_refusing == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} refuses uploads"
+      runbook_url: docs/operations/alerts.md#weiruploadsarerefused
+
+  - alert: WeirPushesAreNotKept
+    expr: increase(weir_unkept_pushes_total[15m]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} answers pushes and does not keep them"
+      runbook_url: docs/operations/alerts.md#weirpushesarenotkept
+
+  - alert: WeirConnectionsAreRefused
+    expr: increase(weir_refused_connections_total[15m]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} refuses connections on its {{ $labels.port }} port"
+      runbook_url: docs/operations/alerts.md#weirconnectionsarerefused
+
+# Is the data safe?
+- name: weir-data
+  rules:
+  - alert: WeirNoCopy
+    expr: max by (cluster) (weir_slots{copies="none"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value }} of 16384 slots have no copy on a node that answers"
+      runbook_url: docs/operations/alerts.md#weirnocopy
+
+  - alert: WeirOneCopy
+    expr: max by (cluster) (weir_slots{copies="one"}) > 0
+    for: 15m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value }} of 16384 slots have one copy left"
+      runbook_url: docs/operations/alerts.md#weironecopy
+
+  - alert: WeirNoLeader
+    expr: weir_leader_known == 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $labels.instance }} knows no leader"
+      runbook_url: docs/operations/alerts.md#weirnoleader
+
+  - alert: WeirNoNodeAnswers
+    expr: max by (cluster) (up{job="weir"}) == 0 or absent(up{job="weir"})
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "Prometheus gets metrics from no node"
+      runbook_url: docs/operations/alerts.md#weirnonodeanswers
+
+  - alert: WeirNodeIsNotScraped
+    expr: up{job="weir"} == 0 and on (cluster) up{job="weir"} == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Prometheus gets no metrics from {{ $labels.instance }}"
+      runbook_url: docs/operations/alerts.md#weirnodeisnotscraped
+
+  - alert: WeirMemberIsDown
+    expr: max by (cluster) (weir_members{state="down"}) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Members that are down: {{ $value }}"
+      runbook_url: docs/operations/alerts.md#weirmemberisdown
+
+  - alert: WeirVolumeFailed
+    expr: weir_volume_ok == 0
+    labels: {severity: critical}
+    annotations:
+      summary: "The volume of {{ $labels.instance }} is out of use"
+      runbook_url: docs/operations/alerts.md#weirvolumefailed
+
+  - alert: WeirCopiesAreDamaged
+    expr: increase(weir_scrub_damaged_total[6h]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} found damaged copies"
+      runbook_url: docs/operations/alerts.md#weircopiesaredamaged
+
+  - alert: WeirRepairFails
+    expr: weir_repair_errors == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Repair fails on {{ $labels.instance }}"
+      runbook_url: docs/operations/alerts.md#weirrepairfails
+
+  - alert: WeirRepairFallsBehind
+    expr: |
+      min_over_time(weir_repair_blobs_remaining[1h]) > 0
+      and weir_repair_blobs_remaining >= weir_repair_blobs_remaining offset 1h
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} lacks as many blobs as an hour ago, or more"
+      runbook_url: docs/operations/alerts.md#weirrepairfallsbehind
+
+  - alert: WeirPromiseIsWeaker
+    expr: max by (cluster, promise, name) (weir_promise_weaker) > 0
+    for: 6h
+    labels: {severity: warning}
+    annotations:
+      summary: "Promise {{ $labels.promise }} ({{ $labels.name }}) is weaker than configured"
+      runbook_url: docs/operations/alerts.md#weirpromiseisweaker
+
+  - alert: WeirMoveDoesNotEnd
+    expr: max by (cluster) (weir_epochs_alive) > 1
+    for: 1d
+    labels: {severity: warning}
+    annotations:
+      summary: "Blobs have been moving for a day"
+      runbook_url: docs/operations/alerts.md#weirmovedoesnotend
+
+  - alert: WeirLeaderChangesOften
+    expr: max by (cluster) (changes(weir_term[30m])) > 5
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Leaders are elected every few minutes"
+      runbook_url: docs/operations/alerts.md#weirleaderchangesoften
+
+# Will it stay so?
+- name: weir-future
+  rules:
+  - alert: WeirEvictsTooSoon
+    expr: weir_evicted_age_seconds < 12 * 3600 and increase(weir_evicted_blobs_total[1h]) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} evicts blobs that were idle for {{ $value | humanizeDuration }}"
+      runbook_url: docs/operations/alerts.md#weirevictstoosoon
+
+  - alert: WeirStoreFills
+    expr: weir_store_full_in_seconds > 0 < 3 * 86400 unless weir_evicted_age_seconds
+    for: 1h
+    labels: {severity: info}
+    annotations:
+      summary: "{{ $labels.instance }} is full in {{ $value | humanizeDuration }}"
+      runbook_url: docs/operations/alerts.md#weirstorefills
+
+  - alert: WeirRulesKeepTooMuch
+    expr: |
+      # 3 is the setting `replicas`.
+      3 * sum by (cluster) (max by (cluster, rule) (weir_retention_bytes{rule!="no rule"}))
+      / sum by (cluster) (weir_store_high_water_bytes) > 0.8
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "Retention rules and pins keep {{ $value | humanizePercentage }} of the space"
+      runbook_url: docs/operations/alerts.md#weirruleskeeptoomuch
+
+  - alert: WeirDiskIsFull
+    expr: weir_raft_reserve_lacking_bytes > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "The disk of {{ $labels.instance }} has no room for the reserve of Raft"
+      runbook_url: docs/operations/alerts.md#weirdiskisfull
+
+  - alert: WeirCertificateExpires
+    expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+    labels: {severity: warning}
+    annotations:
+      summary: "The certificate of {{ $labels.instance }} has less than 14 days left"
+      runbook_url: docs/operations/alerts.md#weircertificateexpires
+
+  - alert: WeirCertificateIsNotLoaded
+    expr: increase(weir_certificate_failed_reloads_total[1h]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} could not use its new TLS files"
+      runbook_url: docs/operations/alerts.md#weircertificateisnotloaded
+
+  - alert: WeirVersionsDiffer
+    expr: count by (cluster) (count by (cluster, version) (weir_build_info)) > 1
+    for: 1d
+    labels: {severity: info}
+    annotations:
+      summary: "Nodes have had different versions for a day"
+      runbook_url: docs/operations/alerts.md#weirversionsdiffer

@@ -1,0 +1,20 @@
+# Prometheus for the nodes of deploy/docker/three-zones.yaml. For yours, change the targets.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files: [alerts.yaml]
+
+scrape_configs:
+- job_name: weir
+  # Where not everybody may pull, it needs a token that may:
+  # scheme: https
+  # tls_config: {ca_file: ca.pem}
+  # authorization: {credentials_file: weir.token}
+  static_configs:
+  - {targets: ["a:8982"], labels: {cluster: weir, zone: a}}
+  - {targets: ["b:8982"], labels: {cluster: weir, zone: b}}
+  - {targets: ["c:8982"], labels: {cluster: weir, zone: c}}
+  # With the profile `five`:
+  # - {targets: ["d:8982"], labels: {cluster: weir, zone: a}}
+  # - {targets: ["e:8982"], labels: {cluster: weir, zone: b}}
