@@ -23,6 +23,8 @@
 mod blocks;
 #[path = "docs/machines.rs"]
 mod machines;
+#[path = "docs/samples.rs"]
+mod samples;
 #[path = "docs/spelling.rs"]
 mod spelling;
 

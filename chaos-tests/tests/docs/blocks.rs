@@ -21,6 +21,7 @@ pub(crate) struct Page {
 pub(crate) struct Block {
     /// `README.md:16`.
     pub(crate) place: String,
+    pub(crate) language: String,
     pub(crate) is_shell: bool,
     pub(crate) text: String,
     notes: Vec<(String, String)>,
@@ -52,6 +53,7 @@ impl Page {
                          another language, e.g. ```text, if it has none"
                     );
                     page.blocks.push(Block {
+                        language: language.to_string(),
                         is_shell: &*language == "sh",
                         text: String::new(),
                         notes: notes(&comment).with_context(|| place.clone())?,

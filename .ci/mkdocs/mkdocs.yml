@@ -1,0 +1,80 @@
+# The site of the documents, built by .ci/site.
+site_name: Weir
+docs_dir: ../../docs
+site_dir: ../../target/site
+use_directory_urls: false
+hooks: [samples.py]
+plugins: [search]
+extra_css: [site.css]
+
+theme:
+  name: material
+  # Fonts would come from the internet.
+  font: false
+  icon: {logo: material/waves}
+  features: [navigation.tabs, navigation.footer, toc.integrate, content.code.copy, search.highlight]
+  palette:
+  - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal}
+  - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal}
+
+markdown_extensions:
+- pymdownx.highlight
+- pymdownx.superfences
+- toc: {permalink: true}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+not_in_nav: /deploy/
+
+nav:
+- Home: index.md
+- Use:
+  - getting-started.md
+  - http.md
+  - key-value.md
+  - operations/action-cache.md
+  - operations/gotchas.md
+- Operate:
+  - operations/cluster.md
+  - operations/docker.md
+  - operations/kubernetes.md
+  - operations/security.md
+  - operations/import.md
+  - operations/retention.md
+  - operations/dashboard.md
+  - operations/monitoring.md
+  - operations/alerts.md
+  - operations/backup.md
+  - operations/upgrade.md
+  - operations/chaos.md
+- Reference:
+  - configuration.md
+  - guarantees.md
+  - performance.md
+  - scale.md
+  - glossary.md
+  - changelog.md
+  - Sample files: deploy/index.md
+- Develop:
+  - architecture.md
+  - formats.md
+  - contributing.md
+  - testing.md
+  - Decisions:
+    - adr/0001-no-sled-on-the-blob-path.md
+    - adr/0002-how-raft-entries-are-made-durable.md
+    - adr/0003-action-results-on-the-ring.md
+    - adr/0004-handoff-marks.md
+    - adr/0005-checking-in.md
+    - adr/0006-pushes-to-a-full-cache.md
+    - adr/0007-access-rules-as-one-document.md
+    - adr/0008-certificates-between-nodes.md
+    - adr/0009-fields-with-names.md
+    - adr/0010-marks-of-retention-passes.md
+    - adr/0011-versions-of-results-are-blobs.md
+    - adr/0012-values-are-records-and-pieces.md
+    - adr/0013-refs-in-a-sorted-table.md

@@ -1,0 +1,87 @@
+//! Configuration samples: every `toml` and `yaml` block.
+//!
+//! TOML is read by the parser that a reader's file would meet. YAML is for other programs:
+//! that of Prometheus is read by promtool, blocks with `file:` by the commands after them, and
+//! of the rest only the syntax is checked.
+
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial, mutants::table::Mutant, process, pypi, run::target::Target, tools::require,
+};
+use weir_cluster::retention::rules::Rules;
+use weir_node::{access::Access, config::Config};
+
+use crate::{LIMIT, blocks::Block, pages};
+
+/// Tokens that samples name, and that a reader adds with `weir access token`.
+const TOKENS: [&str; 2] = ["ci", "android"];
+
+const PYYAML: &str = "PyYAML==6.0.5";
+const READ_YAML: &str = "import sys, yaml; assert type(yaml.safe_load(open(sys.argv[1]))) is dict";
+
+#[test]
+fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for block in blocks_in("toml")? {
+        read_toml(&block.text, dir.path()).with_context(|| block.place.clone())?;
+    }
+    for wrong in ["[tsl]\nkey = 'a'", "[[rule]]\nwho = 'anyone'\nmay = 'fly'"] {
+        ensure!(read_toml(wrong, dir.path()).is_err(), "{wrong}");
+    }
+    Ok(())
+}
+
+#[test]
+fn samples_in_yaml_can_be_read() {
+    Trial::run("docs-yaml", LIMIT, |trial| {
+        let programs = pypi::programs(trial, "pyyaml-6.0.5", &[PYYAML], |environment| {
+            Ok(environment.install(&[PYYAML], |_| {})?)
+        })?;
+        let (file, log) = (trial.dir().join("sample.yaml"), trial.dir().join("log"));
+        for block in blocks_in("yaml")? {
+            fs::write(&file, &block.text)?;
+            let (program, words) = match block.text.contains("scrape_configs:") {
+                true => (require("promtool", "prometheus")?, ["check", "config"]),
+                false => (programs.join("python3"), ["-c", READ_YAML]),
+            };
+            let mut command = Command::new(program);
+            command.args(words).arg(&file);
+            process::run(trial, &block.place, command, &log, LIMIT)?;
+        }
+        Ok(())
+    });
+}
+
+/// Reads a sample as the kind of file that its tables and keys belong to.
+fn read_toml(text: &str, dir: &Path) -> Result<()> {
+    // For a key that is left out; this is Base64.
+    let text = text.replace('…', "AQAB");
+    let has = |start: &str| text.lines().any(|line| line.starts_with(start));
+    if has("[[mutant]]") {
+        toml::from_str::<BTreeMap<String, Vec<Mutant>>>(&text)?;
+    } else if has("[[node]]") {
+        let file = dir.join("target.toml");
+        fs::write(&file, &text)?;
+        Target::load(&file)?;
+    } else if has("[[rule]]") && !has("who") {
+        Rules::parse(&text)?;
+    } else if has("[[") {
+        let mut whole = text.clone();
+        for (number, name) in TOKENS.iter().enumerate() {
+            whole += &format!("\n[[token]]\nname = '{name}'\nsha256 = '{number:064}'\n");
+        }
+        Access::parse(&whole)?;
+    } else {
+        Config::parse("weir.toml", &text, &[])?;
+    }
+    Ok(())
+}
+
+fn blocks_in(language: &str) -> Result<Vec<Block>> {
+    let all = pages()?.into_iter().flat_map(|(_, page)| page.blocks);
+    let blocks: Vec<Block> = all.filter(|block| block.language == language).collect();
+    ensure!(!blocks.is_empty(), "no block is in {language}");
+    Ok(blocks)
+}
