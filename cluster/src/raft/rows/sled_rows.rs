@@ -12,7 +12,7 @@
 //! older changes too, which say what the base says. So compaction first replaces the base and
 //! then prunes changes, and may be cut off anywhere.
 
-use std::{convert::Infallible, io, mem, sync::Arc, time::Duration};
+use std::{convert::Infallible, fs::File, io, mem, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
 use sled::{
@@ -30,6 +30,7 @@ use super::{
 use crate::{
     Error,
     blocking::Throttle,
+    journal::disk::is_full,
     raft::{
         codec::{self, Codec},
         snapshot::{Reader, SnapshotHeader},
@@ -61,6 +62,8 @@ pub(super) struct SledRows {
     recent: sled::Tree,
     meta: sled::Tree,
     db: sled::Db,
+    /// sled's file, to see an error of its disk before sled does.
+    db_file: File,
     /// Dropped last: it removes files that are closed by then.
     folder: Folder,
 }
@@ -82,6 +85,7 @@ impl SledRows {
             recent: db.open_tree("recent")?,
             meta: db.open_tree("meta")?,
             db,
+            db_file: File::open(folder.path().join("db"))?,
             folder,
         };
         if let Some(head) = head.filter(|_| rows.meta.is_empty() && rows.changes.is_empty()) {
@@ -298,6 +302,21 @@ impl RowStore for SledRows {
         *self.is_closed.lock() = true;
         self.db.flush()?;
         self.folder.close()
+    }
+}
+
+impl Drop for SledRows {
+    /// sled syncs when it is dropped, and panics if that fails. A node has to outlive its volume
+    /// (P10), so sled stays open there. Not on a full one, which needs its room back.
+    fn drop(&mut self) {
+        // sled logs a failure itself.
+        let _ = self.db.flush();
+        if let Err(error) = self.db_file.sync_all()
+            && !is_full(&error)
+        {
+            tracing::warn!(%error, "applied state on a failed volume is left open");
+            mem::forget(self.db.clone());
+        }
     }
 }
 
