@@ -242,7 +242,10 @@ fn operators_look_before_they_change_and_are_told_what_a_change_does() {
 
         let scrub = operator.document(&["scrub", "n1"])?;
         ensure!(scrub[0]["name"] == "n1" && scrub.as_array().map(Vec::len) == Some(1));
-        ensure!(operator.document(&["scrub", "--now"])?[2]["name"] == "n3");
+        // A note on standard error comes first, and the fleet keeps both streams in one log.
+        let begun = operator.runs(&["scrub", "--now", "--json"])?;
+        let document = &begun[begun.find('[').context("no document")?..];
+        ensure!(serde_json::from_str::<Value>(document)?[2]["name"] == "n3");
 
         let (code, page) = fleet.get(0, "/metrics")?;
         ensure!(code == 200);
