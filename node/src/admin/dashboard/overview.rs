@@ -139,3 +139,25 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repair_is_shown_while_it_lasts_with_the_time_left_if_known() {
+        let page = |bytes_left, eta_seconds| {
+            let status = ClusterStatus {
+                bytes_left,
+                bytes_per_second: 1 << 20,
+                eta_seconds,
+                ..ClusterStatus::default()
+            };
+            transfer(&status).into_string()
+        };
+        assert_eq!(page(0, None), "");
+        assert!(page(40 << 20, None).contains("MiB</b> to copy."));
+        let left = format!("about <b>{}</b> left.", duration_text(40));
+        assert!(page(40 << 20, Some(40)).contains(&left));
+    }
+}
