@@ -21,7 +21,7 @@
 //!   older one from then on: nothing slips behind;
 //! - nothing is remembered that matters: a process that ends at any moment
 //!   begins again with a new round;
-//! - an idle cluster pays one small message for each pair and interval, also
+//! - an idle cluster pays one small message for each pair and interval at most, also
 //!   while a member is down, and their traffic grows with what
 //!   differs and not with what they hold;
 //! - what clients write arrives once: only what still differs in a second round
@@ -68,7 +68,8 @@ use crate::{
 };
 
 /// Interval between rounds while there is nothing to do: a round costs a small
-/// message for each member, and finds what no note has reported.
+/// message for each member, and finds what no note has reported. A settled node
+/// with more than 30 others waits longer, in proportion.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Parts that repair is built from.

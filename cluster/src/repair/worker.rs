@@ -33,6 +33,9 @@ use crate::{
 const OWN_NOTES: usize = 1_024;
 /// Members asked at once.
 const ASKED_AT_ONCE: usize = 16;
+/// Most members that an idle node asks in an interval. In a larger cluster idle rounds are
+/// further apart, so that a node's traffic does not grow with it.
+const IDLE_MEMBERS_PER_INTERVAL: u32 = 30;
 /// First wait after a round that did not end well; it doubles from there to the
 /// interval.
 const RETRY: Duration = Duration::from_secs(1);
@@ -157,14 +160,21 @@ impl Worker {
     /// The wait is spread, or nodes that began together would do their rounds
     /// together for ever.
     fn next_wait(&self, round: &Round, failures: u32) -> Duration {
+        let spread = entropy::rng().random_range(0.8..1.2);
         let wait = match failures {
             _ if round.moved > 0 && round.incomplete > 0 => RETRY,
             _ if round.moved > 0 || round.deferred > 0 => ACTIVE_INTERVAL,
+            0 if self.progress.report().settled => return self.idle_interval().mul_f64(spread),
             0 => self.interval,
             _ => RETRY * 2_u32.saturating_pow(failures - 1).min(1 << 16),
         };
-        let spread = entropy::rng().random_range(0.8..1.2);
         wait.min(self.interval).mul_f64(spread)
+    }
+
+    /// Interval after a round that found everything settled.
+    fn idle_interval(&self) -> Duration {
+        let members = self.known.len() as u32;
+        self.interval * members.max(IDLE_MEMBERS_PER_INTERVAL) / IDLE_MEMBERS_PER_INTERVAL
     }
 
     /// Runs one round.

@@ -32,7 +32,7 @@ impl Said {
 
 fn said(cluster: &Cluster) -> Said {
     let calls = |verb| {
-        let nodes = 1..=ZONES.len() as u64;
+        let nodes = 1..=cluster.stores.len() as u64;
         nodes
             .map(|number| cluster.peers.calls(id(number), verb))
             .sum()
@@ -82,6 +82,17 @@ async fn a_dead_member_costs_an_idle_cluster_next_to_nothing() {
         degraded.messages() <= 2 * healthy.messages() && degraded.bytes <= 2 * healthy.bytes,
         "{healthy:?}, and {degraded:?} with a dead member"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_traffic_of_a_node_does_not_grow_with_a_large_cluster() {
+    let messages_of_one = async |nodes: usize| {
+        let cluster = Cluster::new(&ZONES.repeat(nodes / ZONES.len()), nodes, 3, 2);
+        cluster.settle().await;
+        said_in(&cluster, INTERVAL * 10).await.messages() / nodes as u64
+    };
+    let (few, many) = (messages_of_one(30).await, messages_of_one(60).await);
+    assert!(many.abs_diff(few) < few / 4, "{few} and {many} messages");
 }
 
 /// Traffic during half a minute of uploads, while a member is down.
