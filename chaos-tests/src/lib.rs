@@ -5,6 +5,7 @@
 //!    ├── fleet ── nodes on loopback, or in a testbed with networks and volumes
 //!    ├── load ── clients; history ── the answers that they got
 //!    ├── buildstream, builds ── real BuildStream clients; Gate keeps them off nodes
+//!    ├── scene ── a fleet under builds and a load, whose nodes a test changes
 //!    ├── dev ── the cluster that `weir dev` starts
 //!    ├── docker ── an engine for containers of the image
 //!    ├── next_version ── `weir` as it may be tomorrow, with a new format
@@ -56,6 +57,7 @@ pub mod rng;
 pub mod run;
 pub mod runtime;
 pub mod scenario;
+pub mod scene;
 pub mod skip;
 pub mod sources;
 pub mod tools;

@@ -3,9 +3,11 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use weir_chaos_tests::{Trial, next_version, wait::until};
-
-use super::scene::{BUILD_LIMIT, Scene};
+use weir_chaos_tests::{
+    Trial, next_version,
+    scene::{BUILD_LIMIT, Scene},
+    wait::until,
+};
 
 /// The trial builds a program, and starts nine nodes one after the other.
 const LIMIT: Duration = Duration::from_secs(1_200);

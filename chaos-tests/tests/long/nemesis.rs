@@ -1,6 +1,6 @@
 //! Fault injection: every fault can be ordered by its name, happens, and is healed, so
 //! that all members serve again. Here are those that no scenario of `chaos smoke`
-//! orders, so that each happens once where all tests are run.
+//! orders.
 //!
 //! What must hold of the data meanwhile is said by the scenarios.
 

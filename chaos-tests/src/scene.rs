@@ -7,7 +7,8 @@
 use std::{env, sync::Arc, time::Duration};
 
 use anyhow::Result;
-use weir_chaos_tests::{
+
+use crate::{
     Trial,
     builds::{BuildResults, Builds},
     buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
@@ -20,7 +21,7 @@ use weir_chaos_tests::{
 };
 
 /// A build pushed, and pulled again: some seconds when nothing is in the way.
-pub(crate) const BUILD_LIMIT: Duration = Duration::from_secs(120);
+pub const BUILD_LIMIT: Duration = Duration::from_secs(120);
 
 /// The light load beside the builds: number of artifacts, and of pushes and pulls in a
 /// second.
@@ -28,19 +29,19 @@ const ARTIFACTS: u32 = 20;
 const PER_SECOND: f64 = 2.0;
 
 /// A cluster with clients at work.
-pub(crate) struct Scene {
+pub struct Scene {
     trial: Trial,
     bst: BuildStream,
-    pub(crate) fleet: Fleet,
-    pub(crate) gate: Arc<Gate>,
-    pub(crate) builds: Builds,
+    pub fleet: Fleet,
+    pub gate: Arc<Gate>,
+    pub builds: Builds,
     load: Load,
     rng: Rng,
 }
 
 impl Scene {
     /// Three nodes, a loop of builds and a light load, all of them under way.
-    pub(crate) fn start(trial: &Trial) -> Result<Scene> {
+    pub fn start(trial: &Trial) -> Result<Scene> {
         let seed = seed();
         trial.step(format!("WEIR_SEED={seed}"));
         let bst = BuildStream::install(trial, Release::Two)?;
@@ -72,34 +73,38 @@ impl Scene {
     }
 
     /// One of these nodes, as the seed has it.
-    pub(crate) fn pick(&mut self, among: &[usize]) -> usize {
+    pub fn pick(&mut self, among: &[usize]) -> usize {
         among[self.rng.below(among.len())]
     }
 
-    pub(crate) fn client(&self, number: usize) -> String {
+    /// The URL of a node's client port.
+    #[must_use]
+    pub fn client(&self, number: usize) -> String {
         self.fleet.node(number).client.clone()
     }
 
     /// A node goes from one instant to the next, and its volume with it.
-    pub(crate) fn lose(&mut self, number: usize) -> Result<()> {
+    pub fn lose(&mut self, number: usize) -> Result<()> {
         self.gate.close(&self.client(number), BUILD_LIMIT)?;
         self.fleet.kill(number);
         self.fleet.erase(number)
     }
 
     /// Removes a lost node; the others go on without it.
-    pub(crate) fn heal_without(&mut self, number: usize) -> Result<()> {
+    pub fn heal_without(&mut self, number: usize) -> Result<()> {
         self.fleet.remove_dead(number)?;
         self.fleet.wait_settled()
     }
 
-    pub(crate) fn add(&mut self, zone: &str) -> Result<()> {
+    /// Adds a node, and lets builds use it.
+    pub fn add(&mut self, zone: &str) -> Result<()> {
         let number = self.fleet.add(zone)?;
         self.gate.open(&self.client(number));
         Ok(())
     }
 
-    pub(crate) fn leave(&mut self, number: usize) -> Result<()> {
+    /// Drains and removes a node.
+    pub fn leave(&mut self, number: usize) -> Result<()> {
         self.fleet.drain(number)?;
         self.gate.close(&self.client(number), BUILD_LIMIT)?;
         self.fleet.remove(number)?;
@@ -108,7 +113,7 @@ impl Scene {
     }
 
     /// Stops the clients; then every node has to have everything.
-    pub(crate) fn finish(self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
         let Scene {
             trial,
             bst,
