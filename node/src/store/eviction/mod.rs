@@ -237,6 +237,10 @@ fn move_blobs(
         if !records.is_empty() && (bytes >= COPY_BYTES || index + 1 == held.len()) {
             bytes = 0;
             let records = std::mem::take(&mut records);
+            // A record has no mark of a retention pass, and a start skips what the checkpoint
+            // says of a segment that is gone.
+            let marks: Vec<_> = records.iter().filter_map(|(it, _)| it.mark()).collect();
+            core.persist_leases_blocking(&marks)?;
             let (answer, answered) = oneshot::channel();
             core.queue.push(Job::Copy { records, answer });
             answered.blocking_recv().map_err(|_| stopped())??;

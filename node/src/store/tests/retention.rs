@@ -196,6 +196,30 @@ async fn marks_survive_crashes_with_and_without_a_checkpoint() {
 }
 
 #[tokio::test]
+async fn marks_of_blobs_that_were_moved_survive_a_crash() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let stored = put(&store, 0).await;
+    let kept: Vec<_> = stored.iter().copied().step_by(3).collect();
+    store.find_missing(&kept, Lease::kept(1)).await.unwrap();
+    // So many leases follow that the marks are in the checkpoint alone.
+    for turn in 0..200 {
+        store.core.clock.advance(LEASE_OVER);
+        store.find_missing(&stored, Lease::SHORT).await.unwrap();
+        if turn == 150 {
+            store.write_checkpoint();
+        }
+    }
+    store.close();
+    drop(store);
+    for crashes in 0..2 {
+        let store = open(&disk);
+        store.set_retention_pass(1);
+        assert_eq!(left(&store, &kept), kept.len(), "after {crashes} crashes");
+    }
+}
+
+#[tokio::test]
 async fn copies_on_other_nodes_are_kept_as_well() {
     let (store, disk) = (open(&SimDisk::new()), SimDisk::new());
     let kept = put(&store, 0).await;
