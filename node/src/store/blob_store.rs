@@ -50,6 +50,11 @@ impl BlobStore for LocalStore {
             }
         }
         self.core.persist_leases(&renewed).await?;
+        if !lease.is_use() {
+            // A fenced volume has written no mark. If the pass counted as having reached it, the
+            // older marks on its disk would keep nothing after a restart.
+            self.core.volume.check_writable()?;
+        }
         // A lease renewed after the last checkpoint would be forgotten.
         if self.core.volume.is_closed() {
             return Err(queue::stopped());

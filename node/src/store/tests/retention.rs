@@ -65,6 +65,20 @@ async fn kept_blobs_stay_until_a_pass_without_them_has_ended() {
     assert_eq!(keep(4).await.unwrap().len(), kept.len() - left);
 }
 
+/// Else the pass would have reached it, and after a restart none of its marks would count.
+#[tokio::test]
+async fn a_fenced_store_confirms_no_marks() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let kept = [put_bytes(&*store, sample(1, 100)).await.unwrap()];
+    disk.make_read_only();
+    put_bytes(&*store, sample(2, 100)).await.unwrap_err();
+    let marked = store.find_missing(&kept, Lease::kept(2)).await;
+    assert!(matches!(marked, Err(Error::Fenced(_))), "{marked:?}");
+    let missing = store.find_missing(&kept, Lease::SHORT).await;
+    assert!(missing.unwrap().is_empty());
+}
+
 #[tokio::test]
 async fn a_store_full_of_kept_blobs_refuses_others() {
     let store = open(&SimDisk::new());
