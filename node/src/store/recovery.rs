@@ -91,7 +91,7 @@ pub(super) fn recover(core: &mut Core) -> Result<(), OpenError> {
     core.statistics = Statistics::from(recovered.time);
     match head {
         _ if !restored.complete => core.index.set_crashed(recovered.time),
-        Some(head) => core.index.set_lease_floor(head.lease_floor),
+        Some(head) => core.index.restore_lease_floor(head.lease_floor, head.time),
         None => {}
     }
     CandidateList::add_all(core);

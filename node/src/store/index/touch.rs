@@ -52,8 +52,17 @@ impl Touch {
 }
 
 impl Index {
-    pub(crate) fn set_lease_floor(&self, end: u32) {
+    fn set_lease_floor(&self, end: u32) {
         self.lease_floor.store(end, Relaxed);
+    }
+
+    /// Restores the lease floor of a checkpoint that was written at `time`. If it had not ended
+    /// by then, the marks that a crash has lost may be lacking still.
+    pub(crate) fn restore_lease_floor(&self, end: u32, time: u32) {
+        self.set_lease_floor(end);
+        if end > time {
+            self.marks_lost_until.store(UNKNOWN, Relaxed);
+        }
     }
 
     /// Notes a crash after which older leases and marks are unknown: every blob counts as

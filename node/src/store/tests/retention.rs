@@ -1,17 +1,18 @@
 //! Eviction in a full store, with the marks of retention passes and with shares.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::Path, sync::Arc, time::Duration};
 
 use weir_cluster::{
     Digest, Error, Keyspace,
     blob::{
         BlobStore, Held, Inventory, Lease, SMALL_BLOB_BYTES, Verified, collect, put_blob, put_bytes,
     },
+    journal::disk::Disk,
     testing::{SimDisk, sample},
 };
 
 use super::LEASE_OVER;
-use crate::store::{Capacity, LocalStore, StoreConfig};
+use crate::store::{Capacity, LocalStore, StoreConfig, leases::marker};
 
 fn open(disk: &SimDisk) -> Arc<LocalStore> {
     let config = StoreConfig {
@@ -189,6 +190,20 @@ async fn loop_until_refused(push: impl AsyncFn(u64) -> Result<Digest, Error>) ->
         }
     }
     panic!("nothing is ever refused");
+}
+
+#[tokio::test]
+async fn lost_marks_are_waited_for_after_another_restart() {
+    let disk = SimDisk::new();
+    let stored = put(&open(&disk), 0).await;
+    disk.remove(Path::new(marker::PATH)).unwrap();
+    open(&disk).close();
+    let store = open(&disk);
+    store.set_retention_pass(1);
+    assert!(store.lacks_retention());
+    assert_eq!(left(&store, &stored), stored.len());
+    store.set_retention_pass(2);
+    assert_eq!(left(&store, &stored), 0);
 }
 
 #[tokio::test]
