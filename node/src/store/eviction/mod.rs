@@ -92,9 +92,22 @@ pub(super) fn evict(core: &Arc<Core>, need: u64, demand: Demand) -> Result<Evict
         }
         is_cold
     };
+    // On a full disk no blob can be moved. What goes as a whole makes the room for that.
+    let (mut refused, mut is_any_gone) = (None, false);
     for rank in victims {
         let gone = match rank.1 {
-            CandidateId::Segment(number) => evict_segment(core, number, now, &is_cold)?,
+            CandidateId::Segment(number)
+                if refused.is_some() && has_survivors(core, number, now) =>
+            {
+                false
+            }
+            CandidateId::Segment(number) => match evict_segment(core, number, now, &is_cold) {
+                Err(error @ Error::Exhausted(_)) => {
+                    refused = Some(error);
+                    false
+                }
+                gone => gone?,
+            },
             CandidateId::File(prefix, namespace) => match core.index.file(&prefix, namespace) {
                 Some((digest, _)) => evict_file(core, &digest, now, &is_cold)?,
                 None => true,
@@ -102,7 +115,11 @@ pub(super) fn evict(core: &Arc<Core>, need: u64, demand: Demand) -> Result<Evict
         };
         if gone {
             order.remove(&rank);
+            is_any_gone = true;
         }
+    }
+    if let Some(error) = refused.filter(|_| !is_any_gone) {
+        return Err(error);
     }
     Ok(Evicted {
         freed: before.saturating_sub(core.volume.used()),
@@ -140,6 +157,15 @@ fn goes_counted<'a>(
         }
         goes
     }
+}
+
+/// `true` if the eviction of a segment would move some of its blobs.
+fn has_survivors(core: &Core, number: u32, now: u32) -> bool {
+    let moment = core.index.moment(now);
+    core.segments.get(number).is_some_and(|segment| {
+        let mut blobs = blobs_in(&core.index, &segment).into_iter();
+        blobs.any(|blob| blob.retention.eviction_class(moment) != EvictionClass::Cold)
+    })
 }
 
 /// Evicts a segment; its blobs that do not go move to a new one.

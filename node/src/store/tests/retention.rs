@@ -102,6 +102,22 @@ async fn a_store_full_of_kept_blobs_refuses_others() {
     one_more().await.unwrap();
 }
 
+#[tokio::test]
+async fn blobs_that_cannot_be_moved_hold_no_eviction_up() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let stored = put(&store, 0).await;
+    let kept = &stored[..1];
+    store.find_missing(kept, Lease::kept(1)).await.unwrap();
+    store.close();
+    drop(store);
+    let store = open(&disk);
+    // The oldest segment has a blob that stays, and there is no room for a new one.
+    disk.set_files_max(1);
+    assert_eq!(left(&store, &stored[1..]), 0);
+    assert!(store.get_batch(kept).await[0].is_ok());
+}
+
 /// Whoever is over its share gives first, though others were idle for longer.
 #[tokio::test]
 async fn an_instance_gives_what_is_over_its_share() {
