@@ -222,6 +222,9 @@ impl Appender {
         }
         self.seal();
         let core = &*self.core;
+        if let Some(why) = core.volume.fenced() {
+            return Err(Error::Fenced(why.to_owned()));
+        }
         core.volume.check_root()?;
         core.refresh_limit();
         let number = core.segments.next();

@@ -101,6 +101,17 @@ async fn the_first_failure_fences_the_volume_and_loses_nothing() {
     }
 }
 
+#[tokio::test]
+async fn nothing_is_written_after_a_segment_could_not_be_sealed() {
+    let disk = SimDisk::new();
+    let store = open(&disk).unwrap();
+    put_bytes(&*store, sample(1, 40_000)).await.unwrap();
+    disk.fail_sync(1);
+    let stored = put_bytes(&*store, sample(2, 40_000)).await;
+    assert!(matches!(stored, Err(Error::Fenced(_))), "{stored:?}");
+    assert_eq!(segment_files(&disk).len(), 1);
+}
+
 /// Large uploads are synced while they are received. The kernel tells the error of a sync once, so
 /// that the last one may well succeed.
 #[tokio::test]
