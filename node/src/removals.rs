@@ -103,9 +103,9 @@ impl RemovalLog {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
-            for line in BufReader::new(file).lines() {
+            for line in BufReader::new(file).split(b'\n') {
                 // A line may be cut off by a crash.
-                let Ok(removed) = serde_json::from_str::<RemovedRef>(&line?) else {
+                let Ok(removed) = serde_json::from_slice::<RemovedRef>(&line?) else {
                     continue;
                 };
                 let is_new = |known: &RemovedRef| known.index < removed.index;
@@ -123,6 +123,22 @@ mod tests {
     use weir_cluster::state::RefKind;
 
     use super::*;
+
+    #[test]
+    fn a_line_cut_off_within_a_character_hides_no_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = RemovalLog {
+            dir: dir.path().into(),
+        };
+        fs::write(dir.path().join(OLD), b"{\"why\":\"\xc3").unwrap();
+        let removal = Removal {
+            keys: vec![RefKey::new(RefKind::Blob, "", "a", vec![])],
+            why: "evicted".into(),
+            index: 1,
+        };
+        log.append(vec![removal], FILE_BYTES).unwrap();
+        assert_eq!(log.find(|_| true).unwrap().len(), 1);
+    }
 
     #[test]
     fn the_last_removal_is_found_and_old_ones_are_forgotten() {
