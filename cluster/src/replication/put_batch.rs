@@ -8,10 +8,14 @@
 //!
 //! The bytes that wait for one node are bounded ([`IN_FLIGHT_BYTES`]), so that a
 //! slow one costs copies, which repair makes up for, and never memory or time.
+//! Beyond that, messages wait as long as their caller does, who holds the bytes anyway.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc, oneshot, watch},
+    time::{sleep, timeout},
+};
 use tracing::Instrument;
 
 use super::{
@@ -24,6 +28,7 @@ use super::{
 use crate::{
     Digest, Error, NodeId,
     blob::{Verified, batch_outcome},
+    peer::deadline::STEP_DEADLINE,
     placement::view::View,
 };
 
@@ -33,7 +38,7 @@ const BLOB_OVERHEAD: u64 = 64;
 /// Bytes of batches under way to one node, over all batches: half a second of
 /// a gigabit link.
 pub(super) const IN_FLIGHT_BYTES: usize = 64 << 20;
-/// Wait of a message for room among those.
+/// Wait of a message for room among those, if no caller waits for it.
 const IN_FLIGHT_PATIENCE: Duration = Duration::from_millis(200);
 
 pub(super) async fn put_batch(
@@ -46,6 +51,7 @@ pub(super) async fn put_batch(
     }
     let (answered, answers) = mpsc::unbounded_channel();
     let (decided, answer) = oneshot::channel();
+    let (_waiting, caller) = watch::channel(());
     let count = blobs.len();
     let write = |blob| Write::new(&view, blob, &shared.liveness);
     let writes = blobs.iter().map(write).collect();
@@ -57,6 +63,7 @@ pub(super) async fn put_batch(
         undecided: 0,
         open: 0,
         answered,
+        caller,
     };
     tokio::spawn(batch.run(answers, decided).in_current_span());
     let lost = |_| vec![Err(Error::Internal("a batch came to nothing".into())); count];
@@ -96,6 +103,8 @@ struct Batch {
     open: usize,
     /// Unbounded, but given one answer for each message that was sent.
     answered: mpsc::UnboundedSender<Answer>,
+    /// Closed when the caller has its answer, or has gone.
+    caller: watch::Receiver<()>,
 }
 
 impl Write {
@@ -263,14 +272,13 @@ impl Batch {
         let (shared, answered) = (Arc::clone(&self.shared), self.answered.clone());
         let store = shared.store(node, self.view.epoch());
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
+        let caller = self.caller.clone();
         let message = async move {
-            let outcome = match reserve(&shared, node, &bodies).await {
-                Ok(_reserved) => {
-                    let stored = async { batch_outcome(store.put_batch(bodies).await) };
-                    shared.ask(node, stored).await
-                }
-                Err(error) => Err(error),
+            let stored = async {
+                let _reserved = reserve(&shared, node, &bodies, caller).await?;
+                batch_outcome(store.put_batch(bodies).await)
             };
+            let outcome = shared.ask(node, stored).await;
             // The batch may be over.
             let _ = answered.send(Answer {
                 node,
@@ -292,14 +300,20 @@ async fn reserve(
     shared: &Shared,
     node: NodeId,
     blobs: &[Verified],
+    mut caller: watch::Receiver<()>,
 ) -> Result<OwnedSemaphorePermit, Error> {
     let bytes: u64 = blobs.iter().map(|blob| cost(blob.digest())).sum();
     // A message of one large blob may be more than all the room there is.
     let bytes = bytes.min(IN_FLIGHT_BYTES as u64) as u32;
     let waiting = shared.batch_budget(node).acquire_many_owned(bytes);
-    match tokio::time::timeout(IN_FLIGHT_PATIENCE, waiting).await {
-        Ok(Ok(room)) => Ok(room),
-        _ => Err(Error::Unreachable {
+    let given_up = async {
+        sleep(IN_FLIGHT_PATIENCE).await;
+        let _ = timeout(STEP_DEADLINE, caller.changed()).await;
+    };
+    tokio::select! {
+        biased;
+        Ok(room) = waiting => Ok(room),
+        () = given_up => Err(Error::Unreachable {
             node,
             cause: format!("{IN_FLIGHT_BYTES} bytes wait for it already"),
         }),

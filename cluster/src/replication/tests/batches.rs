@@ -142,3 +142,23 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
         read[60]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
+    for (busy, most_seconds) in [(&[2, 3][..], 30), (&[3], 0)] {
+        let network = Network::new(&["a", "b", "c"]);
+        let faults = Faults {
+            busy: std::time::Duration::from_secs(3),
+            ..Faults::default()
+        };
+        busy.iter().for_each(|id| network.fault(node(*id), faults));
+        // More than may be under way to one node.
+        let batch = blobs(0, 1, 1 << 20);
+        let burst = (0..100).map(|_| network.gateway(1).put_batch(batch.clone()));
+        let since = tokio::time::Instant::now();
+        for answers in futures::future::join_all(burst).await {
+            assert!(answers[0].is_ok(), "{busy:?} busy: {answers:?}");
+        }
+        assert!(since.elapsed().as_secs() <= most_seconds, "{busy:?} busy");
+    }
+}
