@@ -14,18 +14,17 @@ use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Shared, candidates::absence, read_order::read_order};
 use crate::{
     Digest, Error, NodeId,
     blob::{BlobStream, ByteRange},
-    peer::deadline::within,
     placement::view::{Holders, View},
 };
 
 /// Silence in the middle of a stream after which the read continues from another
-/// node.
+/// node, or from the same if no other has the bytes sooner.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Stand-ins asked at once: most of them lack the blob, and one by one a miss
@@ -143,7 +142,15 @@ impl Reader {
             return None;
         }
         let (node, mut stream) = self.source.take()?;
-        let error = match within(CHUNK_PATIENCE, node, next_of(&mut stream)).await {
+        let Ok(next) = timeout(CHUNK_PATIENCE, next_of(&mut stream)).await else {
+            drop(stream);
+            tracing::debug!(%node, digest = ?self.digest, offset = self.offset, "a read has stalled");
+            self.shared.latencies.failed(node);
+            // It may only be busy. This ends: each turn of a node brings a chunk, or is its last.
+            self.candidates.queue.push_back(node);
+            return self.open().await.transpose();
+        };
+        let error = match next {
             Ok(chunk) => match chunk.map(|chunk| self.accept(node, chunk)) {
                 Some(Ok(chunk)) => {
                     self.source = Some((node, stream));

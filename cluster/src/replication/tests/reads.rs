@@ -371,3 +371,15 @@ async fn a_hash_finds_its_blob_wherever_that_is_and_no_doubt_is_an_absence() {
         network.peers.heal();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_last_replica_may_pause_between_chunks() {
+    let (network, digest, bytes) = away(3 << 20).await;
+    network.down(node(3));
+    let slow = Faults {
+        chunk_delay: Duration::from_secs(3),
+        ..Faults::default()
+    };
+    network.fault(node(2), slow);
+    assert!(read(network.gateway(1), digest).await.unwrap() == bytes);
+}
