@@ -15,7 +15,7 @@
 //!
 //! [`FINISHING_BYTES`]: super::FINISHING_BYTES
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -42,6 +42,9 @@ use crate::{
     words::error::Mismatch,
 };
 
+/// Pieces below this are copied together. Writers count the bytes that they keep, but each
+/// piece keeps the whole message alive in which it came.
+const GATHER_BYTES: usize = 256 << 10;
 /// Bytes that may wait for an owner that still counts as keeping up.
 const KEEPING_UP: usize = 2 << 20;
 /// Bytes that may wait for an owner while a quorum keeps up: the most that an
@@ -99,6 +102,8 @@ struct Tee {
     digest: Digest,
     quorum_size: QuorumSize,
     received: u64,
+    /// Small pieces that no writer has yet.
+    gathered: Vec<u8>,
     /// Queue of each writer; none once its copy is lost or durable without more
     /// bytes.
     queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
@@ -142,6 +147,7 @@ impl Tee {
             digest,
             quorum_size,
             received: 0,
+            gathered: Vec::new(),
             queues,
             tasks,
             behind_patience: BEHIND_PATIENCE,
@@ -225,6 +231,16 @@ impl Tee {
         }
     }
 
+    /// Hands bytes to the writers, once a quorum of them has room.
+    async fn pass_on(&mut self, chunk: Bytes) -> Result<(), Error> {
+        if !chunk.is_empty() {
+            self.wait_for_room().await?;
+            self.drop_stragglers().await;
+            self.send(&chunk);
+        }
+        Ok(())
+    }
+
     fn send(&mut self, chunk: &Bytes) {
         let mut replicas = self.replicas.lock();
         for (index, queue) in self.queues.iter_mut().enumerate() {
@@ -283,9 +299,17 @@ impl Upload for Tee {
             return Ok(());
         }
         self.shared.foreground.bump();
-        self.wait_for_room().await?;
-        self.drop_stragglers().await;
-        self.send(&chunk);
+        let is_small = chunk.len() < GATHER_BYTES && received < self.digest.size;
+        if is_small {
+            self.gathered.extend_from_slice(&chunk);
+        }
+        if !is_small || self.gathered.len() >= GATHER_BYTES {
+            let gathered = mem::take(&mut self.gathered);
+            self.pass_on(gathered.into()).await?;
+        }
+        if !is_small {
+            self.pass_on(chunk).await?;
+        }
         self.received = received;
         Ok(())
     }

@@ -475,3 +475,22 @@ async fn dropping_an_upload_leaves_nothing() {
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert!(network.holders(digest).is_empty());
 }
+
+/// A client may send each byte in a message of megabytes.
+#[tokio::test(start_paused = true)]
+async fn small_pieces_do_not_keep_their_messages_in_memory() {
+    let network = Network::new(&["a", "b", "c"]);
+    let bytes = sample(17, 2 << 20);
+    let digest = Digest::of(&bytes);
+    let Put::Upload(mut upload) = network.gateway(1).put(digest).await.unwrap() else {
+        panic!("present though never stored");
+    };
+    upload.write(bytes.slice(..1)).await.unwrap();
+    assert!(bytes.is_unique(), "one byte holds all of its message");
+    upload.write(bytes.slice(1..CHUNK_BYTES)).await.unwrap();
+    for piece in bytes[CHUNK_BYTES..].chunks(10_000) {
+        upload.write(bytes.slice_ref(piece)).await.unwrap();
+    }
+    upload.commit().await.unwrap();
+    assert!(read(network.gateway(2), digest).await.unwrap() == bytes);
+}
