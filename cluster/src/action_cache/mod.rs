@@ -29,7 +29,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 pub use self::find::ClusterPage;
 use self::quorum::JointQuorum;
@@ -50,6 +50,9 @@ pub const MAX_RECORD_BYTES: usize = SMALL_BLOB_BYTES as usize - RECORD_HEAD_BYTE
 const VIEWS: usize = 4;
 /// Wait for a newer view when a node refuses this one as old.
 const VIEW_PATIENCE: Duration = Duration::from_millis(500);
+/// Wait of an update for the owners beyond a quorum. One of them may have a record that the
+/// others have evicted: numbered without it, the update would lose to it.
+const REST_PATIENCE: Duration = Duration::from_millis(100);
 
 /// The action cache of a cluster. Cheap to clone.
 #[derive(Clone)]
@@ -135,7 +138,7 @@ impl ActionCache {
             }
             let view = views.borrow_and_update().clone();
             let quorum = JointQuorum::of(&view, action.slot());
-            let found = self.ask(&view, &quorum, space, action).await;
+            let found = self.ask(&view, &quorum, space, action, new.is_some()).await;
             let mut stored = match found {
                 Ok(found) => {
                     self.settle(&view, &quorum, space, action, found, &new)
@@ -174,18 +177,19 @@ impl ActionCache {
         }
         if !view.is_alone() {
             // Others may have heard of it before this node did.
-            self.ask(view, quorum, space, action).await?;
+            self.ask(view, quorum, space, action, false).await?;
         }
         Ok(())
     }
 
-    /// Asks the owners, until enough have answered.
+    /// Asks the owners, until enough have answered; for an update, a moment longer.
     async fn ask(
         &self,
         view: &View,
         quorum: &JointQuorum,
         space: Keyspace,
         action: ActionKey,
+        is_update: bool,
     ) -> Result<Found, Error> {
         let epoch = view.epoch();
         let mut asking: Calls<Option<Verified>> = quorum
@@ -209,6 +213,9 @@ impl ActionCache {
                     answered.push(node);
                     found.add(node, record);
                     if quorum.is_met_by(&answered) {
+                        if is_update {
+                            let _ = timeout(REST_PATIENCE, found.add_all(&mut asking)).await;
+                        }
                         return Ok(found);
                     }
                 }
@@ -302,6 +309,12 @@ impl ActionCache {
 }
 
 impl Found {
+    async fn add_all(&mut self, asking: &mut Calls<Option<Verified>>) {
+        while let Some((node, answer)) = next(asking).await {
+            self.add(node, answer.ok().flatten());
+        }
+    }
+
     fn add(&mut self, node: NodeId, record: Option<Verified>) {
         let Some(record) = record else { return };
         let newest = self.newest.as_ref().map(Verified::digest);

@@ -184,3 +184,21 @@ async fn all_results_are_found_once() {
     assert_eq!(found, (1_000..u64::from(count)).collect::<Vec<_>>());
     assert_eq!(pages, 2);
 }
+
+/// Each owner evicts at its own time.
+#[tokio::test(start_paused = true)]
+async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
+    let network = Network::new(&["a", "b", "c"]);
+    let space = Keyspace::SHARED;
+    let old = record(space.results(), ACTION, 2, b"old");
+    network.stores[&node(3)].put_batch(vec![old]).await;
+    let last = Faults {
+        delay: Duration::from_millis(20),
+        ..Faults::default()
+    };
+    network.fault(node(3), last);
+    let (cache, new) = (cache(&network, 1), Bytes::from_static(b"new"));
+    cache.put(space, ACTION, new.clone()).await.unwrap();
+    network.down(node(2));
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
+}
