@@ -48,8 +48,6 @@ pub(super) struct Fetcher<'a> {
     pub(super) peers: &'a dyn Peers,
     pub(super) throttle: &'a Throttle,
     pub(super) progress: &'a Progress,
-    /// Bytes a second; 0 for no limit.
-    pub(super) rate: u64,
     // Std mutexes: held for queue operations, never across an await.
     queue: Mutex<Queue>,
     outcome: Mutex<Outcome>,
@@ -82,14 +80,12 @@ impl<'a> Fetcher<'a> {
         peers: &'a dyn Peers,
         throttle: &'a Throttle,
         progress: &'a Progress,
-        rate: u64,
     ) -> Self {
         Self {
             local,
             peers,
             throttle,
             progress,
-            rate,
             queue: Mutex::default(),
             outcome: Mutex::default(),
         }
@@ -105,12 +101,16 @@ impl<'a> Fetcher<'a> {
 
     async fn work(&self, streams: bool) {
         while let Some(transfer) = self.next(streams) {
-            let since = Instant::now();
+            self.progress.fetching_started(self.throttle.rate());
+            let mut since = Instant::now();
             let bytes = match (streams, transfer.blobs.first()) {
-                (true, Some(only)) => self.stream(transfer.from, only.clone()).await,
+                (true, Some(only)) => {
+                    self.stream(transfer.from, only.clone(), &mut since).await;
+                    0
+                }
                 _ => self.batch(transfer).await,
             };
-            self.throttle.rest(self.rate, bytes, since.elapsed()).await;
+            self.throttle.rest(bytes, since.elapsed()).await;
         }
     }
 
@@ -157,25 +157,24 @@ impl<'a> Fetcher<'a> {
         bytes
     }
 
-    /// Fetches one large blob, and returns the number of bytes.
-    async fn stream(&self, from: NodeId, wanted: Wanted) -> u64 {
+    /// Fetches one large blob, with a rest after each chunk. `since` is the end of the last.
+    async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
         let mut upload = match self.local.adopt(wanted.blob).await {
             Ok(Put::Upload(upload)) => upload,
             Ok(Put::Present) => {
                 self.adopted(wanted.blob);
-                return 0;
+                return;
             }
             Err(error) => {
                 self.store_failed(wanted.blob, error);
-                return 0;
+                return;
             }
         };
-        let mut bytes = 0;
         let mut chunks = match self.peers.read(from, wanted.blob.digest).await {
             Ok(chunks) => chunks,
             Err(error) => {
                 self.blob_failed(from, &error, wanted);
-                return 0;
+                return;
             }
         };
         while let Some(chunk) = chunks.next().await {
@@ -183,21 +182,21 @@ impl<'a> Fetcher<'a> {
                 Ok(chunk) => chunk,
                 Err(error) => {
                     self.blob_failed(from, &error, wanted);
-                    return bytes;
+                    return;
                 }
             };
             let size = chunk.len() as u64;
             if let Err(error) = upload.write(chunk).await {
                 self.upload_failed(from, error, wanted);
-                return bytes;
+                return;
             }
-            bytes += size;
+            self.throttle.rest(size, since.elapsed()).await;
+            *since = Instant::now();
         }
         match upload.commit().await {
             Ok(()) => self.adopted(wanted.blob),
             Err(error) => self.upload_failed(from, error, wanted),
         }
-        bytes
     }
 
     fn adopted(&self, blob: Held) {

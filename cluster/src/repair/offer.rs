@@ -130,8 +130,7 @@ impl Worker {
                     .insert(slot, LastOffer::again(last, state, self.interval));
             }
         }
-        let rate = view.state().settings.repair_bytes_per_second;
-        self.throttle.rest(rate, 0, since.elapsed()).await;
+        self.throttle.rest(0, since.elapsed()).await;
         Ok(())
     }
 }

@@ -66,8 +66,9 @@ impl Progress {
         let mut inner = self.lock();
         if inner.fetching.is_none() {
             inner.recent.clear();
-            inner.fetching = Some((Instant::now(), limit));
         }
+        let since = inner.fetching.map_or_else(Instant::now, |(since, _)| since);
+        inner.fetching = Some((since, limit));
     }
 
     /// Records that nothing is fetched until the next round.

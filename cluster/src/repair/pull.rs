@@ -66,17 +66,7 @@ impl Worker {
         for wanted in &found.wanted {
             *open.entry(wanted.blob.digest.slot()).or_default() += 1;
         }
-        let rate = view.state().settings.repair_bytes_per_second;
-        if !found.wanted.is_empty() {
-            self.progress.fetching_started(rate);
-        }
-        let fetcher = Fetcher::new(
-            &*self.local,
-            &*self.peers,
-            &self.throttle,
-            &self.progress,
-            rate,
-        );
+        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
         let outcome = fetcher.run(found.wanted).await;
         round.moved += outcome.adopted.len() as u64;
         for blob in &outcome.adopted {

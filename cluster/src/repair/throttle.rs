@@ -1,32 +1,43 @@
 //! Applies the rests that [`super::budget`] computes.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::budget::Budget;
-use crate::peer::Foreground;
+use crate::{peer::Foreground, placement::view::View};
 
 /// Throttle that all fetches and offers of this node share.
 pub(super) struct Throttle {
     begun: Instant,
     foreground: Foreground,
+    view: watch::Receiver<Arc<View>>,
     // A std mutex: held for some arithmetic, never across an await.
     budget: Mutex<Budget>,
 }
 
 impl Throttle {
-    pub(super) fn new(foreground: Foreground) -> Self {
+    pub(super) fn new(foreground: Foreground, view: watch::Receiver<Arc<View>>) -> Self {
         Self {
             begun: Instant::now(),
             foreground,
+            view,
             budget: Mutex::default(),
         }
     }
 
-    /// Rests after work on so many bytes, to keep to this rate at most.
-    pub(super) async fn rest(&self, rate: u64, bytes: u64, took: Duration) {
+    /// Bytes a second, 0 for no limit. Not of the view of a round: that may take days.
+    pub(super) fn rate(&self) -> u64 {
+        self.view.borrow().state().settings.repair_bytes_per_second
+    }
+
+    /// Rests after work on so many bytes, to keep to the rate at most.
+    pub(super) async fn rest(&self, bytes: u64, took: Duration) {
+        let rate = self.rate();
         let pause = {
             let mut budget = self.budget.lock();
             let now = self.begun.elapsed();

@@ -6,7 +6,7 @@ use super::cluster::{Cluster, INTERVAL, id};
 use crate::{
     blob::{BlobStore, put_bytes},
     state::Command,
-    testing::{Faults, Verb},
+    testing::{Faults, Verb, sample},
 };
 
 #[tokio::test(start_paused = true)]
@@ -390,4 +390,37 @@ async fn the_rate_that_is_set_is_kept() {
         begun.elapsed()
     );
     assert!(cluster.report(4).fetched_bytes == bytes);
+}
+
+/// Three owners, of which the third begins to fetch blobs at 1 MiB a second.
+async fn fetching_slowly(count: u64, len: usize) -> Cluster {
+    let cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
+    cluster.set_rate(1 << 20).await;
+    cluster.settle().await;
+    for content in (0..count).map(|seed| sample(seed, len)) {
+        for number in [1, 2] {
+            let put = put_bytes(cluster.store(number), content.clone()).await;
+            put.unwrap();
+        }
+    }
+    cluster.repair(3).wake();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_rate_holds_for_the_round_that_runs() {
+    let cluster = fetching_slowly(20, (1 << 20) + 1).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.set_rate(0).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(cluster.store(3).digests().len(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rate_holds_within_a_large_blob() {
+    let cluster = fetching_slowly(1, 8 << 20).await;
+    for copies in [0, 1] {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(cluster.store(3).digests().len(), copies);
+    }
 }
