@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::future::OptionFuture;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use tracing::Instrument;
 
@@ -34,6 +34,8 @@ const MESSAGE_DIGESTS: usize = 10_000;
 
 /// Silence after which the next candidates are asked as well.
 const HEDGE: Duration = Duration::from_millis(500);
+/// The same for the own store. Longer, or a disk that is only busy would double the reads.
+const OWN_HEDGE: Duration = Duration::from_secs(2);
 
 /// Delay before the blobs that some nodes lack are asked for elsewhere, so that
 /// they go in one message to each of the next nodes. Without it each answer would
@@ -45,12 +47,31 @@ pub(super) async fn get_batch(
     digests: &[Digest],
 ) -> Vec<Result<Bytes, Error>> {
     let view = shared.ready_view().await;
-    let mut answers = shared.local.get_batch(digests).await;
     if view.is_alone() {
-        return answers;
+        return shared.local.get_batch(digests).await;
     }
+    let own = async { Ok(shared.local.get_batch(digests).await) };
+    let own = tokio::select! {
+        biased;
+        own = shared.ask(shared.me, own) => own,
+        Some(answers) = without_own(shared, &view, digests) => return answers,
+    };
+    let mut answers = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
     elsewhere(shared, &view, digests, &mut answers).await;
     answers
+}
+
+/// Reads all blobs from other nodes after [`OWN_HEDGE`]; none unless they have all.
+async fn without_own(
+    shared: &Arc<Shared>,
+    view: &View,
+    digests: &[Digest],
+) -> Option<Vec<Result<Bytes, Error>>> {
+    sleep(OWN_HEDGE).await;
+    let (node, cause) = (shared.me, format!("silent for {OWN_HEDGE:?}"));
+    let mut answers = vec![Err(Error::Unreachable { node, cause }); digests.len()];
+    elsewhere(shared, view, digests, &mut answers).await;
+    answers.iter().all(Result::is_ok).then_some(answers)
 }
 
 /// Asks other nodes for the blobs that this node could not read.

@@ -9,6 +9,7 @@ use super::network::Network;
 use crate::{
     Digest, Error,
     blob::{BlobStore, ByteRange, collect, put_bytes},
+    peer::Peers,
     replication::Replicated,
     state::ClusterState,
     testing::{
@@ -382,4 +383,21 @@ async fn the_last_replica_may_pause_between_chunks() {
     };
     network.fault(node(2), slow);
     assert!(read(network.gateway(1), digest).await.unwrap() == bytes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_own_disk_that_hangs_holds_up_no_batch() {
+    let (network, digest, bytes) = away(1000).await;
+    let hangs = Faults {
+        silent: true,
+        ..Faults::default()
+    };
+    network.fault(node(1), hangs);
+    let disk = network.peers.store(node(1), network.view().epoch());
+    let peers = Arc::new(network.peers.clone());
+    let gateway = Replicated::new(node(1), disk, peers, network.views(1));
+    let since = Instant::now();
+    assert!(gateway.get_batch(&[digest]).await.remove(0).unwrap() == bytes);
+    let took = since.elapsed();
+    assert!(took < Duration::from_secs(5), "{took:?}");
 }
