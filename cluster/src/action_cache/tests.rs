@@ -202,3 +202,27 @@ async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
     network.down(node(2));
     assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
 }
+
+/// A page has thousands of results, and each record up to a megabyte.
+#[tokio::test]
+async fn a_page_does_not_keep_its_records_in_memory() {
+    let network = Network::new(&["a"]);
+    let action = BlobHash::from(Digest::of(b"action"));
+    let written = ActionRecord {
+        action: action.pack().to_vec().into(),
+        result: vec![1; 1_000].into(),
+        result_blob: vec![2; 46].into(),
+        manifest: vec![3; 46].into(),
+        ..ActionRecord::default()
+    };
+    let space = Keyspace::SHARED.results();
+    let stored = record(space, ACTION, 1, &written.encode_to_vec());
+    let store = &network.stores[&node(1)];
+    store.put_batch(vec![stored.clone()]).await;
+    let found = cache(&network, 1)
+        .find(&ResultFilter::default(), None)
+        .await;
+    store.clear();
+    assert!(stored.into_bytes().is_unique(), "the page holds the record");
+    assert_eq!(found.page.found[&ACTION].record.action, written.action);
+}

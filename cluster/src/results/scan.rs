@@ -95,7 +95,8 @@ async fn read(
     found.collect()
 }
 
-/// What operators ask for: all but the bytes that clients have stored.
+/// What operators ask for: all but the bytes that clients have stored. The rest is copied, since
+/// a slice would keep those in memory.
 fn without_contents(record: ActionRecord) -> ActionRecord {
     let value = record.value.map(|value| Value {
         content: Bytes::new(),
@@ -103,7 +104,10 @@ fn without_contents(record: ActionRecord) -> ActionRecord {
         ..value
     });
     ActionRecord {
+        action: Bytes::copy_from_slice(&record.action),
         result: Bytes::new(),
+        result_blob: Bytes::copy_from_slice(&record.result_blob),
+        manifest: Bytes::copy_from_slice(&record.manifest),
         value,
         ..record
     }
