@@ -9,6 +9,8 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use openraft::LogIdOptionExt;
+
 use super::{BATCH_ENTRIES, StateMachine, applied::AppliedState};
 use crate::{blocking, journal::disk::is_shortage, state::Response};
 
@@ -67,8 +69,9 @@ impl StateMachine {
         let restored = blocking::run(restoring).await;
         let mut applied = restored.map_err(io::Error::other)??;
         let mut answers = Vec::new();
-        while applied.position.index() < last {
-            let next = applied.position.index() + 1;
+        // The log begins at 0, with the only entry that names the voter of a single node.
+        while applied.position.last.next_index() <= last {
+            let next = applied.position.last.next_index();
             let mut entries = (self.shared.entries)(next..last + 1).await?;
             let in_order = entries.iter().zip(next..);
             let in_order = in_order.take_while(|(entry, index)| entry.log_id.index == *index);

@@ -13,7 +13,7 @@ use crate::{
     raft::{
         rows::tests::{key, value},
         snapshot::{Snapshot, SnapshotData, SnapshotFile},
-        types::{CommittedLeaderId, Entry, LogId, Proposal},
+        types::{CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode},
     },
     state::{Command, RequestId, Settings},
     testing::init_cluster,
@@ -69,19 +69,25 @@ impl Node {
 
     /// Applies one command; what the entry answers is in the rows.
     async fn apply(&mut self, index: u64, request: u128, command: Command) {
-        let entry = Entry {
-            log_id: log_id(index),
-            payload: EntryPayload::Normal(Proposal {
-                request: RequestId(request),
-                command,
-            }),
-        };
+        let request = RequestId(request);
+        let (log_id, payload) = (
+            log_id(index),
+            EntryPayload::Normal(Proposal { request, command }),
+        );
+        self.apply_entry(Entry { log_id, payload }).await;
+    }
+
+    async fn apply_entry(&mut self, entry: Entry) {
         self.log.lock().push(entry.clone());
         let entries = futures::stream::iter([Ok((entry, None))]);
         self.machine().apply(entries).await.unwrap();
     }
 
     async fn found(&mut self) {
+        let nodes = BTreeMap::from([(1, RaftNode::default())]);
+        let alone = Membership::new(vec![[1].into()], nodes).unwrap();
+        let (log_id, payload) = (log_id(0), EntryPayload::Membership(alone));
+        self.apply_entry(Entry { log_id, payload }).await;
         let command = init_cluster(ClusterId(1), Settings::default());
         self.apply(1, 1, command).await;
     }
@@ -371,12 +377,21 @@ async fn lost_rows_are_rebuilt_in_the_running_process() {
 }
 
 #[tokio::test]
+async fn rebuilt_rows_of_a_single_node_still_name_its_voter() {
+    let mut node = Node::new();
+    node.found().await;
+    node.machine().rebuild(2, 1).await.unwrap();
+    let (_, membership) = node.machine().applied_state().await.unwrap();
+    assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [1]);
+}
+
+#[tokio::test]
 async fn rows_are_not_rebuilt_around_a_hole() {
     let mut node = Node::new();
     node.found().await;
     node.set(2, 1).await;
     node.set(3, 2).await;
-    node.log.lock().remove(1);
+    node.log.lock().remove(2);
     let error = node.machine().rebuild(4, 3).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 }
