@@ -2,10 +2,7 @@
 //!
 //! Refs come in the order of their keys, so those of one element follow each other.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use super::{
     PAGE_REFS,
@@ -27,8 +24,17 @@ pub(super) struct Judge {
 #[derive(Default)]
 struct Newest {
     element: Option<(RefKind, String, String)>,
-    /// Revisions, the highest first.
-    revisions: Vec<u64>,
+    /// The newest first.
+    pushes: Vec<Push>,
+}
+
+/// The push of an artifact; a later one is greater. Revisions alone do not tell: a restore gives
+/// each ref a new one, in the order of their keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Push {
+    at: u64,
+    revision: u64,
+    target: Digest,
 }
 
 impl Judge {
@@ -59,7 +65,10 @@ impl Judge {
                 most => {
                     let rest = &page[place..];
                     let newest = self.newest.of(consensus, rest, most as usize).await?;
-                    let newer = newest.iter().filter(|revision| **revision > found.revision);
+                    let own = Push::of(found);
+                    let newer = newest
+                        .iter()
+                        .take_while(|push| **push > own && !push.is_same(own));
                     newer.count() as u32
                 }
             };
@@ -76,32 +85,47 @@ impl Judge {
     }
 }
 
+impl Push {
+    fn of(found: &Ref) -> Self {
+        Self {
+            at: found.value.pushed_at,
+            revision: found.revision,
+            target: found.value.digest,
+        }
+    }
+
+    fn is_same(self, other: Self) -> bool {
+        (self.at, self.target) == (other.at, other.target)
+    }
+}
+
 impl Newest {
-    /// Revisions of the newest pushes of the element to which the first of these refs belongs:
-    /// at most so many, the highest first. Those that follow the refs are read.
+    /// The newest pushes of the element to which the first of these refs belongs:
+    /// at most so many, the newest first. Those that follow the refs are read.
     async fn of(
         &mut self,
         consensus: &dyn Consensus,
         refs: &[(RefKey, Ref)],
         most: usize,
-    ) -> Result<&[u64], Error> {
+    ) -> Result<&[Push], Error> {
         let Some((first, _)) = refs.first() else {
             return Ok(&[]);
         };
         let element = element_of(first);
         let known = self.element.as_ref();
         if known.is_some_and(|(kind, instance, path)| (*kind, &**instance, &**path) == element) {
-            return Ok(&self.revisions);
+            return Ok(&self.pushes);
         }
-        let mut newest = BTreeSet::new();
+        let mut newest: Vec<Push> = Vec::new();
         let mut add = |refs: &[(RefKey, Ref)]| {
             for (key, found) in refs {
                 if element_of(key) != element {
                     return false;
                 }
-                newest.insert(found.revision);
-                if newest.len() > most {
-                    newest.pop_first();
+                let push = Push::of(found);
+                if !newest.iter().any(|known| known.is_same(push)) {
+                    newest.insert(newest.partition_point(|known| *known > push), push);
+                    newest.truncate(most);
                 }
             }
             true
@@ -115,8 +139,8 @@ impl Newest {
         }
         let (kind, instance, path) = element;
         self.element = Some((kind, instance.to_owned(), path.to_owned()));
-        self.revisions = newest.into_iter().rev().collect();
-        Ok(&self.revisions)
+        self.pushes = newest;
+        Ok(&self.pushes)
     }
 }
 

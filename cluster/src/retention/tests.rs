@@ -454,6 +454,24 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_newest_artifacts_are_the_same_after_a_restore() {
+    let cluster = Cluster::start(1);
+    // A restore sets refs one by one, in the order of their keys. An artifact has several.
+    for (number, day) in [3, 2, 3, 1].into_iter().enumerate() {
+        cluster.now.store(day * DAY, Ordering::Relaxed);
+        let blob = cluster.blob(day).await;
+        cluster.push(&format!("p/a/{number}"), blob, None).await;
+    }
+    cluster.now.store(4 * DAY, Ordering::Relaxed);
+    cluster
+        .settle_rules("[[rule]]\nname = 'last'\nkeep_last = 2")
+        .await;
+    sleep(REST).await;
+    let passes = [1, 2, 3].map(|day| cluster.passes(Digest::of(&sample(day, 100)))[0]);
+    assert_eq!(passes, [0, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
     let cluster = Cluster::start(1);
     let count = PAGE_REFS + 500;
