@@ -49,6 +49,10 @@ pub(crate) const PROPOSAL_BYTES: usize = 4 << 20;
 /// another node can be asked if the leader is silent.
 pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Shortest wait of a call. With less than a round takes nothing would be agreed any more, not
+/// even a longer patience.
+const LEAST_PATIENCE: Duration = Duration::from_secs(1);
+
 /// Raft on this node.
 pub struct RaftConsensus {
     pub(crate) me: NodeId,
@@ -132,7 +136,7 @@ impl RaftConsensus {
 
     fn patience(&self) -> Duration {
         let patience_ms = self.machine.state().borrow().settings.ref_patience_ms;
-        Duration::from_millis(patience_ms.into())
+        Duration::from_millis(patience_ms.into()).max(LEAST_PATIENCE)
     }
 
     /// The leader, or else any other member, which may know it. A node whose address

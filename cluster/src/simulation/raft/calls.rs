@@ -11,7 +11,7 @@ use crate::{
     Epoch, Error,
     raft::{Consensus, RaftConfig},
     simulation::operator,
-    state::{MemberStatus, Response},
+    state::{Command, MemberStatus, Response},
 };
 
 #[test]
@@ -207,5 +207,20 @@ fn a_dead_peer_is_not_dialled_in_a_hot_loop() {
         }
         let dials = cluster.network.dials() - before;
         assert!(dials < 200, "{dials} dials in two seconds");
+    });
+}
+
+#[test]
+fn a_cluster_without_patience_still_agrees() {
+    check(|cluster| async move {
+        cluster.begin(2).await;
+        let node = raft_of(&cluster, 1 - leader(&cluster));
+        let mut settings = cluster.state().settings.clone();
+        settings.set("refs.patience", "0s").unwrap();
+        node.propose(Command::ChangeSettings { settings })
+            .await
+            .unwrap();
+        node.barrier().await.unwrap();
+        node.propose(set_ref("after", 1).1).await.unwrap();
     });
 }
