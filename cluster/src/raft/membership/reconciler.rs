@@ -216,7 +216,9 @@ async fn step(
             wanted.insert(this.me);
         }
     }
-    if !wanted.is_empty() && wanted != observed.voters {
+    // Once a change has begun, nothing is agreed without a majority of the new voters.
+    let has_majority = 2 * wanted.difference(&observed.silent).count() > wanted.len();
+    if has_majority && wanted != observed.voters {
         tracing::info!(voters = ?wanted, "changing the voters");
         return change_voters(this, &wanted).await;
     }

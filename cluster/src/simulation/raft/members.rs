@@ -1,10 +1,14 @@
 //! Members that leave, are replaced, or come back as an older copy of themselves.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
@@ -118,6 +122,29 @@ fn a_dead_voter_is_replaced_and_its_old_data_disturbs_nobody() {
         cluster.agree(set_ref("after", 1).1).await;
         let after = raft_of(&cluster, leader).roles();
         assert_eq!((after.term, after.leader), (roles.term, roles.leader));
+    });
+}
+
+#[test]
+fn spreading_voters_over_zones_never_costs_the_majority() {
+    check(|cluster| async move {
+        cluster.begin(5).await;
+        let node = raft_of(&cluster, 0);
+        until("all vote", async || node.roles().voters.len() == 5).await;
+        sleep(Duration::from_secs(2)).await;
+        cluster.end(2, false);
+        cluster.end(4, false);
+        sleep(Duration::from_secs(12)).await;
+        // Now those that live are in one zone, and each of the dead is alone in its own.
+        let relabel = Command::Relabel {
+            id: id_of(&cluster, 1),
+            zone: "z0".into(),
+            host: "moved".into(),
+            weight: 1,
+        };
+        node.propose(relabel).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        node.propose(set_ref("after", 1).1).await.unwrap();
     });
 }
 
