@@ -25,7 +25,7 @@ use crate::{
         transport::messages::ForwardAnswer,
         types::{Proposal, RaftNode, TypeConfig},
     },
-    state::{ClusterState, Command, MemberStatus, RequestId},
+    state::{ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId},
 };
 
 /// Pause between two steps.
@@ -336,7 +336,9 @@ async fn activate(
         .partition(|id| observed.caught_up.contains(id));
     let enough = !observed.state.epochs.is_empty()
         || ready.len() >= observed.state.settings.initial_nodes as usize;
-    if ready.is_empty() || !enough {
+    // A refusal takes an entry of the log as well, and a handoff may last for days.
+    let has_room = observed.state.epochs.len() < LIVE_EPOCHS;
+    if ready.is_empty() || !enough || !has_room {
         *waiting_since = None;
         return Ok(());
     }

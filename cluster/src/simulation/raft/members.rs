@@ -16,7 +16,7 @@ use crate::{
     peer::{Peers, client::GrpcPeers, dial::Dial, identity::Removal},
     raft::{Barred, Consensus},
     simulation::{cluster::Cluster, network::address, node, operator, recorder::Recorder},
-    state::Command,
+    state::{Command, LIVE_EPOCHS},
 };
 
 #[test]
@@ -256,6 +256,29 @@ fn a_node_that_finds_nobody_waits_and_goes_on_with_a_majority() {
         cluster.start(1).await;
         until("both go on", async || has_announced(0) && has_announced(1)).await;
         assert!(raft_of(&cluster, 0).applied_ref(&key).unwrap().is_some());
+    });
+}
+
+#[test]
+fn a_node_that_waits_for_an_epoch_does_not_fill_the_log() {
+    check(|cluster| async move {
+        cluster.begin(2).await;
+        let leader = leader(&cluster);
+        cluster.end(1 - leader, false);
+        for number in 1..LIVE_EPOCHS {
+            let relabel = Command::Relabel {
+                id: id_of(&cluster, leader),
+                zone: "z0".into(),
+                host: format!("host-{number}"),
+                weight: 1,
+            };
+            cluster.agree(relabel).await;
+        }
+        operator::join(&cluster).await;
+        let applied = || raft_of(&cluster, leader).roles().last_applied;
+        let before = applied();
+        sleep(Duration::from_secs(10)).await;
+        assert!(applied() < before + 20, "from {before} to {}", applied());
     });
 }
 
