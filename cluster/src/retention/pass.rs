@@ -111,9 +111,10 @@ impl Pass {
         let verdicts = self.judge.judge(consensus, &page, &found.idle, now).await?;
         let mut judged = Vec::with_capacity(page.len());
         for ((key, found), kept) in page.iter().zip(verdicts) {
+            let age = now.saturating_sub(found.value.pushed_at);
             if !found.value.index_only {
                 judged.push((key, found, kept));
-            } else if kept.by.is_empty() && self.judge.rules().is_for(key) {
+            } else if kept.by.is_empty() && self.judge.rules().is_for(key, age) {
                 // Its blobs are elsewhere: nothing but its age ends it.
                 outcome.over.push((key.clone(), found.revision));
             }

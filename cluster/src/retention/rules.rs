@@ -189,12 +189,12 @@ impl Rules {
         kept
     }
 
-    /// `true` if some rule is for refs with this key, whatever their age.
+    /// `true` if some rule is for refs with this key that were pushed so many seconds ago.
     #[must_use]
-    pub fn is_for(&self, key: &RefKey) -> bool {
+    pub fn is_for(&self, key: &RefKey, age: u64) -> bool {
         let name = ArtifactName::of(key);
         let mut rules = self.rules.iter();
-        rules.any(|rule| rule.fits(key, name, u64::MAX))
+        rules.any(|rule| rule.fits(key, name, age))
     }
 }
 

@@ -419,6 +419,28 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rule_for_old_refs_takes_no_young_one_from_an_index() {
+    let cluster = Cluster::start(1);
+    cluster.now.store(100 * DAY, Ordering::Relaxed);
+    for (name, age) in [("young", 1), ("kept", 40), ("over", 95)] {
+        let value = RefValue {
+            digest: Digest::of(b"elsewhere"),
+            manifest: None,
+            index_only: true,
+            expire_at: None,
+            pushed_at: (100 - age) * DAY,
+            pushed_by: String::new(),
+        };
+        cluster.set(name, value).await;
+    }
+    cluster
+        .settle_rules("[[rule]]\nname = 'old'\nolder_than = '30d'\nkeep = '90d'")
+        .await;
+    sleep(REST).await;
+    assert_eq!(cluster.refs().await, ["kept", "young"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
     let cluster = Cluster::start(3);
     cluster.now.store(100 * DAY, Ordering::Relaxed);
