@@ -385,6 +385,16 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
 }
 
 #[tokio::test(start_paused = true)]
+async fn passes_go_on_after_a_clock_was_ahead() {
+    let cluster = Cluster::start(1);
+    for (pass, day) in [(1, 5_000), (2, 100), (2, 100), (3, 101)] {
+        cluster.now.store(day * DAY, Ordering::Relaxed);
+        cluster.sweep().await;
+        assert_eq!(cluster.state().retention.pass, pass, "day {day}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     let cluster = Cluster::start(5);
     let artifact = cluster.artifact(10).await;

@@ -101,7 +101,7 @@ impl ClusterState {
     }
 
     /// `true` if a retention pass is due at a Unix second: after a change of the rules, and so
-    /// many seconds after the last one.
+    /// many seconds after the last one. Or before it: the clock that ended it may have been ahead.
     #[must_use]
     pub fn is_pass_due(&self, now: u64, seconds: u64) -> bool {
         let Retention {
@@ -110,7 +110,7 @@ impl ClusterState {
             usage,
             ..
         } = &self.retention;
-        let is_due = changed != covered || now >= usage.at.saturating_add(seconds);
+        let is_due = changed != covered || now.abs_diff(usage.at) >= seconds;
         is_due && self.has_retention()
     }
 }
