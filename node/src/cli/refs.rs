@@ -8,6 +8,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use weir_cluster::state::refs::artifact_name::normal_element;
 use weir_proto::cluster::{Pin, PinRefsRequest, RefFilter, RefRow, RemovedRef};
 
 use super::{
@@ -195,6 +196,13 @@ impl Selection {
 
     /// The refs that are meant; `judged` if it is to be said who keeps them.
     fn filter(&self, judged: bool) -> anyhow::Result<RefFilter> {
+        // To a node an empty name is no condition.
+        let element = self.element.as_deref().map(normal_element);
+        let names = [&self.uri, &element, &self.project, &self.by];
+        anyhow::ensure!(
+            !names.into_iter().flatten().any(String::is_empty),
+            "the URI, --element, --project or --by is empty; '*' stands for anything"
+        );
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let keys = match &self.keys {
             Some(file) => read_keys(file)?,
@@ -374,4 +382,33 @@ fn document(row: &RefRow) -> String {
         "kept_by": row.kept_by,
     })
     .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn an_empty_name_does_not_select_every_ref() {
+        let filter = |word: &str| {
+            let command = Selection::augment_args(Command::new("rm"));
+            let matches = command.try_get_matches_from(["rm", word]).unwrap();
+            Selection::from_arg_matches(&matches).unwrap().filter(false)
+        };
+        for empty in [
+            "",
+            "--by=",
+            "--project=",
+            "--element=",
+            "--element=.bst",
+            "--element=sdk.bst:",
+        ] {
+            assert!(filter(empty).is_err(), "{empty:?}");
+        }
+        for meant in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
+            filter(meant).unwrap();
+        }
+    }
 }
