@@ -99,7 +99,7 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     // Without pushes, whose cost varies by more than that of a pass.
     let (busy, _) = cores(fleet, wait)?;
     let pusher = measure(pusher, digest, "during a retention pass", wait)?;
-    fleet.set_retention("")?;
+    fleet.set_retention("# no rules")?;
     let pusher = measure(pusher, digest, "while a fourth node joins", || {
         join(fleet).map(drop)
     })?;

@@ -248,7 +248,7 @@ impl Explain {
         let may = verdict.may.map_or("do nothing", Right::name);
         let why = match verdict.rule {
             Some(number) => format!("rule {number} says so"),
-            None if text.trim().is_empty() => "there are no rules".into(),
+            None if verdict.may.is_some() => "there are no rules".into(),
             None => "no rule is for it".into(),
         };
         say(format_args!("{} may {may}: {why}", self.who));

@@ -131,7 +131,7 @@ impl Set {
 impl Plan {
     async fn run(self) -> anyhow::Result<()> {
         let rules = match &self.file {
-            Some(file) => rules_file::read(file)?.0,
+            Some(file) => rules_file::read_text(file)?,
             None => get(&self.node).await?.text,
         };
         let mut admin = admin_client::connect(&self.node).await?;

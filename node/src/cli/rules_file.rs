@@ -25,6 +25,11 @@ pub(super) fn print(rules: &Rules, none: &str, sample: &str) {
 /// their revision of then.
 pub(super) fn read(file: &Path) -> anyhow::Result<(String, Option<u64>)> {
     let text = read_text(file)?;
+    // A command that failed leaves this, and without rules all is allowed and nothing is kept.
+    anyhow::ensure!(
+        !text.trim().is_empty(),
+        "the document is empty; to remove all rules, set one with a comment alone: # no rules"
+    );
     Ok(match printed(&text) {
         Some((rules, revision)) => (rules.to_owned(), Some(revision)),
         None => (text, None),
@@ -55,6 +60,20 @@ mod tests {
         assert_eq!(rules, Some(("[[rule]]\n", 12)));
         for own in ["[[rule]]\n", "# revision of May\n[[rule]]\n", ""] {
             assert_eq!(printed(own), None, "{own}");
+        }
+    }
+
+    #[test]
+    fn the_output_of_a_command_that_failed_replaces_no_rules() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, is_meant) in [
+            ("", false),
+            ("\n", false),
+            ("# no rules\n", true),
+            ("# revision 3\n", true),
+        ] {
+            fs::write(file.path(), text).unwrap();
+            assert_eq!(read(file.path()).is_ok(), is_meant, "{text:?}");
         }
     }
 }
