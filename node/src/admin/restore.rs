@@ -40,13 +40,15 @@ impl Admin {
     async fn restore_ref(&self, row: RefRow) -> Result<bool, Status> {
         let (pin, without) = (row.pin.clone(), row.without.clone());
         let (key, value) = read(row).map_err(Status::invalid_argument)?;
-        if self.applied(&key)?.is_some() {
-            return Ok(false);
+        let is_new = self.applied(&key)?.is_none();
+        if is_new {
+            let (keys, value) = (vec![key.clone()], value.clone());
+            self.propose(Command::SetRefs { keys, value }).await?;
         }
-        let keys = vec![key.clone()];
-        self.propose(Command::SetRefs { keys, value }).await?;
-        let Some(set) = self.applied(&key)? else {
-            return Ok(true);
+        // Also one that was there: an earlier restore may have been cut off at this point.
+        let is_unfinished = |set: &Ref| set.value == value && set.pin.is_none();
+        let Some(set) = self.applied(&key)?.filter(is_unfinished) else {
+            return Ok(is_new);
         };
         let refs = vec![(key, set.revision)];
         if !without.is_empty() {
@@ -63,7 +65,7 @@ impl Admin {
             });
             self.propose(Command::PinRefs { refs, pin }).await?;
         }
-        Ok(true)
+        Ok(is_new)
     }
 
     fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {

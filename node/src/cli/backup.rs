@@ -53,7 +53,7 @@ pub(super) struct Backup {
 ///
 /// For a new cluster, after the old one has lost more than half of its nodes, or all. To keep
 /// the blobs of its volumes, create the nodes with --keep-blobs first. Settings are replaced,
-/// and rules of either kind if the backup has any; refs that there are stay as they are.
+/// and rules of either kind if the backup has any; refs that exist are not replaced.
 ///
 /// Examples:
 ///   weir init --keep-blobs --config /etc/weir/weir.toml

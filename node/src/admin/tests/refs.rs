@@ -1,11 +1,11 @@
 //! Protects: after a leaked key its refs are found and removed, and no others.
 
-use futures::TryStreamExt;
+use futures::{TryStreamExt, stream};
 use weir_cluster::{
     Digest,
     blob::put_bytes,
     raft::Consensus,
-    state::{Command, Pin, RefKey, RefKind, RefValue},
+    state::{Command, Pin, RefKey, RefKind, RefValue, refs::manifest::ArtifactParts},
 };
 use weir_proto::cluster::RefFilter;
 
@@ -139,4 +139,27 @@ async fn only_whole_refs_are_pinned_and_pinned_ones_stay() {
     let retention = &cluster.state().retention;
     assert_ne!(retention.changed, retention.covered, "a pass is due");
     assert_eq!(uris(&cluster, RefFilter::default(), true).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
+    let cluster = Cluster::of(1, 1, 1);
+    let list = async || -> Vec<_> {
+        let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+        rows.unwrap().try_collect().await.unwrap()
+    };
+    // The first one has set these, and neither trimmed nor pinned them.
+    push(&cluster, "token:ci", 100, "", "urn:a").await;
+    push(&cluster, "token:ci", 100, "", "urn:b").await;
+    let mut backup = list().await;
+    for row in &mut backup {
+        row.pin = Some(Default::default());
+        row.without = ArtifactParts::BUILD_TREE.names().collect();
+    }
+    push(&cluster, "token:ci", 200, "", "urn:b").await;
+    let expected = [backup[0].clone(), list().await.remove(1)];
+
+    let rows = stream::iter(backup.into_iter().map(Ok));
+    cluster.admin.restore_refs(rows).await.unwrap();
+    assert_eq!(list().await, expected);
 }
