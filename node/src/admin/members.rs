@@ -174,7 +174,7 @@ impl Admin {
             if slots > 0 && !request.force_lose {
                 return Err(Status::failed_precondition(format!(
                     "without {name}, {slots} of 16384 slots would lose their last copies: no \
-                     other owner of theirs answers, or what {name} had has not moved to them \
+                     other owner can serve them, or what {name} had has not moved to them \
                      yet. Bring {name} or another of their owners back or, if they are gone for \
                      good: weir node remove --dead {name} --force-lose"
                 )));
@@ -256,10 +256,11 @@ impl Admin {
     }
 }
 
-/// Owners in any active placement that are no longer members, or do not answer.
+/// Owners in any active placement that are no longer members, do not answer, or whose
+/// volume is out of use.
 fn gone(reports: &MemberReports, view: &View) -> BTreeSet<NodeId> {
     let placed = view.placements().iter().flat_map(|p| p.nodes());
-    placed.filter(|id| !reports.is_up(*id)).collect()
+    placed.filter(|id| !reports.serves(*id)).collect()
 }
 
 /// Finds a member by name or id.

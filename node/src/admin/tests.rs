@@ -261,6 +261,15 @@ async fn a_dead_member_is_removed_unless_it_had_the_last_copies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn copies_on_a_failed_volume_do_not_make_a_removal_safe() {
+    let cluster = Cluster::of(3, 2, 1);
+    cluster.report.lock().unwrap().volume = VolumeState::Fenced;
+    cluster.down(3);
+    let lost = "slots would lose their last copies";
+    refused(cluster.remove("n3", true, false).await, NOT_NOW, lost);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
     let cluster = Cluster::of(3, 3, 2);
     let id = NodeId(4);
