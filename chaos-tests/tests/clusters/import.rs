@@ -82,15 +82,21 @@ fn everything_of_another_server_is_taken_over() {
         // And one that is damaged.
         let damaged = put(&dir, b"damaged")?;
         write(&object(&dir, damaged), b"DAMAGED")?;
+        // And two that cannot be decompressed.
+        for len in [100, 2 << 20] {
+            let hash = Digest::of(&vec![8; len]).hex();
+            let file = format!("cas.v2/{}/{hash}-{len}-x7Y", &hash[..2]);
+            write(&dir.join(file), b"DAMAGED")?;
+        }
 
         let url = &fleet.node(0).client;
         let words = ["import", &dir.display().to_string(), url];
-        let count = names.len() + 2;
+        let count = names.len() + 4;
         let said = fleet.weir(0, &words, COMMAND_LIMIT)?;
         for expected in [
             format!("{count} blobs"),
-            format!(" {} (", count - 1),
-            "1 are damaged".to_owned(),
+            format!(" {} (", count - 3),
+            "3 are damaged".to_owned(),
             "1 of 1 refs".to_owned(),
         ] {
             ensure!(said.contains(&expected), "no {expected:?} in {said}");

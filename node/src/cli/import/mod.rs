@@ -423,9 +423,22 @@ impl BlobFile {
     fn open(&self) -> io::Result<Box<dyn Read>> {
         let file = File::open(&self.path)?;
         Ok(match self.is_compressed {
-            true => Box::new(zstd::Decoder::new(file)?),
+            true => Box::new(UntilDamage(zstd::Decoder::new(file)?)),
             false => Box::new(file),
         })
+    }
+}
+
+/// A decoder that ends where its input is damaged. The blob is too short then, and the node
+/// refuses it like any other damaged one.
+struct UntilDamage<R>(R);
+
+impl<R: Read> Read for UntilDamage<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer) {
+            Err(error) if error.raw_os_error().is_none() => Ok(0),
+            read => read,
+        }
     }
 }
 
