@@ -198,7 +198,15 @@ impl DataDir {
         let mut entries = fs::read_dir(path).map_err(|source| failed(path, source))?;
         // The folder that a file system has from the beginning, what is left where the creation
         // of a node was interrupted, and the blobs of one that has left its cluster.
-        let ours = ["lost+found", "LOCK", CA_FILE, BLOBS, LEFT];
+        let ours = [
+            "lost+found",
+            "LOCK",
+            "ca.new",
+            CA_FILE,
+            "node.json.tmp",
+            BLOBS,
+            LEFT,
+        ];
         let foreign = entries.any(|entry| {
             entry.is_ok_and(|entry| !ours.iter().any(|our| entry.file_name() == *our))
         });
@@ -477,5 +485,15 @@ mod tests {
         fs::remove_file(&file).unwrap();
         fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
         refused(create(dir.path()), "not empty");
+    }
+
+    #[test]
+    fn a_creation_that_was_interrupted_can_be_repeated() {
+        for half_written in ["ca.new", "node.json.tmp"] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join(half_written), "").unwrap();
+            create(dir.path()).unwrap();
+            assert!(!dir.path().join(half_written).exists());
+        }
     }
 }
