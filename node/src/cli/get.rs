@@ -44,7 +44,8 @@ impl Get {
         if !io::stdin().is_terminal() {
             io::copy(&mut io::stdin().lock(), &mut io::sink())?;
         }
-        let token = match (self.token, self.token_file) {
+        let token = self.token.filter(|token| !token.trim().is_empty());
+        let token = match (token, self.token_file) {
             (Some(token), _) => Some(token),
             (None, Some(file)) => Some(read(&file)?),
             (None, None) => None,
@@ -59,7 +60,7 @@ impl Get {
 ///
 /// [credential helper]: https://github.com/EngFlow/credential-helper-spec
 fn answer(token: Option<&str>) -> Value {
-    let Some(token) = token.map(str::trim) else {
+    let Some(token) = token.map(str::trim).filter(|token| !token.is_empty()) else {
         return json!({"headers": {}});
     };
     let mut answer = json!({"headers": {"authorization": [format!("Bearer {token}")]}});
@@ -82,5 +83,12 @@ mod tests {
         // {"alg":"none"} and {"exp":1793606400}
         let signed = "eyJhbGciOiJub25lIn0.eyJleHAiOjE3OTM2MDY0MDB9.";
         assert_eq!(answer(Some(signed))["expires"], "2026-11-02T08:00:00Z");
+    }
+
+    #[test]
+    fn a_job_whose_secret_is_empty_goes_on_as_anybody() {
+        for empty in ["", "\n"] {
+            assert_eq!(answer(Some(empty)), answer(None));
+        }
     }
 }
