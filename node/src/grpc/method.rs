@@ -9,7 +9,7 @@ use bytes::Buf;
 use http::{Request, Response};
 use prost::{
     DecodeError, Message,
-    encoding::{WireType, decode_key, decode_varint},
+    encoding::{DecodeContext, decode_key, skip_field},
 };
 use tonic::{
     Status,
@@ -135,26 +135,8 @@ impl<U: Message + Default> Decoder for FieldLimitDecoder<U> {
 fn count_fields(mut message: &[u8]) -> Result<usize, DecodeError> {
     let mut count = 0;
     while !message.is_empty() {
-        let (_, wire_type) = decode_key(&mut message)?;
-        let skip = match wire_type {
-            WireType::Varint => {
-                decode_varint(&mut message)?;
-                0
-            }
-            WireType::SixtyFourBit => 8,
-            WireType::ThirtyTwoBit => 4,
-            WireType::LengthDelimited => decode_varint(&mut message)?,
-            // No message here has groups; the real decoder reports the error.
-            WireType::StartGroup | WireType::EndGroup => return Ok(count),
-        };
-        match usize::try_from(skip)
-            .ok()
-            .and_then(|skip| message.split_at_checked(skip))
-        {
-            Some((_, rest)) => message = rest,
-            // Cut short; the real decoder reports the error.
-            None => return Ok(count),
-        }
+        let (number, wire_type) = decode_key(&mut message)?;
+        skip_field(wire_type, number, &mut message, DecodeContext::default())?;
         count += 1;
     }
     Ok(count)
@@ -177,5 +159,15 @@ mod tests {
         assert_eq!(count_fields(&message.encode_to_vec()).unwrap(), 10);
         assert_eq!(count_fields(&[]).unwrap(), 0);
         assert!(count_fields(&[0xff; 20]).is_err());
+    }
+
+    /// The real decoder skips a group of an unknown field, and goes on.
+    #[test]
+    fn a_group_hides_no_parts() {
+        let (group, digest) = ([0x7b_u8, 0x7c], [0x12_u8, 0]);
+        let message = [group, digest, digest].concat();
+        let decoded = BatchReadBlobsRequest::decode(&message[..]).unwrap();
+        assert_eq!(decoded.digests.len(), 2);
+        assert_eq!(count_fields(&message).unwrap(), 3);
     }
 }
