@@ -17,7 +17,7 @@ use tonic::{Status, body::Body, server::NamedService};
 use tower::Service;
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 
-use super::framing::GrpcFraming;
+use super::{framing::GrpcFraming, method::method_name};
 use crate::listen::admission::{
     Limits, call_memory::CallMemory, calls::counted, memory_budget::MemoryPermit,
     request::AdmittedBody, response::attach_permit,
@@ -25,6 +25,9 @@ use crate::listen::admission::{
 
 /// Path of ByteStream.Write.
 const WRITE_PATH: &str = "/google.bytestream.ByteStream/Write";
+
+/// The methods whose request is a stream of messages.
+const STREAMING_METHODS: [&str; 2] = ["Write", "ServerReflectionInfo"];
 
 /// A service with admission control.
 #[derive(Clone)]
@@ -73,8 +76,11 @@ where
             WRITE_PATH => SMALL_BLOB_BYTES,
             _ => 0,
         };
+        let framing = match STREAMING_METHODS.contains(&method_name(&request)) {
+            true => GrpcFraming::new(self.message_bytes),
+            false => GrpcFraming::single(self.message_bytes),
+        };
         let request = request.map(|body| {
-            let framing = GrpcFraming::new(self.message_bytes);
             let (limits, memory) = (self.limits.clone(), memory.clone());
             let body = AdmittedBody::new(body, framing, limits, first_bytes, memory);
             Body::new(body.map_err(Status::from))

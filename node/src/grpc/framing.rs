@@ -4,8 +4,9 @@ use crate::listen::admission::request::{Framing, TooLong};
 
 /// The position between two length prefixes.
 pub(crate) struct GrpcFraming {
-    /// Limit of one message.
+    /// Limit of the next message.
     limit_bytes: usize,
+    is_single: bool,
     prefix: [u8; 5],
     prefix_bytes: usize,
     /// Bytes of the current message that are still to come.
@@ -16,9 +17,19 @@ impl GrpcFraming {
     pub(crate) fn new(limit_bytes: usize) -> Self {
         Self {
             limit_bytes,
+            is_single: false,
             prefix: [0; 5],
             prefix_bytes: 0,
             rest: 0,
+        }
+    }
+
+    /// For a request of one message: the limit of any other is 0 bytes. tonic would skip those
+    /// and keep the first, whose memory permit is returned when the next begins.
+    pub(crate) fn single(limit_bytes: usize) -> Self {
+        Self {
+            is_single: true,
+            ..Self::new(limit_bytes)
         }
     }
 }
@@ -48,6 +59,9 @@ impl Framing for GrpcFraming {
                     bytes: length.into(),
                     limit_bytes: self.limit_bytes as u64,
                 });
+            }
+            if self.is_single {
+                self.limit_bytes = 0;
             }
             self.rest = length as usize;
             begun += u64::from(length);

@@ -71,6 +71,9 @@ impl From<RequestError<Status>> for Status {
     fn from(error: RequestError<Status>) -> Self {
         match error {
             RequestError::Body(status) => status,
+            RequestError::TooLong(error) if error.limit_bytes == 0 => {
+                Self::invalid_argument("this method takes one message; begin another call")
+            }
             RequestError::TooLong(error) => Self::invalid_argument(format!(
                 "{error}; send less in one message, or use ByteStream"
             )),

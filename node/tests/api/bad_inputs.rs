@@ -1,7 +1,8 @@
 //! Invalid requests: the exact gRPC code of each, and an unchanged store.
 
 use bytes::Bytes;
-use tonic::{Code, Status};
+use tonic::{Code, Status, client::Grpc};
+use tonic_prost::ProstCodec;
 use weir_cluster::{Digest, state::Settings};
 use weir_node::config::ApiConfig;
 use weir_proto::{
@@ -396,4 +397,21 @@ async fn unknown_digest_functions() {
         },
     )
     .await;
+}
+
+/// The first one would stay in memory without its place in the budget.
+#[tokio::test]
+async fn a_second_message_in_a_unary_call() {
+    let server = server().await;
+    let question = FindMissingBlobsRequest {
+        instance_name: "main".into(),
+        ..Default::default()
+    };
+    let request = tonic::Request::new(tokio_stream::iter(vec![question; 2]));
+    let path = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+    let codec = ProstCodec::<_, reapi::FindMissingBlobsResponse>::default();
+    let mut client = Grpc::new(server.channel.clone());
+    client.ready().await.unwrap();
+    let answer = client.client_streaming(request, path.parse().unwrap(), codec);
+    assert_eq!(code(answer.await), Code::InvalidArgument);
 }
