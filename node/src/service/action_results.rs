@@ -133,8 +133,13 @@ impl ActionResults {
             let digest = small(&message.stderr_digest);
             streams.extend(digest.map(|digest| (result_bytes::STDERR_RAW, digest)));
         }
+        // Contents are added by path: to each file that has it, whatever room is left.
+        let mut uses: HashMap<_, usize> = inline.files.iter().map(|path| (path, 0)).collect();
+        for file in &message.output_files {
+            uses.entry(&file.path).and_modify(|count| *count += 1);
+        }
         let files = message.output_files.iter();
-        let files = files.filter(|it| it.contents.is_empty() && inline.files.contains(&it.path));
+        let files = files.filter(|it| it.contents.is_empty() && uses.get(&it.path) == Some(&1));
         let files = files.filter_map(|file| Some((file.path.clone(), small(&file.digest)?)));
         let files: Vec<_> = files.collect();
         let digests = streams.iter().map(|(_, digest)| *digest);

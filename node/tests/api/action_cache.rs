@@ -146,3 +146,22 @@ async fn a_result_whose_directory_is_absent_is_refused() {
     let refused = client(&server).update_action_result(request).await;
     assert_eq!(code(refused), Code::NotFound);
 }
+
+/// Else one blob could be in an answer any number of times.
+#[tokio::test]
+async fn files_with_the_same_path_get_no_contents_of_each_other() {
+    let server = Server::start().await;
+    let action = Digest::of(b"action");
+    let blob = server.put(sample(1, 100)).await;
+    let result = ActionResult {
+        output_files: vec![file("out", blob), file("out", Digest::EMPTY)],
+        ..ActionResult::default()
+    };
+    let stored = update(&server, action, &result).await;
+    let inline = GetActionResultRequest {
+        inline_output_files: vec!["out".into()],
+        ..asked(action)
+    };
+    let found = client(&server).get_action_result(inline).await;
+    assert_eq!(found.unwrap().into_inner(), stored);
+}
