@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{header::EXPECT, request::Parts};
+use http::{StatusCode, header::EXPECT, request::Parts};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
@@ -24,6 +24,7 @@ pub(super) struct UploadBody {
     memory: Arc<CallMemory>,
     /// Its length, unless it comes in pieces of unknown number.
     length: Option<u64>,
+    received: u64,
     /// `true` while the client waits to be asked for the body.
     is_held_back: bool,
     reserved: Option<u64>,
@@ -46,6 +47,7 @@ impl UploadBody {
             inner: AdmittedBody::new(body, Pieces, limits.clone(), 0, memory.clone()),
             memory,
             length,
+            received: 0,
             is_held_back: head.headers.contains_key(EXPECT),
             reserved: None,
         }
@@ -78,8 +80,14 @@ impl UploadBody {
                 if let Some(bytes) = self.reserved.take() {
                     self.memory.cover(bytes);
                 }
+                self.received += data.len() as u64;
                 return Ok(Some(data));
             }
+        }
+        // To hyper, a stream of HTTP/2 that is reset with NO_ERROR has simply ended.
+        if self.length.is_some_and(|length| self.received < length) {
+            let text = "the upload ended before its Content-Length; nothing was stored";
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
         }
         Ok(None)
     }
@@ -105,5 +113,47 @@ impl UploadBody {
                 Ok(None) | Err(_) => return,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        convert::Infallible,
+        pin::Pin,
+        task::{Context, Poll},
+    };
+
+    use http_body::{Frame, SizeHint};
+
+    use super::*;
+    use crate::config::ApiConfig;
+
+    /// A body of eight bytes as hyper gives it when its stream is reset with NO_ERROR.
+    struct Reset(Option<Bytes>);
+
+    impl http_body::Body for Reset {
+        type Data = Bytes;
+        type Error = Infallible;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+            Poll::Ready(self.0.take().map(Frame::data).map(Ok))
+        }
+
+        fn size_hint(&self) -> SizeHint {
+            SizeHint::with_exact(8)
+        }
+    }
+
+    #[tokio::test]
+    async fn half_of_a_body_is_not_taken_for_all() {
+        let body = Body::new(Reset(Some("half".into())));
+        let (head, body) = http::Request::new(body).into_parts();
+        let mut body = UploadBody::new(&head, body, &Limits::new(&ApiConfig::default()));
+        assert_eq!(body.next().await.unwrap().unwrap(), "half");
+        assert_eq!(body.next().await.unwrap_err().into_response().status(), 400);
     }
 }
