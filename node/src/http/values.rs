@@ -11,7 +11,7 @@ use axum::body::Body;
 use headers::{ContentLength, HeaderMapExt, LastModified};
 use http::{
     HeaderMap, HeaderValue, Response, StatusCode,
-    header::{CACHE_CONTROL, CONTENT_TYPE},
+    header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE},
     request::Parts,
 };
 
@@ -86,6 +86,10 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Refusal> {
         check_push(caller)?;
+        if headers.contains_key(CONTENT_RANGE) {
+            let text = "a value is not stored in parts; send all of it, without Content-Range";
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
+        }
         self.values.check_size(body.length().unwrap_or(0))?;
         let piece_bytes = PIECE_BYTES as u64;
         body.reserve(body.length().map_or(piece_bytes, |it| it.min(piece_bytes)));

@@ -243,3 +243,14 @@ async fn other_requests_are_told_what_there_is() {
         assert!(answer.body().len() > 10, "{answer:?} says nothing");
     }
 }
+
+/// As `curl --continue-at` sends it.
+#[tokio::test]
+async fn a_part_of_a_value_does_not_replace_the_whole() {
+    let server = Server::start().await;
+    let path = "/kv/files/key";
+    assert_eq!(put(&server, path, "01234567").await, 200);
+    let part = Request::put(path).header("content-range", "bytes 4-7/8");
+    assert_eq!(server.http(part, "4567").await.status(), 400);
+    assert_eq!(get(&server, path).await.unwrap(), "01234567");
+}
