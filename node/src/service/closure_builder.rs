@@ -20,6 +20,9 @@ use crate::config::ApiConfig;
 /// Digests in one FindMissing call: 4 MiB on the wire between nodes.
 const ASKED_AT_ONCE: usize = 100_000;
 
+/// Limit of the walks of one push, which holds its turn meanwhile.
+const WALKS: usize = 3;
+
 /// Upper bound of `api.closure_digests`: a manifest of 60 MB, which each fetch that
 /// checks it holds in memory.
 pub(crate) const CLOSURE_DIGESTS: usize = 1_500_000;
@@ -89,6 +92,9 @@ enum Absent {
     Refused,
 }
 
+/// The directories that a walk could not read, as too few nodes answered.
+type Unread = HashMap<Digest, Error>;
+
 /// Builds closures and stores their manifests.
 #[derive(Clone)]
 pub(crate) struct ClosureBuilder {
@@ -133,8 +139,7 @@ impl ClosureBuilder {
             };
         }
         let turn = self.turns.acquire().await;
-        let closure = self.walk(target, roots, Absent::Left).await?;
-        let present = self.present(target.digest(), closure, lease).await?;
+        let present = self.walk_present(target, roots, lease).await?;
         drop(turn);
         let target = target.digest();
         let is_target = |(digest, _): &(Digest, ArtifactParts)| *digest == target;
@@ -167,7 +172,7 @@ impl ClosureBuilder {
             directories,
         };
         let nothing = Target::Blob(Digest::EMPTY.within(space));
-        let closure = self.walk(nothing, &roots, Absent::Refused).await?;
+        let (closure, _) = self.walk(nothing, &roots, Absent::Refused).await?;
         let manifest = manifest::encode(space, closure).into();
         Ok(put_blob(&*self.store, Verified::of_within(manifest, space)).await?)
     }
@@ -198,12 +203,32 @@ impl ClosureBuilder {
         }
     }
 
+    /// The part of the closure of a push that is present. Walks again if that has a directory
+    /// which could not be read: nothing below it would be checked or kept.
+    async fn walk_present(
+        &self,
+        target: Target,
+        roots: &Roots,
+        lease: Lease,
+    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+        let mut walks = 1;
+        loop {
+            let (closure, unread) = self.walk(target, roots, Absent::Left).await?;
+            let present = self.present(target.digest(), closure, lease).await?;
+            match present.iter().find_map(|(digest, _)| unread.get(digest)) {
+                None => return Ok(present),
+                Some(error) if walks == WALKS => return Err(error.clone().into()),
+                Some(_) => walks += 1,
+            }
+        }
+    }
+
     async fn walk(
         &self,
         target: Target,
         roots: &Roots,
         absent: Absent,
-    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+    ) -> Result<(Vec<(Digest, ArtifactParts)>, Unread), ClosureError> {
         let parts = self.artifact_parts(target).await;
         let parts = |digest| parts.get(digest).copied().unwrap_or(ArtifactParts::OTHER);
         let mut walk = ClosureWalk::new(self.limits);
@@ -217,10 +242,11 @@ impl ClosureBuilder {
         for digest in &roots.directories {
             walk.add_directory(*digest, parts(digest))?;
         }
+        let mut unread = Unread::new();
         loop {
             let level = walk.level()?;
             if level.is_empty() {
-                return Ok(walk.finish());
+                return Ok((walk.finish(), unread));
             }
             let mut rest = &level[..];
             while !rest.is_empty() {
@@ -242,6 +268,7 @@ impl ClosureBuilder {
                                 && absent == Absent::Left
                                 && *digest != target.digest() =>
                         {
+                            unread.insert(*digest, error);
                             continue;
                         }
                         Err(error) => return Err(error.into()),

@@ -114,6 +114,21 @@ async fn a_ref_is_hidden_while_its_closure_has_a_hole() {
     );
 }
 
+#[tokio::test]
+async fn a_read_that_fails_once_leaves_no_files_out_of_a_closure() {
+    let server = Server::start().await;
+    let file = server.put(sample(1, 100)).await;
+    let root = server.put(directory(&[file], &[])).await;
+    let request = PushBlobRequest {
+        references_directories: vec![wire(root)],
+        ..push(&["artifact"], server.put(sample(2, 300)).await)
+    };
+    server.store.fail_next_read();
+    pusher(&server).push_blob(request).await.unwrap();
+    assert!(server.store.inner.remove(file));
+    assert_eq!(code(fetch(&server, &["artifact"]).await), Code::NotFound);
+}
+
 /// What retention may later drop by itself: the build tree, but for what the files need.
 #[tokio::test]
 async fn a_manifest_says_which_part_of_an_artifact_a_blob_is_in() {

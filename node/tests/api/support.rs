@@ -144,6 +144,7 @@ pub(crate) async fn serve(parts: ClientPortParts, access: Access) -> (Endpoint, 
 pub(crate) struct ProbedStore {
     pub(crate) inner: MemoryStore,
     quorum_lost: Arc<AtomicBool>,
+    read_fails: Arc<AtomicBool>,
     questions: Arc<AtomicUsize>,
     live_uploads: Arc<AtomicUsize>,
 }
@@ -151,6 +152,11 @@ pub(crate) struct ProbedStore {
 impl ProbedStore {
     pub(crate) fn lose_quorum(&self, lost: bool) {
         self.quorum_lost.store(lost, Ordering::SeqCst);
+    }
+
+    /// Lets the next read of a batch reach no node.
+    pub(crate) fn fail_next_read(&self) {
+        self.read_fails.store(true, Ordering::SeqCst);
     }
 
     /// Number of FindMissing calls.
@@ -194,6 +200,10 @@ impl BlobStore for ProbedStore {
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        if self.read_fails.swap(false, Ordering::SeqCst) {
+            let (node, cause) = (NodeId(7), "it is away".into());
+            return vec![Err(Error::Unreachable { node, cause }); digests.len()];
+        }
         self.inner.get_batch(digests).await
     }
 
