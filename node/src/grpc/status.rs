@@ -100,6 +100,23 @@ pub(crate) fn of_blob(outcome: &Result<(), Status>) -> rpc::Status {
     }
 }
 
+/// Limit of full error messages in one batch.
+const EXPLAINED: usize = 100;
+
+/// The same as [`from_error`], with messages so short that thousands fit
+/// into one answer.
+pub(crate) fn short(error: &Error, explained: &mut usize) -> Status {
+    if matches!(error, Error::NotFound(_)) {
+        return Status::new(Code::NotFound, "not found");
+    }
+    let status = from_error(error);
+    *explained += 1;
+    if *explained > EXPLAINED {
+        return Status::new(status.code(), "as above");
+    }
+    status
+}
+
 fn code(error: &Error) -> Code {
     match error {
         Error::NotFound(_) => Code::NotFound,

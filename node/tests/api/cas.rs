@@ -223,3 +223,19 @@ async fn too_few_nodes_is_unavailable() {
         status.message
     );
 }
+
+#[tokio::test]
+async fn the_refusal_of_many_tiny_blobs_is_no_more_than_clients_take() {
+    let server = Server::start().await;
+    server.store.lose_quorum(true);
+    let bytes = sample(1, 20);
+    let request = BatchUpdateBlobsRequest {
+        requests: vec![upload(Digest::of(&bytes), bytes); 40_000],
+        ..Default::default()
+    };
+    let mut plain = Client::new(server.channel.clone());
+    let answer = plain.batch_update_blobs(request).await;
+    let responses = answer.unwrap().into_inner().responses;
+    let mut codes = responses.into_iter().map(|r| r.status.unwrap().code);
+    assert!(codes.all(|code| code == Code::Unavailable as i32));
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 use weir_cluster::{Digest, Error};
 use weir_proto::{
     reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response, compressor},
@@ -15,7 +15,7 @@ use crate::{
     grpc::{
         admission::with_permit,
         arguments::digest_function,
-        status::{from_error, of_blob},
+        status::{from_error, of_blob, short},
     },
     listen::caller::Connection,
     service::{compression::compress_batch, reapi_digest},
@@ -109,21 +109,4 @@ fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
         }
     }
     Ok(ANSWER_BYTES - left)
-}
-
-/// Limit of full error messages in one batch.
-const EXPLAINED: usize = 100;
-
-/// The same as [`from_error`], with messages so short that thousands fit
-/// into one answer.
-fn short(error: &Error, explained: &mut usize) -> Status {
-    if matches!(error, Error::NotFound(_)) {
-        return Status::new(Code::NotFound, "not found");
-    }
-    let status = from_error(error);
-    *explained += 1;
-    if *explained > EXPLAINED {
-        return Status::new(status.code(), "as above");
-    }
-    status
 }

@@ -13,7 +13,7 @@ use super::Cas;
 use crate::{
     grpc::{
         arguments::digest_function,
-        status::{from_error, of_blob},
+        status::{of_blob, short},
     },
     listen::caller::Connection,
     service::{compression::Content, reapi_digest},
@@ -51,8 +51,9 @@ impl Cas {
             )));
         }
         let stored = self.blobs.store_batch(&caller, blobs).await?;
+        let mut explained = 0;
         for (index, outcome) in indices.into_iter().zip(stored) {
-            outcomes[index] = outcome.map_err(|error| from_error(&error));
+            outcomes[index] = outcome.map_err(|error| short(&error, &mut explained));
         }
         let responses = batch.requests.into_iter().zip(&outcomes);
         let responses = responses.map(|(blob, outcome)| batch_update_blobs_response::Response {
