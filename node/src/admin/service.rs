@@ -3,6 +3,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
+use http::header::ORIGIN;
 use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -18,7 +19,10 @@ use weir_proto::cluster::{
 };
 
 use super::{Admin, refs::Action};
-use crate::{access::Right, grpc::arguments::connection, listen::caller::Connection};
+use crate::{
+    access::Right, grpc::arguments::connection, listen::caller::Connection,
+    telemetry::requests::is_grpc,
+};
 
 pub(super) struct AdminService {
     admin: Arc<Admin>,
@@ -34,6 +38,13 @@ type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 
 /// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
 fn operator<T>(request: &Request<T>, right: Right) -> Result<Connection, Status> {
+    // A browser posts any bytes for any page, also to this machine, which needs no credentials.
+    let headers = request.metadata().as_ref();
+    if !is_grpc(headers) || headers.contains_key(ORIGIN) {
+        return Err(Status::permission_denied(
+            "this is for gRPC clients, not for web pages",
+        ));
+    }
     let connection = connection(request.extensions())?;
     connection.check_operator(right)?;
     Ok(connection)

@@ -7,11 +7,11 @@
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either};
-use http::Request;
+use http::{Request, header::ORIGIN};
 use tower::{Service, ServiceExt};
 
 use super::caller::Connection;
-use crate::access::{AccessSource, AppliedAccess};
+use crate::access::{AccessSource, AppliedAccess, Identity};
 
 /// The services of a port, whose callers are identified.
 #[derive(Clone)]
@@ -56,9 +56,15 @@ fn identify<B>(request: &mut Request<B>, access: AppliedAccess) {
         return;
     };
     let known = &connection.identity;
-    let identity = access
-        .rules
-        .identify(known, request.headers(), request.uri());
+    // Any page would act with the address and the credentials of its browser (cross-site request
+    // forgery). Browsers name the origin in all requests that may change something.
+    let is_of_page = !request.method().is_safe() && request.headers().contains_key(ORIGIN);
+    let identity = match is_of_page {
+        true => Identity::Rejected("the request has the header Origin: web pages may only GET"),
+        false => access
+            .rules
+            .identify(known, request.headers(), request.uri()),
+    };
     let connection = Connection {
         identity,
         access: Some(access),

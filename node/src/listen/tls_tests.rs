@@ -164,6 +164,18 @@ async fn a_certificate_is_an_identity_and_none_is_needed() {
 }
 
 #[tokio::test]
+async fn a_web_page_cannot_upload_through_a_browser() {
+    let scene = Scene::new(PortSettings::client).await;
+    let mut stream = scene.connect(None).await.unwrap();
+    let request = b"POST / HTTP/1.1\r\nhost: weir\r\norigin: null\r\nconnection: close\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    let mut answer = Vec::new();
+    drop(timeout(LIMIT, stream.read_to_end(&mut answer)).await);
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.ends_with(" false"), "{answer}");
+}
+
+#[tokio::test]
 async fn older_clients_speak_tls_1_2() {
     let scene = Scene::new(PortSettings::client).await;
     let own = issue(&scene.ca, Purpose::Client, "old");

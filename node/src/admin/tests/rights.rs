@@ -136,6 +136,31 @@ async fn every_method_and_page_needs_its_right() {
     }
 }
 
+/// A browser posts any bytes to `localhost` for any page, and a web hook for anybody.
+#[tokio::test]
+async fn a_web_page_cannot_call_methods_from_the_own_machine() {
+    let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
+    let connection = Connection {
+        port: Port::Admin,
+        local_port: 8982,
+        address: Some("127.0.0.1:7".parse().unwrap()),
+        identity: Identity::Anonymous,
+        is_secure: true,
+        is_tls: false,
+        access: AccessSource::fixed(Access::default()).now(),
+        named_instance: None,
+    };
+    for (name, value) in [
+        ("origin", "http://evil.example"),
+        ("content-type", "text/plain"),
+    ] {
+        let mut forged = request("SetAccess", connection.clone());
+        forged.headers_mut().insert(name, value.parse().unwrap());
+        let answer = routes.clone().oneshot(forged).await.unwrap();
+        assert!(is_denied(&answer), "{name}");
+    }
+}
+
 #[test]
 fn the_table_has_every_method() {
     let files = FileDescriptorSet::decode(weir_proto::DESCRIPTORS).unwrap();
