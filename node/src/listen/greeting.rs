@@ -196,6 +196,9 @@ impl Greeting {
             Some(RustlsError::AlertReceived(UnknownCA | BadCertificate | CertificateUnknown)) => {
                 format!("the client does not {TRUST}")
             }
+            // A node says so if it distrusts. This one has ceased to wait, as for a port that is
+            // bound and not served yet.
+            None if is_between_nodes => return Refused::Silent(error.kind().into()),
             // Not all clients say why.
             None => format!("the client ended it; it may not {TRUST}"),
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -210,5 +213,39 @@ impl Greeting {
             }
             Some(error) => error.to_string(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+    use weir_cluster::{ClusterId, NodeId};
+
+    use super::*;
+    use crate::{
+        listen::ConnectionCounts,
+        tls::{ClusterCa, NodeTls, PeerTlsMode},
+    };
+
+    #[test]
+    fn a_node_that_gives_up_a_handshake_is_no_warning() {
+        let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
+        let (_, state) = watch::channel(Arc::default());
+        let tls = NodeTls::new(PeerTlsMode::Required, &ca, ids, state).unwrap();
+        let greeting = Greeting {
+            port: Port::Peer,
+            tls: PortTls::BetweenNodes(tls),
+            plain: false,
+            allow_insecure_push: false,
+            connections: Connections::new(Port::Peer, 1, &ConnectionCounts::default()),
+            logged: Mutex::default(),
+        };
+        for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
+            let left = greeting.refusal(&kind.into());
+            assert!(matches!(left, Refused::Silent(_)), "{left}");
+        }
+        let alert = RustlsError::AlertReceived(AlertDescription::UnknownCA);
+        let stranger = greeting.refusal(&io::Error::other(alert));
+        assert!(matches!(stranger, Refused::Handshake(_)), "{stranger}");
     }
 }
