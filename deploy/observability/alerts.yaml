@@ -7,10 +7,10 @@ groups:
   - alert: WeirRequestsFail
     expr: |
       sum by (cluster) (rate(weir_requests_seconds_count{
-        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+",
-        code=~"UNAVAILABLE|INTERNAL|UNKNOWN|DATA_LOSS|5xx"}[5m]))
+        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+|clients",
+        code=~"UNAVAILABLE|INTERNAL|UNKNOWN|DATA_LOSS|5xx|fault"}[5m]))
       / sum by (cluster) (rate(weir_requests_seconds_count{
-        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+"
+        service=~"ActionCache|ByteStream|Capabilities|ContentAddressableStorage|Fetch|Push|ReferenceStorage|http/.+|clients"
       }[5m])) > 0.01
     for: 5m
     labels: {severity: critical}

@@ -1,9 +1,11 @@
 //! Figures that are counted where things happen, for `/metrics`.
 //!
-//! All label values come from closed lists, so that a node has less than a thousand lines.
+//! All label values come from closed lists, and the series of requests have a limit, so that a
+//! node has less than a thousand lines.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -21,6 +23,10 @@ use crate::listen::ConnectionCounts;
 /// Bounds of the durations of requests, in seconds: from a question that is answered from
 /// memory to the upload of some gigabytes.
 const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
+
+/// Most series of requests beside the 34 that begin at zero and the four of [`overflow`]. Each is
+/// ten lines, and the rest of the page has up to 325.
+const FURTHER_SERIES: usize = 28;
 
 /// Everything that this node counts. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +58,7 @@ impl Metrics {
         page.register(
             "requests_seconds",
             "Time from the beginning of a request to the end of its answer",
-            self.requests.0.clone(),
+            self.requests.series.clone(),
         );
         page.register(
             "cache_lookups",
@@ -72,7 +78,11 @@ impl Metrics {
 
 /// Durations and number of requests, by method and status. Clones share them.
 #[derive(Clone, Debug)]
-pub struct RequestTimes(Family<RequestLabels, Histogram>);
+pub struct RequestTimes {
+    series: Family<RequestLabels, Histogram>,
+    /// Series that may still be added. A blocking mutex: held to add one.
+    room: Arc<Mutex<usize>>,
+}
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 struct RequestLabels {
@@ -83,12 +93,13 @@ struct RequestLabels {
 
 impl Default for RequestTimes {
     fn default() -> Self {
-        let times = Self(Family::new_with_constructor(|| {
-            Histogram::new(REQUEST_SECONDS)
-        }));
+        let times = Self {
+            series: Family::new_with_constructor(|| Histogram::new(REQUEST_SECONDS)),
+            room: Arc::new(Mutex::new(FURTHER_SERIES)),
+        };
         for name in request_names::of_clients() {
             for code in ["OK", "UNAVAILABLE"] {
-                drop(times.0.get_or_create(&labels(name, code)));
+                drop(times.series.get_or_create(&labels(name, code)));
             }
         }
         times
@@ -96,9 +107,38 @@ impl Default for RequestTimes {
 }
 
 impl RequestTimes {
-    pub(super) fn record(&self, name: RequestName, code: &'static str, time: Duration) {
-        let histogram = self.0.get_or_create(&labels(name, code));
-        histogram.observe(time.as_secs_f64());
+    pub(super) fn record(
+        &self,
+        name: RequestName,
+        code: &'static str,
+        is_fault: bool,
+        time: Duration,
+    ) {
+        let (mut labels, seconds) = (labels(name, code), time.as_secs_f64());
+        if let Some(histogram) = self.series.get(&labels) {
+            return histogram.observe(seconds);
+        }
+        let mut room = self.room.lock();
+        // Another request may have added it meanwhile.
+        if self.series.get(&labels).is_none() {
+            match *room {
+                0 => labels = overflow(name, is_fault),
+                _ => *room -= 1,
+            }
+        }
+        self.series.get_or_create(&labels).observe(seconds);
+    }
+}
+
+/// Labels of a request for whose own there is no room. They keep what alerts ask: whether it is of
+/// a client, and whether the server is to blame.
+fn overflow(name: RequestName, is_fault: bool) -> RequestLabels {
+    let is_of_client =
+        name.service.starts_with("http/") || request_names::of_clients().any(|known| known == name);
+    RequestLabels {
+        service: if is_of_client { "clients" } else { "other" },
+        method: "overflow",
+        code: if is_fault { "fault" } else { "other" },
     }
 }
 

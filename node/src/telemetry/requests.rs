@@ -215,7 +215,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         let status = self.status.unwrap_or(CANCELLED);
         let (took, is_fault) = (self.begun.elapsed(), FAULTS.contains(&status));
-        self.times.record(self.name, status, took);
+        self.times.record(self.name, status, is_fault, took);
         if let Some(observed) = self.observed.take() {
             observed.end(self.name, status, is_fault, took);
         }

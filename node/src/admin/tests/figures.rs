@@ -1,15 +1,19 @@
 //! Protects: what `/metrics` and `weir status` say of copies is true, and the page of metrics
 //! stays small.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, convert::Infallible};
 
+use tower::{Layer, ServiceExt, service_fn};
 use weir_cluster::peer::{CertificateReport, Usage};
 
 use super::*;
 use crate::{
     admin::{copies, metrics},
     status::SlotCopies,
-    telemetry::metrics::{Cache, Lookup},
+    telemetry::{
+        metrics::{Cache, Lookup},
+        requests::{Callers, RequestLayer},
+    },
 };
 
 async fn page(cluster: &Cluster, own: &Report) -> String {
@@ -107,6 +111,33 @@ async fn a_page_of_metrics_leaves_room_for_the_codes_of_a_busy_node() {
     let cluster = Cluster::of(3, 3, 2);
     let lines = page(&cluster, &Report::default()).await.lines().count();
     assert!(lines < 600, "{lines} lines");
+}
+
+#[tokio::test]
+async fn no_requests_make_a_page_of_a_thousand_lines() {
+    let cluster = Cluster::of(3, 3, 2);
+    let layer = RequestLayer::new(&cluster.admin.parts.metrics, Callers::Clients);
+    for path in ["/", "/cas/0", "/ac/0", "/kv/a/b"] {
+        for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
+            for status in [200, 304, 400, 404, 503] {
+                let service = layer.layer(service_fn(async |_: http::Request<()>| {
+                    let answer = http::Response::builder().status(status);
+                    Ok::<_, Infallible>(answer.body(()).unwrap())
+                }));
+                let request = http::Request::builder().method(method).uri(path);
+                drop(service.oneshot(request.body(()).unwrap()).await);
+            }
+        }
+    }
+    let page = page(&cluster, &Report::default()).await;
+    // Of 64 retention rules and the pins, and of four metrics that this node lacks.
+    let lines = page.lines().count() + 65 * 2 + 4 * 3;
+    assert!(lines < 1_000, "{lines} lines");
+    let counts = page.lines().filter_map(|line| {
+        let series = line.strip_prefix("weir_requests_seconds_count")?;
+        series.rsplit_once(' ')?.1.parse::<u64>().ok()
+    });
+    assert_eq!(counts.sum::<u64>(), 100, "each request is counted");
 }
 
 #[tokio::test(start_paused = true)]
