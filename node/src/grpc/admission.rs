@@ -80,12 +80,13 @@ where
             true => GrpcFraming::new(self.message_bytes),
             false => GrpcFraming::single(self.message_bytes),
         };
-        let request = request.map(|body| {
+        let (head, body) = request.into_parts();
+        let body = {
             let (limits, memory) = (self.limits.clone(), memory.clone());
             let body = AdmittedBody::new(body, framing, limits, first_bytes, memory);
-            Body::new(body.map_err(Status::from))
-        });
-        let answer = self.inner.call(request);
+            Body::new(body.sent_by(&head.extensions).map_err(Status::from))
+        };
+        let answer = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
             let answer = answer.await;
             drop(memory);
@@ -99,4 +100,57 @@ pub(crate) fn with_permit<T>(message: T, permit: MemoryPermit) -> tonic::Respons
     let mut response = tonic::Response::new(message);
     response.extensions_mut().insert(Arc::new(permit));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::{FutureExt, StreamExt, stream};
+
+    use super::*;
+    use crate::{
+        access::Identity,
+        config::ApiConfig,
+        listen::{Port, caller::Connection},
+    };
+
+    /// A request that announces a message of 4 MiB, and sends none of it.
+    fn announcement(host: u8, ends: bool) -> Request<Body> {
+        let prefix = Ok::<_, Infallible>(Bytes::from_static(&[0, 0, 0x40, 0, 0]));
+        let silence = stream::pending().take(usize::from(!ends));
+        let body = axum::body::Body::from_stream(stream::iter([prefix]).chain(silence));
+        let mut request = Request::new(Body::new(body));
+        request.extensions_mut().insert(Connection {
+            port: Port::Client,
+            local_port: 8980,
+            address: Some(([192, 0, 2, host], 7).into()),
+            identity: Identity::Anonymous,
+            is_secure: false,
+            is_tls: false,
+            access: None,
+            named_instance: None,
+        });
+        request
+    }
+
+    async fn read(request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        request.into_body().collect().await.unwrap();
+        Ok(Response::new(Body::empty()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_caller_cannot_take_all_memory_for_requests() {
+        let limits = Limits::new(&ApiConfig::default());
+        let mut service = Admission::new(tower::service_fn(read), &limits, 4 << 20);
+        let mut silent = [1; 20].map(|host| service.call(announcement(host, false)));
+        for call in &mut silent {
+            assert!(call.now_or_never().is_none());
+        }
+        let other = service.call(announcement(2, true));
+        assert!(other.now_or_never().is_some(), "another caller waits");
+        let mut own = service.call(announcement(1, true));
+        assert!((&mut own).now_or_never().is_none());
+        drop(silent);
+        own.await.unwrap();
+    }
 }

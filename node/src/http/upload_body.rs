@@ -44,7 +44,8 @@ impl UploadBody {
         let memory = Arc::new(CallMemory::default());
         let length = body.size_hint().exact();
         Self {
-            inner: AdmittedBody::new(body, Pieces, limits.clone(), 0, memory.clone()),
+            inner: AdmittedBody::new(body, Pieces, limits.clone(), 0, memory.clone())
+                .sent_by(&head.extensions),
             memory,
             length,
             received: 0,

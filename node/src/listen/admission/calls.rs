@@ -32,13 +32,19 @@ impl Calls {
 
     /// Counts the request with these extensions.
     pub(crate) fn admit(&self, request: &Extensions) -> Result<QuotaPermit, TooManyCalls> {
-        let holder = request.get::<Connection>().and_then(|connection| {
-            let machine = || Some(Holder::machine(connection.address?.ip()));
-            Holder::proven(&connection.identity).or_else(machine)
-        });
-        let holder = holder.unwrap_or(Holder::Machine(Ipv4Addr::UNSPECIFIED.into()));
-        self.0.take(holder).ok_or(TooManyCalls(self.0.limit))
+        self.0
+            .take(holder(request))
+            .ok_or(TooManyCalls(self.0.limit))
     }
+}
+
+/// The caller of the request with these extensions.
+pub(super) fn holder(request: &Extensions) -> Holder {
+    let holder = request.get::<Connection>().and_then(|connection| {
+        let machine = || Some(Holder::machine(connection.address?.ip()));
+        Holder::proven(&connection.identity).or_else(machine)
+    });
+    holder.unwrap_or(Holder::Machine(Ipv4Addr::UNSPECIFIED.into()))
 }
 
 /// The body of an answer, whose call counts until it is sent or dropped.

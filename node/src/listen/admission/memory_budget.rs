@@ -1,9 +1,24 @@
 //! Memory budget that all calls share.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    iter,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use parking_lot::Mutex;
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+
+use crate::listen::quota::Holder;
+
+/// Part of a budget that one caller has to leave to the others: an eighth, by default enough for
+/// two of the largest messages. More would slow a build farm that has one token.
+const LEFT_TO_OTHERS: u64 = 8;
+
+/// Least share of a caller: a smaller budget has too few messages to divide them.
+const LEAST_SHARE_BYTES: u64 = 64 << 20;
 
 /// A limited number of bytes, handed out as permits.
 pub(crate) struct MemoryBudget {
@@ -12,7 +27,13 @@ pub(crate) struct MemoryBudget {
     /// Bytes of memory for each byte of a message.
     copies: u64,
     patience: Duration,
+    /// A blocking mutex: held to find or add a share.
+    shares: Mutex<HashMap<Holder, Weak<Semaphore>>>,
 }
+
+/// What one caller may still take of a budget. Its calls wait for that first, and so in nobody
+/// else's way.
+pub(super) type Share = Arc<Semaphore>;
 
 /// The error of a call that waited too long for memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -27,6 +48,7 @@ pub(crate) struct Overloaded {
 /// A part of a [`MemoryBudget`]; returned when dropped.
 pub(crate) struct MemoryPermit {
     permit: OwnedSemaphorePermit,
+    of_share: Option<OwnedSemaphorePermit>,
     copies: u64,
 }
 
@@ -34,8 +56,10 @@ impl MemoryPermit {
     /// Returns the part beyond `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: u64) {
         let keep = usize::try_from(bytes.saturating_mul(self.copies)).unwrap_or(usize::MAX);
-        let more = self.permit.num_permits().saturating_sub(keep);
-        drop(self.permit.split(more));
+        for permit in iter::once(&mut self.permit).chain(&mut self.of_share) {
+            let more = permit.num_permits().saturating_sub(keep);
+            drop(permit.split(more));
+        }
     }
 }
 
@@ -48,7 +72,27 @@ impl MemoryBudget {
             bytes,
             copies,
             patience,
+            shares: Mutex::default(),
         }
+    }
+
+    /// The share of a caller, the same for all its calls.
+    pub(super) fn share(&self, holder: Holder) -> Share {
+        let mut shares = self.shares.lock();
+        if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
+            return share;
+        }
+        // As rarely as the table grows.
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| share.strong_count() > 0);
+        }
+        let share = Arc::new(Semaphore::new(self.share_bytes() as usize));
+        shares.insert(holder, Arc::downgrade(&share));
+        share
+    }
+
+    fn share_bytes(&self) -> u32 {
+        LEAST_SHARE_BYTES.max(self.bytes - self.bytes / LEFT_TO_OTHERS) as u32
     }
 
     /// A permit for `bytes`, or a future that waits for it. A request for more than the
@@ -57,19 +101,44 @@ impl MemoryBudget {
         &self,
         bytes: u64,
     ) -> Result<MemoryPermit, BoxFuture<'static, Result<MemoryPermit, Overloaded>>> {
+        self.try_acquire_within(None, bytes)
+    }
+
+    /// The same within the share of a caller.
+    pub(super) fn try_acquire_within(
+        &self,
+        share: Option<&Share>,
+        bytes: u64,
+    ) -> Result<MemoryPermit, BoxFuture<'static, Result<MemoryPermit, Overloaded>>> {
         let permits = bytes.saturating_mul(self.copies).min(self.bytes) as u32;
-        if let Ok(permit) = self.free.clone().try_acquire_many_owned(permits) {
+        let own = permits.min(self.share_bytes());
+        let of_share = share.map(|share| share.clone().try_acquire_many_owned(own));
+        if let Ok(of_share) = of_share.transpose()
+            && let Ok(permit) = self.free.clone().try_acquire_many_owned(permits)
+        {
             return Ok(MemoryPermit {
                 permit,
+                of_share,
                 copies: self.copies,
             });
         }
         let (free, limit_bytes, patience) = (self.free.clone(), self.bytes, self.patience);
-        let copies = self.copies;
+        let (share, copies) = (share.cloned(), self.copies);
         Err(Box::pin(async move {
-            let wait = free.acquire_many_owned(permits);
+            let wait = async {
+                let of_share = match share {
+                    Some(share) => Some(share.acquire_many_owned(own).await?),
+                    None => None,
+                };
+                let permit = free.acquire_many_owned(permits).await?;
+                Ok::<_, AcquireError>(MemoryPermit {
+                    permit,
+                    of_share,
+                    copies,
+                })
+            };
             match tokio::time::timeout(patience, wait).await {
-                Ok(Ok(permit)) => Ok(MemoryPermit { permit, copies }),
+                Ok(Ok(permit)) => Ok(permit),
                 Ok(Err(_)) | Err(_) => Err(Overloaded { limit_bytes }),
             }
         }))

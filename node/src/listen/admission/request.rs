@@ -10,13 +10,15 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::Extensions;
 use http_body::{Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
     Limits,
     call_memory::CallMemory,
-    memory_budget::{MemoryPermit, Overloaded},
+    calls::holder,
+    memory_budget::{MemoryPermit, Overloaded, Share},
 };
 
 /// Parser that finds the messages in the body of a request.
@@ -55,6 +57,7 @@ pub(crate) enum RequestError<E> {
 pub(crate) struct AdmittedBody<B, F> {
     inner: B,
     limits: Arc<Limits>,
+    share: Option<Share>,
     /// Least size of the permit for the first message.
     first_bytes: u64,
     memory: Arc<CallMemory>,
@@ -83,6 +86,7 @@ impl<B, F> AdmittedBody<B, F> {
         Self {
             inner,
             limits,
+            share: None,
             first_bytes,
             memory,
             framing,
@@ -90,6 +94,12 @@ impl<B, F> AdmittedBody<B, F> {
             silence: None,
             over: false,
         }
+    }
+
+    /// Counts its memory for the caller of the request with these extensions, too.
+    pub(crate) fn sent_by(mut self, request: &Extensions) -> Self {
+        self.share = Some(self.limits.requests.share(holder(request)));
+        self
     }
 
     /// Changes the least size of the permit for the first message, which is still to come.
@@ -168,7 +178,8 @@ where
                 Ok(bytes) => {
                     self.memory.release();
                     let bytes = bytes.max(std::mem::take(&mut self.first_bytes));
-                    match self.limits.requests.try_acquire(bytes) {
+                    let share = self.share.as_ref();
+                    match self.limits.requests.try_acquire_within(share, bytes) {
                         Ok(permit) => {
                             self.memory.set(permit);
                             return Poll::Ready(Some(Ok(frame)));
