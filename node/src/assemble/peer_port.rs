@@ -1,10 +1,13 @@
 //! Composition of the peer port: its services, and the check that nodes alone call them.
 
+use std::{sync::Arc, time::Duration};
+
 use axum::{
-    extract::Request,
+    extract::{Request, State},
     middleware::{self, Next},
     response::Response,
 };
+use tokio::{sync::Semaphore, time::timeout};
 use tonic::{Status, service::Routes};
 use weir_cluster::{NodeId, peer::identity::FROM_KEY};
 
@@ -13,17 +16,32 @@ use crate::{access::Identity, listen::caller::Connection};
 /// The one service for machines that are no nodes yet.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
 
+/// Calls to join at once. Anybody may begin one, and it holds up to 4 MiB before its proof is read.
+const JOINS_AT_ONCE: usize = 32;
+/// Deadline of such a call: as long as a new node waits for its answer.
+const JOIN_LIMIT: Duration = Duration::from_secs(30);
+
 /// Lets only nodes call these services, and each in its own name.
 pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
-    Routes::from(router.layer(middleware::from_fn(check_node))).prepare()
+    let joins = Arc::new(Semaphore::new(JOINS_AT_ONCE));
+    Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()
 }
 
-async fn check_node(request: Request, next: Next) -> Response {
+async fn check_node(State(joins): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
     match authorize(&request) {
+        Ok(()) if request.uri().path().starts_with(JOINING) => join(&joins, request, next).await,
         Ok(()) => next.run(request).await,
         Err(refusal) => refusal.into_http(),
     }
+}
+
+async fn join(joins: &Semaphore, request: Request, next: Next) -> Response {
+    let Ok(_place) = joins.try_acquire() else {
+        return Status::unavailable("too many machines ask to join at once; try again").into_http();
+    };
+    let answer = timeout(JOIN_LIMIT, next.run(request)).await;
+    answer.unwrap_or_else(|_| Status::unavailable("joining took too long; try again").into_http())
 }
 
 fn authorize(request: &Request) -> Result<(), Status> {
@@ -178,6 +196,25 @@ mod tests {
             };
             assert_eq!(ask(address, &plain, 2).await, expected, "plain, {mode:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn strangers_cannot_keep_calls_to_join_open_without_limit() {
+        let path = format!("{JOINING}Join");
+        let endless = axum::routing::post(std::future::pending::<()>);
+        let routes = for_nodes(axum::Router::new().route(&path, endless).into());
+        let begun = tokio::time::Instant::now();
+        let calls = (0..200).map(async |_| {
+            let request = http::Request::post(&path).body(tonic::body::Body::empty());
+            let answer = tower::ServiceExt::oneshot(routes.clone(), request.unwrap());
+            let minute = std::time::Duration::from_secs(60);
+            let answer = tokio::time::timeout(minute, answer).await;
+            assert_eq!(answer.unwrap().unwrap().headers()["grpc-status"], "14");
+            begun.elapsed()
+        });
+        let waits = futures::future::join_all(calls).await;
+        let held = waits.iter().filter(|wait| !wait.is_zero()).count();
+        assert!((1..100).contains(&held), "{held}");
     }
 
     #[tokio::test(start_paused = true)]
