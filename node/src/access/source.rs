@@ -46,9 +46,10 @@ impl AccessSource {
     /// Follows the agreed state, for as long as it is published.
     #[must_use]
     pub fn follow(mut states: watch::Receiver<Arc<ClusterState>>) -> Self {
-        let (sender, receiver) = watch::channel(read(&states.borrow_and_update()));
+        let first = states.borrow_and_update().clone();
+        let mut revision = first.access.revision;
+        let (sender, receiver) = watch::channel(read(&first));
         tokio::spawn(async move {
-            let mut revision = states.borrow().access.revision;
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
                 let is_known = !matches!(*sender.borrow(), Rules::Unknown);

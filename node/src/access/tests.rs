@@ -1,11 +1,13 @@
 //! Protects: the first rule that fits decides, in the right instance and on the right port;
 //! refusals say what to do; no credentials pass that are not the cluster's.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, Uri, header::AUTHORIZATION};
+use tokio::{sync::watch, time::sleep};
+use weir_cluster::{ClusterId, state::ClusterState};
 
-use super::{Access, Denied, Identity, Permit, Right, token_hash};
+use super::{Access, AccessSource, Denied, Identity, Permit, Right, token_hash};
 use crate::tls::CertificateNames;
 
 const PORT: u16 = 8980;
@@ -204,4 +206,22 @@ fn a_document_that_makes_no_sense_is_refused() {
     let twice = format!(r#"{{ name = "a", sha256 = "{}" }}"#, token_hash("t"));
     let error = Access::parse(&format!("token = [{twice}, {twice}]")).unwrap_err();
     assert!(error.to_string().contains("two of this name"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_that_change_while_a_node_starts_are_applied() {
+    let (states, watched) = watch::channel(Arc::new(ClusterState {
+        cluster: Some(ClusterId(1)),
+        ..ClusterState::default()
+    }));
+    let source = AccessSource::follow(watched);
+    states.send_modify(|state| {
+        let access = &mut Arc::make_mut(state).access;
+        access.text = "rule = [{ who = 'anyone', may = 'pull' }]".into();
+        access.revision = 7;
+    });
+    sleep(Duration::from_secs(1)).await;
+    let rules = source.now().unwrap().rules;
+    let verdict = rules.decide(&Identity::Anonymous, PORT, "");
+    assert_eq!(verdict.may, Some(Right::Pull));
 }
