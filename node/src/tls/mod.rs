@@ -117,9 +117,12 @@ impl Tls {
             }
             clients.push(Arc::downgrade(&client));
         }
+        // A handshake that resumes a session has verified nothing.
+        let mut ends = client.chain.iter().map(|link| certificate_expiry(link));
+        let has_expired = ends.any(|end| end.is_ok_and(|end| end < unix_now()));
         // The files may have changed during the handshake.
         let current = self.current.load();
-        if !Arc::ptr_eq(&current.server, used) {
+        if has_expired || !Arc::ptr_eq(&current.server, used) {
             client.check(current.verifier.as_deref());
         }
         async move { client.revoked.cancelled().await }.boxed()

@@ -2,6 +2,9 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
+use futures::FutureExt;
+use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
+
 use super::{
     CertificateNames, Tls, TlsConfig, TlsError,
     authority::{Authority, Issued, PRIVATE, Purpose, is_reserved, write},
@@ -160,4 +163,22 @@ fn names_are_read_from_a_certificate() {
         CertificateNames::of(b"no certificate"),
         CertificateNames::default()
     );
+}
+
+/// A handshake that resumes a session verifies nothing, and gives tickets for the next one.
+#[test]
+fn a_resumed_session_does_not_outlive_its_certificate() {
+    let mut files = Files::new();
+    files.config.client_ca = Some(files.ca.certificate());
+    let tls = files.load().unwrap().unwrap();
+    let read = |name| fs::read_to_string(files.dir.path().join(name)).unwrap();
+    let key = KeyPair::from_pem(&read("ca/ca.key")).unwrap();
+    let ca = Issuer::from_ca_cert_pem(&read("ca/ca.pem"), key).unwrap();
+    for (year, is_closed) in [(2001, true), (3001, false)] {
+        let mut params = CertificateParams::default();
+        params.not_after = date_time_ymd(year, 1, 1);
+        let own = params.signed_by(&KeyPair::generate().unwrap(), &ca);
+        let closed = tls.watch(&[own.unwrap().into()], &tls.server());
+        assert_eq!(closed.now_or_never().is_some(), is_closed, "{year}");
+    }
 }
