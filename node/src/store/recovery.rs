@@ -25,7 +25,8 @@ use super::{
     index::{
         Location,
         checkpoint::{self, Head},
-        clock::{Clock, INITIAL_TIME},
+        clock::{Clock, INITIAL_TIME, TIME_MAX},
+        prefix_of,
         retention::Retention,
     },
     segments::{
@@ -45,6 +46,8 @@ struct Recovered {
     /// Last use and lease of large blobs, from the checkpoint. The files decide
     /// which blobs exist.
     large: HashMap<Digest, Retention>,
+    /// Records whose times a client may have made up, with these.
+    doubtful: Vec<(Digest, u32, Retention)>,
 }
 
 /// Segment file before its records are known.
@@ -84,9 +87,10 @@ pub(super) fn recover(core: &mut Core) -> Result<(), OpenError> {
     let number = head.as_ref().map(|head| head.number);
     let restored = core.leases.open(core, number)?;
     recovered.time = recovered.time.max(restored.time);
-    if core.index.counts().totals().0 == 0 {
+    if core.index.counts().totals().0 == 0 || !recovered.doubtful.is_empty() {
         recovered.time = recovered.time.max(INITIAL_TIME);
     }
+    restore_doubtful(core, &recovered);
     core.clock = Clock::from(recovered.time);
     core.statistics = Statistics::from(recovered.time);
     match head {
@@ -99,6 +103,22 @@ pub(super) fn recover(core: &mut Core) -> Result<(), OpenError> {
         tracing::error!(bad = recovered.bad, "damaged blobs found in the store");
     }
     Ok(())
+}
+
+/// Gives doubtful records their last use and lease. They do not move the store time: one
+/// that claims to be from later counts as written now.
+fn restore_doubtful(core: &Core, recovered: &Recovered) {
+    let now = recovered.time;
+    for (digest, time, claimed) in &recovered.doubtful {
+        let ahead = time.saturating_sub(now);
+        let retention = Retention {
+            access: claimed.last_use().min(now),
+            lease_end: claimed.lease_end.saturating_sub(ahead).min(TIME_MAX),
+            pass: 0,
+        };
+        core.index
+            .restore_lease(&prefix_of(&digest.hash), retention);
+    }
 }
 
 /// Removes files of uploads that never ended.
@@ -247,9 +267,15 @@ fn scan_segment(
             digest,
             time,
             retention,
+            is_doubtful,
         } => {
-            recovered.time = recovered.time.max(time);
-            found.push((digest, offset, retention));
+            if is_doubtful {
+                recovered.doubtful.push((digest, time, retention));
+                found.push((digest, offset, Retention::default()));
+            } else {
+                recovered.time = recovered.time.max(time);
+                found.push((digest, offset, retention));
+            }
         }
         Found::Damaged { .. } => damage.push(item),
     })

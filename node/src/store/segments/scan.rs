@@ -2,13 +2,15 @@
 //!
 //! A damaged record costs itself only: the scan goes on at the next intact
 //! header. The bytes of a blob may look like a record, so after a loss of step
-//! a record counts only if its bytes hash to its digest.
+//! a record counts only if its bytes hash to its digest, and the table of contents
+//! lists it. Where there is no table, only blobs of the CAS count: their bytes prove them,
+//! while anybody can make up an action result.
 //!
 //! An intact record that this version does not know ends the scan with an error.
 
-use std::io;
+use std::{cell::LazyCell, collections::HashSet, io};
 
-use weir_cluster::{Digest, journal::disk::DiskFile};
+use weir_cluster::{Digest, journal::disk::DiskFile, words::key::BlobKind};
 
 use super::{
     contents,
@@ -31,6 +33,8 @@ pub(crate) enum Found {
         digest: Digest,
         time: u32,
         retention: Retention,
+        /// `true` if it may be a part of another blob, with times that a client made up.
+        is_doubtful: bool,
     },
     /// The bytes from `offset` on are no intact record; with the digest if its
     /// header is intact.
@@ -87,6 +91,12 @@ pub(crate) fn scan(
         start: 0,
         bytes: Vec::new(),
     };
+    let listed = LazyCell::new(|| {
+        let entries = table.iter().flat_map(|table| &table.entries);
+        let offsets = entries.map(|entry| u64::from(entry.offset) * ALIGN);
+        offsets.collect::<HashSet<u64>>()
+    });
+    let sealed = table.is_some();
     let mut in_step = true;
     let mut end = start;
     let mut at = start;
@@ -108,6 +118,11 @@ pub(crate) fn scan(
                 continue;
             }
         };
+        let header = header.filter(|header| match (in_step, sealed) {
+            (true, _) => true,
+            (false, true) => listed.contains(&at),
+            (false, false) => header.digest.space.kind == BlobKind::Cas,
+        });
         let Some(header) = header else {
             note_gap(&mut damaged, &mut in_step, at);
             at += ALIGN;
@@ -127,6 +142,7 @@ pub(crate) fn scan(
                 digest: header.digest,
                 time: header.time,
                 retention: header.retention,
+                is_doubtful: !in_step && !sealed,
             });
             at += record_len(size);
             end = at;
@@ -147,7 +163,7 @@ pub(crate) fn scan(
         end,
         tail: damaged,
         unreadable,
-        sealed: table.is_some(),
+        sealed,
     })
 }
 

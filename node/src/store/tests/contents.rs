@@ -4,8 +4,8 @@ use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 use weir_cluster::{
-    Digest,
-    blob::{BlobStore, Lease, put_bytes},
+    Digest, Keyspace,
+    blob::{BlobStore, Lease, Verified, put_bytes},
     journal::disk::Disk,
     testing::{Keep, SimDisk, sample},
 };
@@ -13,9 +13,11 @@ use weir_cluster::{
 use super::{LEASE_OVER, small};
 use crate::store::{
     LocalStore,
+    index::{checkpoint, clock::TIME_MAX, retention::Retention},
     segments::{
         self,
         contents::{self, Contents},
+        record::NewRecord,
     },
 };
 
@@ -113,5 +115,37 @@ async fn a_table_forged_inside_a_blob_is_never_believed() {
         assert!(missing.is_empty(), "{missing:?}");
         assert_eq!(table(&disk, &segments::path(1)), None);
         disk = disk.after_power_cut(disk.operations(), Keep::Everything);
+    }
+}
+
+#[tokio::test]
+async fn records_inside_a_blob_plant_no_result_and_no_time() {
+    let result = Verified::of_within(sample(1, 64), Keyspace::SHARED.results());
+    let planted = result.digest();
+    let mut body = Vec::new();
+    for blob in [result, Verified::of(sample(2, 64))] {
+        let record = NewRecord::new(blob, TIME_MAX, Retention::default());
+        body.extend_from_slice(&record.header);
+        body.extend_from_slice(&record.body);
+    }
+    for is_sealed in [false, true] {
+        let disk = SimDisk::new();
+        let store = open(&disk);
+        put_bytes(&*store, Bytes::from(body.clone())).await.unwrap();
+        let after = put_bytes(&*store, sample(3, 500)).await.unwrap();
+        if is_sealed {
+            store.close();
+            disk.remove(Path::new(checkpoint::PATH)).unwrap();
+        }
+        drop(store);
+        let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
+        disk.flip_bits(&segments::path(1), 16, 1).unwrap();
+        let store = open(&disk);
+        assert!(!store.core.index.contains(&planted), "{is_sealed}");
+        let now = store.core.clock.now();
+        assert!(now < TIME_MAX, "{is_sealed}");
+        // The true record behind the damage keeps its lease.
+        let lease_end = store.core.index.retention(&after).unwrap().lease_end;
+        assert!(lease_end > now + Lease::SHORT.seconds, "{is_sealed}");
     }
 }
