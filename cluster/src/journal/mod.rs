@@ -265,6 +265,12 @@ impl Journal {
         }
     }
 
+    /// The error since which nothing is written, if there was one.
+    #[must_use]
+    pub fn fenced(&self) -> Option<&JournalError> {
+        self.inner.shared.fenced.get()
+    }
+
     /// Removes the segments before `segment`, oldest first, after everything
     /// queued is durable. The one being written stays in any case.
     pub fn remove_before(&self, segment: u64, done: Done) -> Result<(), JournalError> {

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, io, sync::atomic::Ordering::Relaxed};
 use tokio::sync::oneshot;
 use weir_cluster::{
     Error,
-    journal::{JournalError, Position, Record},
+    journal::{Journal, JournalError, Position, Record},
 };
 
 use super::{
@@ -61,13 +61,18 @@ impl Core {
 
     /// Writes the queued leases, and the store time if that is due, without waiting
     /// for the disk. The time is written so that old leases do not begin anew after
-    /// a crash.
+    /// a crash. A write that fails is noticed by the next call.
     pub(crate) fn write_queued_leases(&self) {
         let renewals = std::mem::take(&mut *self.leases.queued());
         let (now, written) = (self.clock.now(), self.leases.time.load(Relaxed));
         let leased = self.leases.last_end.load(Relaxed) > written;
         let due = leased && now >= written.saturating_add(CLOCK_STEP);
         let journal = self.leases.lock().clone();
+        if let Some(error) = journal.as_ref().and_then(Journal::fenced) {
+            // Nobody waits for an answer; a failure has fenced the volume.
+            let _ = self.leases_not_written(error);
+            return;
+        }
         if let Some(journal) = journal.filter(|_| due || !renewals.is_empty()) {
             let mut records = self.records(&renewals);
             if records.is_empty() {

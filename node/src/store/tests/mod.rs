@@ -18,6 +18,7 @@ mod faults;
 mod fsck;
 mod functions;
 mod inventory;
+mod leases;
 mod model;
 mod ranges;
 mod results;
