@@ -16,6 +16,10 @@ use crate::{
 /// Seconds for which a vain search for space is not repeated.
 const REFUSAL_SECONDS: u32 = 10;
 
+/// Segments that one round frees beyond what is needed: writes and the close of the store
+/// wait for its end.
+const ROUND_SEGMENTS: u64 = 8;
+
 /// See the [module](self).
 pub(super) struct Evictor<'a> {
     core: &'a Arc<Core>,
@@ -51,7 +55,7 @@ impl<'a> Evictor<'a> {
         }
         let want = used.saturating_sub(most.min(volume.high_water()));
         // Blobs used at the last moment have stayed: then the writer asks again.
-        match self.evict(need, want)? || volume.used() <= most {
+        match self.evict(need, want)? >= need || volume.used() <= most {
             true => Ok(()),
             false => Err(self.core.no_space(bytes)),
         }
@@ -118,17 +122,37 @@ impl<'a> Evictor<'a> {
         }
     }
 
-    /// Evicts up to `want` bytes; returns `true` if at least `need` could go.
-    pub(super) fn evict(&mut self, need: u64, want: u64) -> Result<bool, Error> {
+    /// Evicts towards the high-water mark, before a write has to wait. Returns `true` if
+    /// another round should follow. A failure is reported to the next write that asks.
+    pub(super) fn free_ahead(&mut self) -> bool {
+        let volume = &self.core.volume;
+        let want = volume.used().saturating_sub(volume.high_water());
+        let evictable = self.evict(0, want).unwrap_or(0);
+        (self.round_bytes()..want).contains(&evictable)
+    }
+
+    fn round_bytes(&self) -> u64 {
+        ROUND_SEGMENTS * self.core.config.segment_bytes
+    }
+
+    /// Evicts a round of `want` bytes, if at least `need` can go; returns how many could.
+    fn evict(&mut self, need: u64, want: u64) -> Result<u64, Error> {
         let known = self.core.clock.now() < self.until;
         if want == 0 || (known && self.evictable < need) {
-            return Ok(want == 0);
+            return Ok(0);
         }
-        let want = Demand {
-            bytes: want,
+        let demand = |bytes| Demand {
+            bytes,
             before: u32::MAX,
         };
-        let evicted = eviction::evict(self.core, need, want)?;
+        let round = want.min(need.saturating_add(self.round_bytes()));
+        let evicted = match eviction::evict(self.core, need, demand(round)) {
+            // On a full disk only what goes as a whole helps, and that may come later.
+            Err(Error::Exhausted(_)) if round < want => {
+                eviction::evict(self.core, need, demand(want))?
+            }
+            evicted => evicted?,
+        };
         let until = self.core.clock.now().saturating_add(REFUSAL_SECONDS);
         (self.evictable, self.until) = match evicted.evictable < need {
             true => (evicted.evictable, until),
@@ -137,6 +161,6 @@ impl<'a> Evictor<'a> {
         if evicted.freed > 0 {
             tracing::debug!(bytes = evicted.freed, "evicted blobs");
         }
-        Ok(evicted.evictable >= need)
+        Ok(evicted.evictable)
     }
 }

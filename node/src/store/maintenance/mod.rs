@@ -2,6 +2,8 @@
 //! writes checkpoints, and checks now and then that the volume is still there.
 
 mod evictor;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -176,12 +178,9 @@ pub(super) fn run(core: &Arc<Core>) {
                 Room::OfShares => evictor.free_of_shares(bytes),
             });
         }
-        // Before a write has to wait. A failure is reported to the next one that
-        // asks.
-        let _ = evictor.evict(
-            0,
-            core.volume.used().saturating_sub(core.volume.high_water()),
-        );
+        if evictor.free_ahead() {
+            core.maintenance.lock().due = true;
+        }
         if core.volume.fenced().is_none() {
             // At most one write a second.
             let now = core.clock.now();
