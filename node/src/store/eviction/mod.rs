@@ -128,11 +128,12 @@ pub(super) fn evict(core: &Arc<Core>, need: u64, demand: Demand) -> Result<Evict
 }
 
 /// Frees so many bytes of instances that are over their share, or as many as possible.
-pub(super) fn evict_over_shares(core: &Arc<Core>, want: u64) -> Result<(), Error> {
+/// Returns `true` if they have given enough: so many, or all that was over.
+pub(super) fn evict_over_shares(core: &Arc<Core>, want: u64) -> Result<bool, Error> {
     core.volume.check_writable()?;
     let now = core.clock.now();
     match now < core.index.lease_floor(now) {
-        true => Ok(()),
+        true => Ok(false),
         false => shares::evict(core, want),
     }
 }

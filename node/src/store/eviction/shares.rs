@@ -129,21 +129,22 @@ impl Core {
 }
 
 /// Frees so many bytes of instances that are over their share, or as many as possible.
-pub(super) fn evict(core: &Arc<Core>, want: u64) -> Result<(), Error> {
+/// Returns `true` if they have given enough: so many, or all that was over.
+pub(super) fn evict(core: &Arc<Core>, want: u64) -> Result<bool, Error> {
     if core.shares.percent.read().is_empty() {
-        return Ok(());
+        return Ok(true);
     }
     let before = core.volume.used();
     let mut found = core.shares.found.lock();
     while before.saturating_sub(core.volume.used()) < want {
         let over = core.over_share();
         if over.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         let Some((_, id)) = found.candidates.pop() else {
             let begun = Instant::now();
             if found.again_at.is_some_and(|again_at| begun < again_at) {
-                return Ok(());
+                return Ok(false);
             }
             found.candidates = core.find_over_share(&over);
             let rest = (begun.elapsed() * TRANQUILITY).max(LEAST_REST);
@@ -172,5 +173,5 @@ pub(super) fn evict(core: &Arc<Core>, want: u64) -> Result<(), Error> {
             }
         }
     }
-    Ok(())
+    Ok(true)
 }

@@ -93,7 +93,8 @@ impl<'a> Evictor<'a> {
         if evicted.freed > 0 {
             (self.evictable, self.until) = (u64::MAX, 0);
         }
-        if volume.used() <= most {
+        // Uploads may have taken the room meanwhile: then the writer asks again.
+        if evicted.evictable >= want.bytes || volume.used() <= most {
             return Ok(());
         }
         self.core.horizon.raise(last_use);
@@ -106,8 +107,8 @@ impl<'a> Evictor<'a> {
     pub(super) fn free_of_shares(&self, bytes: u64) -> Result<(), Error> {
         let volume = &self.core.volume;
         let most = volume.high_water().saturating_sub(bytes);
-        eviction::evict_over_shares(self.core, volume.used().saturating_sub(most))?;
-        match volume.used() <= most {
+        let want = volume.used().saturating_sub(most);
+        match eviction::evict_over_shares(self.core, want)? || volume.used() <= most {
             true => Ok(()),
             false => Err(volume.refuse(
                 Some(bytes),

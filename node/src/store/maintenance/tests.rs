@@ -1,7 +1,7 @@
 //! Protects: a write waits for little more than its own room, and is not refused once that
 //! is made.
 
-use std::{sync::Arc, thread};
+use std::{collections::HashMap, sync::Arc, thread};
 
 use weir_cluster::{
     Digest, Keyspace,
@@ -40,4 +40,35 @@ async fn an_upload_does_not_wait_for_the_high_water_mark() {
     evicting.join().unwrap().unwrap();
     let freed = volume.limit() - volume.used();
     assert!((100..1_000_000).contains(&freed), "{freed}");
+}
+
+#[tokio::test]
+async fn a_replica_is_not_declined_because_an_upload_took_its_room() {
+    let store = open();
+    let first = put_idle(&store, Keyspace::SHARED, 3, 50_000).await[0];
+    let last = put_idle(&store, Keyspace::SHARED, 1, 2 << 20).await[0];
+    let (core, volume) = (store.core.clone(), &store.core.volume);
+    volume.add(volume.high_water() - volume.used());
+    // Holds the eviction up before its last step.
+    let name = store.core.names.lock(&last);
+    let now = core.clock.now();
+    let evicting = thread::spawn(move || Evictor::new(&core).free_for_replica(1 << 20, now));
+    while store.core.index.contains(&first) && !evicting.is_finished() {
+        thread::yield_now();
+    }
+    volume.add(2 << 20);
+    drop(name);
+    evicting.join().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn an_instance_that_is_within_its_share_again_is_not_refused() {
+    let store = open();
+    put_idle(&store, Keyspace::of_namespace(7), 1, 2 << 20).await;
+    store.set_shares(HashMap::from([(7, 1)]));
+    // Uploads of others have taken more than it can give.
+    let volume = &store.core.volume;
+    volume.add(volume.limit() - volume.used());
+    Evictor::new(&store.core).free_of_shares(100).unwrap();
+    assert_eq!(store.report().blobs, 0);
 }
