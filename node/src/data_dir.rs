@@ -51,7 +51,7 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(3);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Folder of the blob store.
-const BLOBS: &str = "blobs";
+pub(crate) const BLOBS: &str = "blobs";
 /// Folder of the log of removed refs.
 pub const REMOVED: &str = "removed";
 /// Folder of the traffic history.

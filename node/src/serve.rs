@@ -97,7 +97,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 
 /// Raises the limit of open files to the most that the system grants. The store keeps
 /// each segment open, and each client is a socket; many systems begin with 1,024.
-fn raise_open_files() {
+pub(crate) fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,

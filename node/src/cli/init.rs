@@ -12,8 +12,10 @@ use weir_cluster::{
 use super::{ConfigArgs, create_files_for_owner_alone, duration, join::read_secret, say};
 use crate::{
     config::Config,
-    data_dir::{DataDir, Founding, Origin},
+    data_dir::{BLOBS, DataDir, Founding, Origin},
     joining::JoinSecret,
+    serve::raise_open_files,
+    store::leaving::end_marks,
     tls::ClusterCa,
 };
 
@@ -119,10 +121,22 @@ impl Init {
 
 /// The id for a node that is created: that of the lost cluster's node if its blobs are kept.
 pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeId> {
-    Ok(match keeps_blobs {
-        true => DataDir::leave_cluster(&config.node.data)?,
-        false => NodeId::mint(&mut rand::rng()),
-    })
+    if !keeps_blobs {
+        return Ok(NodeId::mint(&mut rand::rng()));
+    }
+    let node = DataDir::leave_cluster(&config.node.data)?;
+    let blobs = config.node.data.join(BLOBS);
+    if blobs.exists() {
+        // Every segment is opened.
+        raise_open_files();
+        // A full disk must not keep a cluster from coming back.
+        if let Err(error) = end_marks(config.store.clone(), &blobs) {
+            say(format_args!(
+                "What the old cluster kept may stay on this node for long: {error:#}"
+            ));
+        }
+    }
+    Ok(node)
 }
 
 /// Creates the first node of a new cluster in the configured data directory.
@@ -151,4 +165,46 @@ pub(super) fn apply_setting(settings: &mut Settings, text: &str) -> anyhow::Resu
     settings
         .set(name, value)
         .map_err(|error| anyhow::anyhow!("--setting {text}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weir_cluster::{
+        blob::{BlobStore, Inventory, Lease, put_bytes},
+        journal::disk::RealDisk,
+        testing::sample,
+    };
+
+    use super::*;
+    use crate::store::{Capacity, LocalStore};
+
+    #[tokio::test]
+    async fn kept_blobs_lose_the_marks_of_the_lost_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.node.data = dir.path().to_owned();
+        config.store.capacity = Capacity::Bytes(64 << 20);
+        config.store.segment_bytes = 64 << 10;
+        let node = id_for(&config, false).unwrap();
+        let ca = ClusterCa::create().unwrap();
+        init(&config, Founding::default(), node, &ca).unwrap();
+        let blobs = dir.path().join("blobs");
+        std::fs::create_dir(&blobs).unwrap();
+        let open = || {
+            let disk = Arc::new(RealDisk::new(blobs.clone()));
+            LocalStore::open(config.store.clone(), disk).unwrap()
+        };
+        let store = open();
+        let kept = put_bytes(&*store, sample(1, 100)).await.unwrap();
+        store.find_missing(&[kept], Lease::kept(400)).await.unwrap();
+        store.close();
+        drop(store);
+
+        assert_eq!(id_for(&config, true).unwrap(), node);
+        let held = open().list(&[kept.slot()]).await.unwrap()[0];
+        assert_eq!(held.pass, 0);
+        assert!(held.lease_seconds > 6 * 24 * 60 * 60, "{held:?}");
+    }
 }

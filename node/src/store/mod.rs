@@ -41,6 +41,7 @@ pub mod fsck;
 mod index;
 mod inventory;
 mod leases;
+pub(crate) mod leaving;
 mod maintenance;
 mod quarantine;
 mod recovery;

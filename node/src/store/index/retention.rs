@@ -218,6 +218,11 @@ impl AtomicRetention {
         raise(&self.pass, pass, pass)
     }
 
+    /// Removes the mark; returns its pass, or 0.
+    pub(crate) fn take_mark(&self) -> u32 {
+        self.pass.swap(0, Relaxed) & !UNSAVED
+    }
+
     /// Notes that these are on disk.
     pub(crate) fn saved(&self, Unsaved { lease_end, pass }: Unsaved) {
         for (number, saved) in [(&self.lease_end, lease_end), (&self.pass, pass)] {
