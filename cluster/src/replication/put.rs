@@ -33,7 +33,7 @@ use super::{
     replica_writer::{
         Ack, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
     },
-    shortfall,
+    shortfall::write_shortfall,
 };
 use crate::{
     Digest, Error,
@@ -173,7 +173,13 @@ impl Tee {
             return refusal.clone();
         }
         let (need, got) = (self.quorum_size.acks(), replicas.durable());
-        shortfall("write blob", need, got, replicas.causes.clone())
+        // Nobody stores a blob of which bytes are lacking.
+        let is_sent = self.received == self.digest.size;
+        let awaited = replicas
+            .copies
+            .iter()
+            .filter(|copy| is_sent && copy.is_under_way());
+        write_shortfall(need, got, awaited.count(), replicas.causes.clone())
     }
 
     /// Waits until a quorum of owners keeps up.

@@ -23,7 +23,7 @@ use super::{
     candidates::{first_writers, next_writer},
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
-    shortfall,
+    shortfall::{is_cluster_full, is_refused, write_shortfall},
 };
 use crate::{
     Digest, Error, NodeId,
@@ -130,13 +130,21 @@ impl Write {
             zone: view.zone_number(*node),
             dead: liveness.is_dead(*node),
         });
+        let (need, got, open) = (
+            self.quorum.size().acks(),
+            self.quorum.acks(),
+            self.open.len(),
+        );
+        let refused = |holders| is_refused(need, holders, &self.causes);
         self.decided = match self.quorum.status(awaited) {
             QuorumStatus::Open => None,
             QuorumStatus::Reached => Some(Ok(())),
-            QuorumStatus::Lost => Some(Err(self.refusal.take().unwrap_or_else(|| {
-                let (need, got) = (self.quorum.size().acks(), self.quorum.acks());
-                shortfall("write blob", need, got, mem::take(&mut self.causes))
-            }))),
+            // The last answers tell a refusal from a doubt.
+            QuorumStatus::Lost if refused(got) && !refused(got + open) => None,
+            QuorumStatus::Lost => Some(Err(self
+                .refusal
+                .take()
+                .unwrap_or_else(|| write_shortfall(need, got, open, self.causes.clone())))),
         };
         self.decided.is_some()
     }
@@ -223,21 +231,23 @@ impl Batch {
                 }
                 Err(error) => {
                     write.alive.retain(|alive| *alive != node);
+                    write.causes.push((node, error.clone()));
                     if error.is_about_the_node() {
                         self.shared.note_lacking(node, digest);
                         let is_dead = |node| self.shared.liveness.is_dead(node);
                         let (tried, alive) = (&write.tried, &write.alive);
                         let next = next_writer(&self.view, digest, tried, alive, is_dead);
-                        if let Some(next) = next {
+                        if let Some(next) = next
+                            && !is_cluster_full(&write.causes)
+                        {
                             write.tried.push(next);
                             write.alive.push(next);
                             write.open.push(next);
                             plan.entry(next).or_default().push(index);
                         }
                     } else {
-                        write.refusal.get_or_insert(error.clone());
+                        write.refusal.get_or_insert(error);
                     }
-                    write.causes.push((node, error));
                 }
             }
             self.undecided -= usize::from(write.decide(&self.view, &self.shared.liveness));

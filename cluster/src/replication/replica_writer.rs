@@ -23,6 +23,7 @@ use super::{
     REFRESH_LIMIT, Shared,
     candidates::{first_writers, next_writer},
     quorum::{Awaited, Quorum, QuorumStatus},
+    shortfall::is_cluster_full,
 };
 use crate::{
     Digest, Epoch, Error, NodeId,
@@ -65,6 +66,13 @@ pub(super) struct Replica {
     pub(super) phase: Phase,
     /// Bytes handed to the writer that its node has not accepted yet.
     pub(super) queued: usize,
+}
+
+impl Replica {
+    /// `true` while the copy is neither durable nor lost.
+    pub(super) fn is_under_way(&self) -> bool {
+        matches!(self.phase, Phase::Starting | Phase::Open)
+    }
 }
 
 /// Phase of a copy.
@@ -153,7 +161,7 @@ impl Replicas {
                 .map(|(_, other)| other.node)
                 .collect();
             let is_dead = |node| self.shared.liveness.is_dead(node);
-            let next = (!stay)
+            let next = (!stay && !is_cluster_full(&state.causes))
                 .then(|| next_writer(&state.view, self.digest, &state.tried, &alive, is_dead))
                 .flatten();
             let replica = &mut state.copies[index];

@@ -2,6 +2,38 @@
 
 use crate::{Error, NodeId, words::error::Shortfall};
 
+/// Nodes without room after which a blob is sent to no further one.
+const FULL_LIMIT: usize = 8;
+
+fn full((_, error): &(NodeId, Error)) -> bool {
+    matches!(error, Error::Exhausted(_))
+}
+
+/// `true` if so many nodes had no room for a blob that the cluster counts as full.
+pub(super) fn is_cluster_full(causes: &[(NodeId, Error)]) -> bool {
+    causes.iter().filter(|cause| full(cause)).count() >= FULL_LIMIT
+}
+
+/// `true` if a node had no room for a blob, and `holders` are too few even if all nodes that
+/// failed in another way have stored it.
+pub(super) fn is_refused(needed: usize, holders: usize, causes: &[(NodeId, Error)]) -> bool {
+    let in_doubt = causes.iter().filter(|cause| !full(cause)).count();
+    in_doubt < causes.len() && holders + in_doubt < needed
+}
+
+/// Makes the error of the write of a blob, which `awaited` more nodes may still store.
+pub(super) fn write_shortfall(
+    needed: usize,
+    got: usize,
+    awaited: usize,
+    mut causes: Vec<(NodeId, Error)>,
+) -> Error {
+    if is_refused(needed, got + awaited, &causes) {
+        causes.retain(full);
+    }
+    shortfall("write blob", needed, got, causes)
+}
+
 /// Makes the error of a verb for which too few nodes did their part.
 pub(crate) fn shortfall(
     doing: &'static str,
@@ -13,7 +45,6 @@ pub(crate) fn shortfall(
     // doubt (promise P12). Copies at nodes that had room are no harm: nobody was
     // told of them. The tempting answer, to be in doubt for their sake, ends the
     // builds of clients that go on without a cache that is full.
-    let full = |(_, error): &(NodeId, Error)| matches!(error, Error::Exhausted(_));
     let no_doubt = !causes.is_empty() && causes.iter().all(full);
     if no_doubt {
         return causes.into_iter().next().map_or_else(

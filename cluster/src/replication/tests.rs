@@ -5,6 +5,7 @@ mod growth;
 pub(crate) mod network;
 mod presence;
 mod reads;
+mod shortfalls;
 mod soak;
 mod writes;
 

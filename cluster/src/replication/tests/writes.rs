@@ -18,7 +18,7 @@ use crate::{
 const LARGE: usize = 24 << 20;
 
 /// Uploads as a stream, whatever the size.
-async fn upload(gateway: &Replicated, bytes: &bytes::Bytes) -> Result<(), Error> {
+pub(super) async fn upload(gateway: &Replicated, bytes: &bytes::Bytes) -> Result<(), Error> {
     let Put::Upload(mut upload) = gateway.put(Digest::of(bytes)).await? else {
         return Ok(());
     };
