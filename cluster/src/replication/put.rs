@@ -201,18 +201,16 @@ impl Tee {
     }
 
     /// Drops owners that are too far behind, after a last chance.
-    async fn drop_stragglers(&mut self) {
+    async fn drop_stragglers(&mut self) -> Result<(), Error> {
         let behind = |replicas: &ReplicasState| -> Vec<usize> {
             (0..)
                 .zip(&replicas.copies)
-                .filter(|(_, replica)| {
-                    replica.phase != Phase::Lost && replica.queued > BEHIND_LIMIT
-                })
+                .filter(|(_, replica)| replica.is_under_way() && replica.queued > BEHIND_LIMIT)
                 .map(|(index, _)| index)
                 .collect()
         };
         if behind(&self.replicas.lock()).is_empty() {
-            return;
+            return Ok(());
         }
         let since = Instant::now();
         let caught_up = self
@@ -221,8 +219,10 @@ impl Tee {
         let in_time = timeout(self.behind_patience, caught_up).await.is_ok();
         self.behind_patience = self.behind_patience.saturating_sub(since.elapsed());
         if in_time {
-            return;
+            return Ok(());
         }
+        // If another owner has failed meanwhile, the quorum needs a straggler.
+        self.wait_for_room().await?;
         let stragglers = behind(&self.replicas.lock());
         for index in stragglers {
             self.queues[index] = None;
@@ -235,13 +235,14 @@ impl Tee {
             self.replicas
                 .fail_over(index, Error::Unreachable { node, cause }, true);
         }
+        Ok(())
     }
 
     /// Hands bytes to the writers, once a quorum of them has room.
     async fn pass_on(&mut self, chunk: Bytes) -> Result<(), Error> {
         if !chunk.is_empty() {
             self.wait_for_room().await?;
-            self.drop_stragglers().await;
+            self.drop_stragglers().await?;
             self.send(&chunk);
         }
         Ok(())

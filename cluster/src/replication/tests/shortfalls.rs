@@ -1,5 +1,7 @@
 //! Writes that meet two troubles at once.
 
+use std::time::Duration;
+
 use super::{network::Network, writes::upload};
 use crate::{
     Error,
@@ -43,7 +45,7 @@ async fn a_write_that_may_be_durable_is_not_refused() {
         ..Faults::default()
     };
     let late = Faults {
-        delay: std::time::Duration::from_millis(100),
+        delay: Duration::from_millis(100),
         ..Faults::default()
     };
     network.fault(node(2), unheard);
@@ -51,4 +53,23 @@ async fn a_write_that_may_be_durable_is_not_refused() {
     let batch = vec![Verified::of(sample(1, 500))];
     let answers = network.gateway(1).put_batch(batch).await;
     assert!(matches!(answers[0], Err(Error::NoQuorum(_))), "{answers:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_straggler_is_kept_if_another_owner_fails_during_its_last_chance() {
+    let network = Network::new(&["a", "b", "c"]);
+    let slow = Faults {
+        chunk_delay: Duration::from_secs(1),
+        ..Faults::default()
+    };
+    // With the chunk that puts the slow one too far behind.
+    let breaking = Faults {
+        chunk_delay: Duration::from_millis(10),
+        breaks_after: Some(4 << 20),
+        ..Faults::default()
+    };
+    network.fault(node(2), slow);
+    network.fault(node(3), breaking);
+    let bytes = sample(1, 8 << 20);
+    upload(network.gateway(1), &bytes).await.unwrap();
 }
