@@ -7,7 +7,8 @@
 //! - a source that fails is asked for nothing more in this run; what it was
 //!   asked for goes to the next source of each blob;
 //! - a blob that no source gives is left to the next round;
-//! - an error of the own store ends the run: every further blob would meet it.
+//! - so is a large blob for which there is no room, and any that is as large;
+//! - other errors of the own store end the run: every further blob would meet them.
 //! - dropping the future drops all that is under way; what was adopted stays.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::{
     Error, NodeId,
-    blob::{Held, Inventory, Put, Verified},
+    blob::{Held, Inventory, Put, SMALL_BLOB_BYTES, Verified},
     blocking,
     peer::Peers,
 };
@@ -40,6 +41,8 @@ pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
     /// Error for which the own store takes no more.
     pub(super) trouble: Option<Error>,
+    /// Size of the last large blob that has to be kept and did not fit, and the refusal.
+    pub(super) no_room: Option<(u64, Error)>,
 }
 
 /// One run of fetches, shared by its workers.
@@ -159,6 +162,10 @@ impl<'a> Fetcher<'a> {
 
     /// Fetches one large blob, with a rest after each chunk. `since` is the end of the last.
     async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
+        let too_large = self.outcome().no_room.as_ref().map(|(size, _)| *size);
+        if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
+            return;
+        }
         let mut upload = match self.local.adopt(wanted.blob).await {
             Ok(Put::Upload(upload)) => upload,
             Ok(Put::Present) => {
@@ -235,6 +242,9 @@ impl<'a> Fetcher<'a> {
         match error {
             Error::Exhausted(_) if blob.lease_seconds == 0 && blob.pass == 0 => {
                 tracing::debug!(digest = %blob.digest, %error, "no room for a blob without a lease");
+            }
+            Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
+                self.outcome().no_room = Some((blob.digest.size, error));
             }
             error => drop(self.outcome().trouble.get_or_insert(error)),
         }

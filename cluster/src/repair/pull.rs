@@ -96,6 +96,9 @@ impl Worker {
         if let Some(error) = outcome.trouble {
             return Err(error);
         }
+        if let Some((_, error)) = outcome.no_room {
+            round.trouble(|| error.to_string());
+        }
         let incomplete = round.incomplete;
         if incomplete > 0 {
             round.trouble(|| format!("{incomplete} slots could not be compared or copied in full"));

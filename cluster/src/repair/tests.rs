@@ -6,6 +6,7 @@ mod changes;
 mod cluster;
 mod crashes;
 mod model;
+mod room;
 mod soak;
 mod traffic;
 mod troubles;
