@@ -24,8 +24,8 @@ pub(super) struct Judge {
 #[derive(Default)]
 struct Newest {
     element: Option<(RefKind, String, String)>,
-    /// The newest first.
-    pushes: Vec<Push>,
+    /// For each rule, the newest first.
+    pushes: Vec<Vec<Push>>,
 }
 
 /// The push of an artifact; a later one is greater. Revisions alone do not tell: a restore gives
@@ -60,24 +60,22 @@ impl Judge {
     ) -> Result<Vec<Kept>, Error> {
         let mut verdicts = Vec::with_capacity(page.len());
         for (place, (key, found)) in page.iter().enumerate() {
-            let newer = match self.rules.most_last() {
-                0 => u32::MAX,
-                most => {
-                    let rest = &page[place..];
-                    let newest = self.newest.of(consensus, rest, most as usize).await?;
-                    let own = Push::of(found);
-                    let newer = newest
+            let mut newer = Vec::new();
+            if self.rules.most_last() > 0 {
+                let (own, rest) = (Push::of(found), &page[place..]);
+                for newest in self.newest.of(consensus, rest, &self.rules).await? {
+                    let later = newest
                         .iter()
                         .take_while(|push| **push > own && !push.is_same(own));
-                    newer.count() as u32
+                    newer.push(later.count() as u32);
                 }
-            };
+            }
             let idle = found.value.anchors().filter_map(|blob| idle.get(&blob));
             let subject = Subject {
                 key,
                 found,
                 idle: idle.min().copied().unwrap_or(0).into(),
-                newer,
+                newer: &newer,
             };
             verdicts.push(self.rules.judge(&subject, now));
         }
@@ -101,13 +99,13 @@ impl Push {
 
 impl Newest {
     /// The newest pushes of the element to which the first of these refs belongs:
-    /// at most so many, the newest first. Those that follow the refs are read.
+    /// for each rule as many as it keeps, the newest first. Those that follow the refs are read.
     async fn of(
         &mut self,
         consensus: &dyn Consensus,
         refs: &[(RefKey, Ref)],
-        most: usize,
-    ) -> Result<&[Push], Error> {
+        rules: &Rules,
+    ) -> Result<&[Vec<Push>], Error> {
         let Some((first, _)) = refs.first() else {
             return Ok(&[]);
         };
@@ -116,16 +114,18 @@ impl Newest {
         if known.is_some_and(|(kind, instance, path)| (*kind, &**instance, &**path) == element) {
             return Ok(&self.pushes);
         }
-        let mut newest: Vec<Push> = Vec::new();
+        let mut newest: Vec<Vec<Push>> = vec![Vec::new(); rules.rules.len()];
         let mut add = |refs: &[(RefKey, Ref)]| {
             for (key, found) in refs {
                 if element_of(key) != element {
                     return false;
                 }
                 let push = Push::of(found);
-                if !newest.iter().any(|known| known.is_same(push)) {
-                    newest.insert(newest.partition_point(|known| *known > push), push);
-                    newest.truncate(most);
+                for (rule, newest) in rules.rules.iter().zip(&mut newest) {
+                    if rule.counts(key) && !newest.iter().any(|known| known.is_same(push)) {
+                        newest.insert(newest.partition_point(|known| *known > push), push);
+                        newest.truncate(rule.keep_last as usize);
+                    }
                 }
             }
             true

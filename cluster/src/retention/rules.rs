@@ -61,8 +61,9 @@ pub struct Subject<'a> {
     pub found: &'a Ref,
     /// Seconds since its last use; 0 if that is not known.
     pub idle: u64,
-    /// Number of artifacts of the same element that were pushed later.
-    pub newer: u32,
+    /// For each rule, the number of its artifacts of the same element that were pushed later.
+    /// May be empty if no rule keeps the newest.
+    pub newer: &'a [u32],
 }
 
 /// A set of rules, to which pins may belong as well.
@@ -181,7 +182,8 @@ impl Rules {
         let name = ArtifactName::of(subject.key);
         for (index, rule) in self.rules.iter().enumerate() {
             let fits = rule.fits(subject.key, name, age);
-            if let Some(rest) = rule.time_left(subject, age).filter(|_| fits) {
+            let newer = subject.newer.get(index).copied().unwrap_or(0);
+            if let Some(rest) = rule.time_left(subject, age, newer).filter(|_| fits) {
                 let until = now.saturating_add(rest);
                 kept.add(RuleSet(1 << index), rule.parts(age), until);
             }
@@ -199,6 +201,11 @@ impl Rules {
 }
 
 impl Rule {
+    /// `true` if a ref competes with the others of its element for [`Self::keep_last`].
+    pub(super) fn counts(&self, key: &RefKey) -> bool {
+        self.keep_last > 0 && self.uri.as_ref().is_none_or(|uri| uri.fits(&key.uri))
+    }
+
     fn fits(&self, key: &RefKey, name: Option<ArtifactName<'_>>, age: u64) -> bool {
         let fits = |glob: &Option<Glob>, text: Option<&str>| match glob {
             None => true,
@@ -213,8 +220,8 @@ impl Rule {
     }
 
     /// Seconds for which it keeps the ref still; none if it does not.
-    fn time_left(&self, subject: &Subject<'_>, age: u64) -> Option<u64> {
-        if subject.newer < self.keep_last {
+    fn time_left(&self, subject: &Subject<'_>, age: u64, newer: u32) -> Option<u64> {
+        if newer < self.keep_last {
             return Some(u64::MAX);
         }
         let left = match self.keep? {

@@ -33,7 +33,7 @@ fn judge(rules: &Rules, name: &str, found: &Ref, idle_days: u64, newer: u32) -> 
         key: &key,
         found,
         idle: idle_days * DAY,
-        newer,
+        newer: &[newer; MAX_RULES],
     };
     let Kept { by, parts, .. } = rules.judge(&subject, NOW);
     let names: Vec<_> = by.iter().map(|index| rules.name(index)).collect();
@@ -173,13 +173,13 @@ proptest! {
         newer in 0..5_u32,
     ) {
         let (key, found) = (key("p/app"), pushed(days));
-        let subject = Subject { key: &key, found: &found, idle, newer };
+        let subject = Subject { key: &key, found: &found, idle, newer: &[newer; MAX_RULES] };
         let fewer = Rules::new(rules.clone()).judge(&subject, NOW);
         let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).judge(&subject, NOW);
         prop_assert!(all.parts.contains(fewer.parts));
         prop_assert_eq!(all.parts.is_empty(), all.by.is_empty() );
         // A use or fewer newer pushes never end what is kept.
-        let better = Subject { idle: idle / 2, newer: newer / 2, ..subject };
+        let better = Subject { idle: idle / 2, newer: &[newer / 2; MAX_RULES], ..subject };
         let better = Rules::new(vec![more]).judge(&better, NOW);
         prop_assert!(!better.by.is_empty() || fewer.by == all.by);
     }

@@ -1,3 +1,5 @@
+mod marks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
