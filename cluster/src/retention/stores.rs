@@ -130,7 +130,8 @@ impl Stores {
     }
 
     /// Has every node that holds some of the blobs keep them until a later pass has ended: in
-    /// one message to each owner, and one to each other node for what an owner lacks.
+    /// one message to each owner, and one to each other node for what an owner lacks. For that
+    /// the owners are asked again in the end, since copies move: see [`Self::find`].
     pub(super) async fn keep(&self, blobs: &[Digest], pass: u32) -> Marked {
         for _ in 1..VIEWS {
             let view = self.view.borrow().clone();
@@ -175,6 +176,10 @@ impl Stores {
             &mut marked,
         )
         .await;
+        let mut again = questions(&scattered, owners);
+        again.retain(|owner, _| !marked.missed.contains_key(owner));
+        self.mark(view, again, pass, &mut holders, &mut marked)
+            .await;
         let is_absent = |blob: &&Digest| !holders.contains_key(*blob);
         marked.absent = scattered.iter().filter(is_absent).copied().collect();
         marked
