@@ -43,6 +43,10 @@ const FRAME_LIMIT_BYTES: u32 = 64 << 20;
 /// end would hold up Raft's journal, which is on the same disk, for as long.
 pub(crate) const SYNC_BYTES: u64 = 512 << 10;
 
+/// Free bytes that a snapshot leaves: more than the journal writes ahead. A snapshot that does
+/// not fit is tried again, but a write of the journal that does not ends Raft on this node.
+const JOURNAL_ROOM: u64 = 6 << 20;
+
 /// Everything in a snapshot but the refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct SnapshotHeader {
@@ -98,10 +102,26 @@ impl Writer {
     /// Adds bytes of a file that another node has written.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = self.written.len;
+        let more = bytes.len() as u64;
+        let syncs = len / SYNC_BYTES < (len + more) / SYNC_BYTES;
+        if syncs {
+            self.make_room(more + JOURNAL_ROOM)?;
+        }
         self.file.write_at(bytes, len)?;
-        self.written.len += bytes.len() as u64;
-        if len / SYNC_BYTES < self.written.len / SYNC_BYTES {
+        self.written.len += more;
+        if syncs {
             self.file.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless so many bytes are free, if need be from the reserve.
+    fn make_room(&self, bytes: u64) -> io::Result<()> {
+        let disk = &self.written.disk;
+        while disk.free_bytes().is_ok_and(|free| free < bytes) {
+            if !disk.release_reserve() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
         }
         Ok(())
     }
@@ -235,4 +255,28 @@ fn decode<T: Codec>(bytes: &[u8]) -> io::Result<T> {
 
 fn damaged(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        journal::{disk::is_full, reserve::ReservedDisk},
+        raft::snapshot::Snapshots,
+        testing::SimDisk,
+    };
+
+    #[test]
+    fn a_snapshot_that_does_not_fit_leaves_room_for_the_journal() {
+        let disk = SimDisk::new();
+        disk.set_capacity(12 << 20);
+        let disk: Arc<dyn Disk> = Arc::new(ReservedDisk::open(Arc::new(disk), 4 << 20).unwrap());
+        let snapshots = Snapshots::open(Arc::clone(&disk)).unwrap();
+        let mut writer = snapshots.temporary().unwrap();
+        let chunk = vec![7; 1 << 20];
+        let refused = (0..20).find_map(|_| writer.append(&chunk).err());
+        assert!(refused.is_some_and(|error| is_full(&error)));
+        let journal = disk.create(Path::new("journal")).unwrap();
+        journal.allocate(4 << 20).unwrap();
+    }
 }
