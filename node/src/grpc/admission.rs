@@ -153,4 +153,16 @@ mod tests {
         drop(silent);
         own.await.unwrap();
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_message_cannot_take_all_memory_for_requests() {
+        let limits = Limits::new(&ApiConfig::default());
+        let mut service = Admission::new(tower::service_fn(read), &limits, 64 << 20);
+        let prefix = Ok::<_, Infallible>(Bytes::from_static(&[0, 4, 0, 0, 0]));
+        let body = axum::body::Body::from_stream(stream::iter([prefix]).chain(stream::pending()));
+        let mut silent = service.call(announcement(1, false).map(|_| Body::new(body)));
+        assert!((&mut silent).now_or_never().is_none());
+        let other = service.call(announcement(2, true));
+        assert!(other.now_or_never().is_some(), "another caller waits");
+    }
 }

@@ -96,7 +96,7 @@ impl MemoryBudget {
     }
 
     /// A permit for `bytes`, or a future that waits for it. A request for more than the
-    /// whole budget takes the whole budget, so it runs alone.
+    /// share of a caller takes that much, so no two of them run at once.
     pub(crate) fn try_acquire(
         &self,
         bytes: u64,
@@ -110,9 +110,9 @@ impl MemoryBudget {
         share: Option<&Share>,
         bytes: u64,
     ) -> Result<MemoryPermit, BoxFuture<'static, Result<MemoryPermit, Overloaded>>> {
-        let permits = bytes.saturating_mul(self.copies).min(self.bytes) as u32;
-        let own = permits.min(self.share_bytes());
-        let of_share = share.map(|share| share.clone().try_acquire_many_owned(own));
+        let most = self.bytes.min(u64::from(self.share_bytes()));
+        let permits = bytes.saturating_mul(self.copies).min(most) as u32;
+        let of_share = share.map(|share| share.clone().try_acquire_many_owned(permits));
         if let Ok(of_share) = of_share.transpose()
             && let Ok(permit) = self.free.clone().try_acquire_many_owned(permits)
         {
@@ -127,7 +127,7 @@ impl MemoryBudget {
         Err(Box::pin(async move {
             let wait = async {
                 let of_share = match share {
-                    Some(share) => Some(share.acquire_many_owned(own).await?),
+                    Some(share) => Some(share.acquire_many_owned(permits).await?),
                     None => None,
                 };
                 let permit = free.acquire_many_owned(permits).await?;
