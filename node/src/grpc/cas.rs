@@ -77,8 +77,8 @@ impl Cas {
         let caller = caller.hashing_by(digest_function(question.function)?);
         let missing = self.blobs.find_missing(&caller, &question.digests).await?;
         let answer = FindMissingResponse(missing);
-        let permit = self.limits.answers.acquire(answer.bytes()).await?;
-        Ok(with_permit(answer, permit))
+        let permit = self.limits.answers.acquire_for(&caller, answer.bytes());
+        Ok(with_permit(answer, permit.await?))
     }
 }
 

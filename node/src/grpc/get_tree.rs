@@ -16,7 +16,7 @@ use super::{
     method::ResponseFuture,
 };
 use crate::{
-    listen::admission::Limits,
+    listen::{admission::Limits, caller::Caller},
     service::{
         blobs::Blobs,
         reapi_digest,
@@ -63,8 +63,9 @@ pub(crate) fn serve(
         let service = tower::service_fn(move |request: tonic::Request<GetTreeRequest>| {
             let (blobs, limits) = (blobs.clone(), limits.clone());
             async move {
-                let permit = limits.answers.acquire(TREE_BYTES).await?;
-                let tree = walk(&blobs, &request)?;
+                let caller = caller(&request, &request.get_ref().instance_name)?;
+                let permit = limits.answers.acquire_for(&caller, TREE_BYTES).await?;
+                let tree = walk(&blobs, caller, request.get_ref())?;
                 Ok(with_permit(pages(tree).await?, permit))
             }
         });
@@ -74,9 +75,7 @@ pub(crate) fn serve(
     })
 }
 
-fn walk(blobs: &Blobs, request: &tonic::Request<GetTreeRequest>) -> Result<TreeWalk, Status> {
-    let message = request.get_ref();
-    let caller = caller(request, &message.instance_name)?;
+fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeWalk, Status> {
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let root = reapi_digest::required(message.root_digest.as_ref(), "root_digest")?;
     let directories = match usize::try_from(message.page_size) {

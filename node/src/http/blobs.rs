@@ -75,7 +75,7 @@ impl HttpCache {
         let length = range.length.min(digest.size);
         response.headers_mut().typed_insert(ContentLength(length));
         let stream = self.blobs.read(caller, digest, range).await?;
-        Ok(response.map(|_| send(stream, length, self.limits.clone())))
+        Ok(response.map(|_| send(caller, stream, length, self.limits.clone())))
     }
 
     /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
@@ -90,7 +90,7 @@ impl HttpCache {
         // A weak tag: a part of these bytes does not fit a part of the blob.
         headers.typed_insert(tag(digest.into(), "W/")?);
         let stream = self.blobs.read_compressed(caller, digest, 0).await?;
-        Ok(response.map(|_| send(stream, digest.size, self.limits.clone())))
+        Ok(response.map(|_| send(caller, stream, digest.size, self.limits.clone())))
     }
 
     /// Answers HEAD. Whoever skips an upload for it finds the blob present for as long as after
@@ -215,12 +215,14 @@ fn part_of(
 
 /// Sends a blob as the store gives it. Each piece has its place in the memory budget until the
 /// client has received it.
-pub(super) fn send(stream: BlobStream, length: u64, limits: Arc<Limits>) -> Body {
+pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: Arc<Limits>) -> Body {
     let piece_bytes = length.min(CHUNK_BYTES as u64);
+    let share = limits.answers.share_of(caller);
     Body::from_stream(stream::unfold(stream, move |mut stream| {
-        let limits = limits.clone();
+        let (limits, share) = (limits.clone(), share.clone());
         async move {
-            let piece: Result<_, axum::BoxError> = match limits.answers.acquire(piece_bytes).await {
+            let permit = limits.answers.acquire_within(&share, piece_bytes).await;
+            let piece: Result<_, axum::BoxError> = match permit {
                 Ok(permit) => stream.next().await?.map_or_else(
                     |error| Err(error.into()),
                     |data| Ok(hold_permit(data, Arc::new(permit))),

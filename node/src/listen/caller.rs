@@ -111,6 +111,10 @@ impl Caller {
         Self { function, ..self }
     }
 
+    pub(super) fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     /// Checks that the caller may read in its instance.
     pub(crate) fn check_pull(&self) -> Result<(), Denied> {
         self.check(Right::Pull).map(drop)

@@ -84,6 +84,12 @@ impl Server {
         self.endpoint.connect().await.expect("the server listens")
     }
 
+    /// A connection that takes one byte of each answer that is not read.
+    pub(crate) async fn narrow_channel(&self) -> Channel {
+        let endpoint = self.endpoint.clone().initial_stream_window_size(1_u32);
+        endpoint.connect().await.expect("the server listens")
+    }
+
     /// Sends a request of HTTP/1.1, and reads the whole answer.
     pub(crate) async fn http(&self, request: Builder, body: impl Into<Bytes>) -> Response<Bytes> {
         let body = Full::new(body.into());

@@ -3,7 +3,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Code;
-use weir_cluster::Digest;
+use weir_cluster::{Digest, state::Settings};
+use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     GetTreeRequest, GetTreeResponse,
     content_addressable_storage_client::ContentAddressableStorageClient as Client,
@@ -172,4 +173,33 @@ async fn what_is_no_directory_is_refused() {
         );
     }
     assert_eq!(server.store.inner.digests(), before);
+}
+
+#[tokio::test]
+async fn answers_that_one_caller_does_not_read_leave_memory_to_others() {
+    // Enough for five trees.
+    let config = ApiConfig {
+        memory_bytes: 80 << 20,
+        overload_patience_seconds: 0,
+        ..ApiConfig::default()
+    };
+    let hash = Digest::of(b"one").hash_hex();
+    let token = format!("[[token]]\nname = 'one'\nsha256 = '{hash}'\n");
+    let rules = token + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+    let server = Server::with_rules(config, Settings::default(), &rules).await;
+    let (root, all) = plant(&server).await;
+    let request = GetTreeRequest {
+        root_digest: Some(wire(root)),
+        ..Default::default()
+    };
+    let mut client = Client::new(server.narrow_channel().await);
+    let mut unread = Vec::new();
+    for _ in 0..5 {
+        let mut request = tonic::Request::new(request.clone());
+        let metadata = request.metadata_mut();
+        metadata.insert("authorization", "Bearer one".parse().unwrap());
+        unread.push(client.get_tree(request).await);
+    }
+    assert!(unread[0].is_ok());
+    assert_eq!(digests(&pages(&server, request).await).len(), all.len());
 }

@@ -28,7 +28,7 @@ use crate::{
     grpc::{arguments::connection, method::ResponseFuture, resource_name, status::from_error},
     listen::admission::{
         Limits,
-        memory_budget::{MemoryPermit, Overloaded},
+        memory_budget::{MemoryPermit, Overloaded, Share},
         response::hold_permit,
     },
 };
@@ -40,14 +40,18 @@ const COPIED_BYTES: usize = 8 << 10;
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         Ok(match open(&service, request).await {
-            Ok((stream, bytes)) => answer(stream, bytes, service.limits.clone()),
+            Ok((stream, bytes, share)) => answer(stream, bytes, service.limits.clone(), share),
             Err(status) => status.into_http(),
         })
     })
 }
 
-/// Opens the requested range of a blob; returns its stream and length.
-async fn open(service: &ByteStream, request: Request<Body>) -> Result<(BlobStream, u64), Status> {
+/// Opens the requested range of a blob; returns its stream and length, and the caller's share of
+/// the memory for answers.
+async fn open(
+    service: &ByteStream,
+    request: Request<Body>,
+) -> Result<(BlobStream, u64, Share), Status> {
     let connection = connection(request.extensions())?;
     let body = request.into_body();
     let decoder = ProstCodec::<ReadResponse, ReadRequest>::default().decoder();
@@ -60,6 +64,7 @@ async fn open(service: &ByteStream, request: Request<Body>) -> Result<(BlobStrea
     let digest = name.digest;
     let range = range(digest.size, &request)?;
     let bytes = (digest.size - range.offset).min(range.length);
+    let share = service.limits.answers.share_of(&caller);
     if name.is_compressed {
         if request.read_limit != 0 {
             return Err(Status::invalid_argument(
@@ -67,10 +72,10 @@ async fn open(service: &ByteStream, request: Request<Body>) -> Result<(BlobStrea
             ));
         }
         let read = service.blobs.read_compressed(&caller, digest, range.offset);
-        return Ok((read.await?, bytes));
+        return Ok((read.await?, bytes, share));
     }
     let stream = service.blobs.read(&caller, digest, range).await?;
-    Ok((stream, bytes))
+    Ok((stream, bytes, share))
 }
 
 /// Reads the range from a request for a blob of `size` bytes.
@@ -97,9 +102,10 @@ fn range(size: u64, request: &ReadRequest) -> Result<ByteRange, Status> {
     Ok(ByteRange { offset, length })
 }
 
-fn answer(stream: BlobStream, bytes: u64, limits: Arc<Limits>) -> Response<Body> {
+fn answer(stream: BlobStream, bytes: u64, limits: Arc<Limits>, share: Share) -> Response<Body> {
     let mut response = Response::new(Body::new(Messages {
         limits,
+        share,
         chunk_bytes: bytes.min(CHUNK_BYTES as u64),
         stream,
         state: State::Next,
@@ -113,6 +119,7 @@ fn answer(stream: BlobStream, bytes: u64, limits: Arc<Limits>) -> Response<Body>
 /// The response body: encoded `ReadResponse` messages.
 struct Messages {
     limits: Arc<Limits>,
+    share: Share,
     /// Most bytes of data in one message.
     chunk_bytes: u64,
     stream: BlobStream,
@@ -140,7 +147,11 @@ impl http_body::Body for Messages {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             let (state, frame) = match std::mem::replace(&mut self.state, State::Over) {
-                State::Next => match self.limits.answers.try_acquire(self.chunk_bytes) {
+                State::Next => match self
+                    .limits
+                    .answers
+                    .try_acquire_within(Some(&self.share), self.chunk_bytes)
+                {
                     Ok(permit) => (State::Head(permit), None),
                     Err(wait) => (State::Waiting(wait), None),
                 },

@@ -40,7 +40,12 @@ impl Calls {
 
 /// The caller of the request with these extensions.
 pub(super) fn holder(request: &Extensions) -> Holder {
-    let holder = request.get::<Connection>().and_then(|connection| {
+    holder_of(request.get::<Connection>())
+}
+
+/// The caller behind a connection.
+pub(super) fn holder_of(connection: Option<&Connection>) -> Holder {
+    let holder = connection.and_then(|connection| {
         let machine = || Some(Holder::machine(connection.address?.ip()));
         Holder::proven(&connection.identity).or_else(machine)
     });

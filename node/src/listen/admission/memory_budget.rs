@@ -11,7 +11,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-use crate::listen::quota::Holder;
+use super::calls::holder_of;
+use crate::listen::{caller::Caller, quota::Holder};
 
 /// Part of a budget that one caller has to leave to the others: an eighth, by default enough for
 /// two of the largest messages. More would slow a build farm that has one token.
@@ -33,7 +34,7 @@ pub(crate) struct MemoryBudget {
 
 /// What one caller may still take of a budget. Its calls wait for that first, and so in nobody
 /// else's way.
-pub(super) type Share = Arc<Semaphore>;
+pub(crate) type Share = Arc<Semaphore>;
 
 /// The error of a call that waited too long for memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -91,6 +92,11 @@ impl MemoryBudget {
         share
     }
 
+    /// The same for the sender of a call.
+    pub(crate) fn share_of(&self, caller: &Caller) -> Share {
+        self.share(holder_of(Some(caller.connection())))
+    }
+
     fn share_bytes(&self) -> u32 {
         LEAST_SHARE_BYTES.max(self.bytes - self.bytes / LEFT_TO_OTHERS) as u32
     }
@@ -105,7 +111,7 @@ impl MemoryBudget {
     }
 
     /// The same within the share of a caller.
-    pub(super) fn try_acquire_within(
+    pub(crate) fn try_acquire_within(
         &self,
         share: Option<&Share>,
         bytes: u64,
@@ -150,5 +156,26 @@ impl MemoryBudget {
             Ok(permit) => Ok(permit),
             Err(wait) => wait.await,
         }
+    }
+
+    /// The same within the share of a caller: for memory that is held until the caller reads.
+    pub(crate) async fn acquire_within(
+        &self,
+        share: &Share,
+        bytes: u64,
+    ) -> Result<MemoryPermit, Overloaded> {
+        match self.try_acquire_within(Some(share), bytes) {
+            Ok(permit) => Ok(permit),
+            Err(wait) => wait.await,
+        }
+    }
+
+    /// The same for a call that needs one permit only.
+    pub(crate) async fn acquire_for(
+        &self,
+        caller: &Caller,
+        bytes: u64,
+    ) -> Result<MemoryPermit, Overloaded> {
+        self.acquire_within(&self.share_of(caller), bytes).await
     }
 }
