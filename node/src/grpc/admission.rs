@@ -29,6 +29,20 @@ const WRITE_PATH: &str = "/google.bytestream.ByteStream/Write";
 /// The methods whose request is a stream of messages.
 const STREAMING_METHODS: [&str; 2] = ["Write", "ServerReflectionInfo"];
 
+/// The methods whose request has lists of names, which are checked after they are decoded.
+const LIST_METHODS: [&str; 6] = [
+    "FetchBlob",
+    "FetchDirectory",
+    "PushBlob",
+    "PushDirectory",
+    "UpdateReference",
+    "GetActionResult",
+];
+
+/// How many times such a request counts: an empty entry takes two bytes on the wire and up to 48
+/// in memory, of which the budget expects 16.
+const LIST_WEIGHT: u64 = 4;
+
 /// A service with admission control.
 #[derive(Clone)]
 pub(crate) struct Admission<S> {
@@ -79,6 +93,10 @@ where
         let framing = match STREAMING_METHODS.contains(&method_name(&request)) {
             true => GrpcFraming::new(self.message_bytes),
             false => GrpcFraming::single(self.message_bytes),
+        };
+        let framing = match LIST_METHODS.contains(&method_name(&request)) {
+            true => framing.weighing(LIST_WEIGHT),
+            false => framing,
         };
         let (head, body) = request.into_parts();
         let body = {
@@ -164,5 +182,22 @@ mod tests {
         assert!((&mut silent).now_or_never().is_none());
         let other = service.call(announcement(2, true));
         assert!(other.now_or_never().is_some(), "another caller waits");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lists_take_memory_for_their_decoded_entries() {
+        let limits = Limits::new(&ApiConfig::default());
+        let mut service = Admission::new(tower::service_fn(read), &limits, 4 << 20);
+        let mut fetch = |ends| {
+            let mut request = announcement(1, ends);
+            *request.uri_mut() = http::Uri::from_static("/Fetch/FetchBlob");
+            service.call(request)
+        };
+        // Each may be 96 MiB of empty qualifiers.
+        let mut silent = [false; 5].map(&mut fetch);
+        for call in &mut silent {
+            assert!(call.now_or_never().is_none());
+        }
+        assert!(fetch(true).now_or_never().is_none());
     }
 }

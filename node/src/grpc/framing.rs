@@ -7,6 +7,7 @@ pub(crate) struct GrpcFraming {
     /// Limit of the next message.
     limit_bytes: usize,
     is_single: bool,
+    weight: u64,
     prefix: [u8; 5],
     prefix_bytes: usize,
     /// Bytes of the current message that are still to come.
@@ -18,6 +19,7 @@ impl GrpcFraming {
         Self {
             limit_bytes,
             is_single: false,
+            weight: 1,
             prefix: [0; 5],
             prefix_bytes: 0,
             rest: 0,
@@ -31,6 +33,11 @@ impl GrpcFraming {
             is_single: true,
             ..Self::new(limit_bytes)
         }
+    }
+
+    /// Counts each byte of a message so many times.
+    pub(crate) fn weighing(self, weight: u64) -> Self {
+        Self { weight, ..self }
     }
 }
 
@@ -64,7 +71,7 @@ impl Framing for GrpcFraming {
                 self.limit_bytes = 0;
             }
             self.rest = length as usize;
-            begun += u64::from(length);
+            begun += u64::from(length) * self.weight;
         }
     }
 }
