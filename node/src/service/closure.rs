@@ -12,11 +12,18 @@
 use std::collections::HashMap;
 
 use indexmap::IndexMap;
-use prost::Message;
+use prost::{
+    Message,
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+};
 use weir_cluster::{Digest, Error, state::refs::manifest::ArtifactParts};
 use weir_proto::reapi;
 
 use super::reapi_digest;
+
+/// Numbers of fields in a Directory and in a Tree.
+const FILE_OR_ROOT: u32 = 1;
+const CHILD: u32 = 2;
 
 /// Limits of one walk; see `ApiConfig`.
 #[derive(Clone, Copy, Debug)]
@@ -169,33 +176,52 @@ impl ClosureWalk {
 /// So the strict reading as a Directory goes first, then that as a Tree.
 pub(crate) fn parse(bytes: &[u8]) -> Option<Named> {
     let mut named = Named::default();
-    if let Ok(directory) = reapi::Directory::decode(bytes)
-        && collect(&directory, Some(&mut named.directories), &mut named.blobs).is_some()
-    {
+    if collect(bytes, Some(&mut named.directories), &mut named.blobs).is_some() {
         return Some(named);
     }
-    let tree = reapi::Tree::decode(bytes).ok()?;
     let mut named = Named::default();
+    let mut has_root = false;
     // Child directories are inside the message; they need not be blobs.
-    for directory in tree.root.iter().chain(&tree.children) {
-        collect(directory, None, &mut named.blobs)?;
-    }
-    tree.root.map(|_| named)
+    each_entry(bytes, |number, directory| {
+        has_root |= number == FILE_OR_ROOT;
+        collect(directory, None, &mut named.blobs)
+    })?;
+    has_root.then_some(named)
 }
 
 /// Collects the digests in one directory; `None` if it is malformed.
 fn collect(
-    directory: &reapi::Directory,
+    directory: &[u8],
     mut directories: Option<&mut Vec<Digest>>,
     blobs: &mut Vec<Digest>,
 ) -> Option<()> {
-    for node in &directory.files {
-        blobs.push(reapi_digest::parse(node.digest.as_ref()?).ok()?);
-    }
-    for node in &directory.directories {
+    each_entry(directory, |number, node| {
+        // A FileNode has its name and digest in the same fields.
+        let node = reapi::DirectoryNode::decode(node).ok()?;
         let digest = reapi_digest::parse(node.digest.as_ref()?).ok()?;
-        if let Some(directories) = &mut directories {
+        if number == FILE_OR_ROOT {
+            blobs.push(digest);
+        } else if let Some(directories) = &mut directories {
             directories.push(digest);
+        }
+        Some(())
+    })
+}
+
+/// Visits the entries of a Directory or Tree, with the numbers of their fields. Decoded all at
+/// once, empty ones would take sixty times their bytes.
+fn each_entry(mut message: &[u8], mut visit: impl FnMut(u32, &[u8]) -> Option<()>) -> Option<()> {
+    while !message.is_empty() {
+        let (number, wire_type) = decode_key(&mut message).ok()?;
+        match (number, wire_type) {
+            (FILE_OR_ROOT | CHILD, WireType::LengthDelimited) => {
+                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                let (entry, rest) = message.split_at_checked(length)?;
+                visit(number, entry)?;
+                message = rest;
+            }
+            (FILE_OR_ROOT | CHILD, _) => return None,
+            _ => skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?,
         }
     }
     Some(())

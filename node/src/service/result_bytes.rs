@@ -34,6 +34,12 @@ struct Field {
 /// Splits an encoded message into its fields.
 fn fields(message: &Bytes) -> Result<Vec<Field>, DecodeError> {
     let mut fields = Vec::new();
+    each_field(message, |field| fields.push(field))?;
+    Ok(fields)
+}
+
+/// Visits the fields of an encoded message, and keeps none.
+fn each_field(message: &Bytes, mut visit: impl FnMut(Field)) -> Result<(), DecodeError> {
     let mut rest = message.clone();
     while rest.has_remaining() {
         let begin = message.len() - rest.len();
@@ -49,13 +55,13 @@ fn fields(message: &Bytes) -> Result<Vec<Field>, DecodeError> {
             }
             other => encoding::skip_field(other, number, &mut rest, Default::default())?,
         }
-        fields.push(Field {
+        visit(Field {
             number,
             whole: message.slice(begin..message.len() - rest.len()),
             value,
         });
     }
-    Ok(fields)
+    Ok(())
 }
 
 fn cut_short() -> DecodeError {
@@ -68,8 +74,11 @@ fn cut_short() -> DecodeError {
 
 /// Adds the metadata of the execution, empty, where a result has none: Buck2 insists on it.
 pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
-    let has_metadata = |field: &Field| field.number == EXECUTION_METADATA;
-    if fields(&result)?.iter().any(has_metadata) {
+    let mut has_metadata = false;
+    each_field(&result, |field| {
+        has_metadata |= field.number == EXECUTION_METADATA;
+    })?;
+    if has_metadata {
         return Ok(result);
     }
     Ok(with_bytes(&result, EXECUTION_METADATA, &Bytes::new()))
