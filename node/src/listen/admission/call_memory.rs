@@ -2,7 +2,10 @@
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::memory_budget::MemoryPermit;
+use super::{COPIES, memory_budget::MemoryPermit};
+
+/// Bytes of covered messages beside their data: names and offsets.
+const OVERHEAD_BYTES: u64 = 16 << 10;
 
 /// The part of the request budget that a call holds. Each message takes a new permit,
 /// unless the current one [covers](Self::cover) the next messages, too. Returned when both
@@ -16,18 +19,24 @@ pub(crate) struct CallMemory(
 #[derive(Default)]
 struct Held {
     permit: Option<MemoryPermit>,
-    covers_more: bool,
+    /// Length of the messages that the permit was taken for.
+    begun: u64,
+    /// Further messages up to this length need no permit.
+    covered: u64,
 }
 
 impl CallMemory {
     /// Keeps a permit for `bytes`; further messages need none until it is
     /// [released](Self::release). For uploads that are buffered in memory: if they waited
-    /// half-way for memory that other waiting uploads hold, none would go on.
+    /// half-way for memory that other waiting uploads hold, none would go on. Only a
+    /// message that is many times as long takes a larger one.
     pub(crate) fn cover(&self, bytes: u64) {
         let mut held = self.lock();
+        // The next message may have begun in the frame of the first.
+        let bytes = bytes.max(held.begun / COPIES);
         if let Some(permit) = &mut held.permit {
             permit.shrink_to(bytes);
-            held.covers_more = true;
+            held.covered = bytes.saturating_mul(COPIES).saturating_add(OVERHEAD_BYTES);
         }
     }
 
@@ -36,8 +45,15 @@ impl CallMemory {
         *self.lock() = Held::default();
     }
 
-    pub(super) fn covers_more(&self) -> bool {
-        self.lock().covers_more
+    pub(super) fn covers(&self, bytes: u64) -> bool {
+        bytes <= self.lock().covered
+    }
+
+    /// Returns the permit, before one is taken for messages of `bytes` that it does not cover.
+    pub(super) fn begin(&self, bytes: u64) {
+        let mut held = self.lock();
+        held.permit = None;
+        held.begun = bytes;
     }
 
     pub(super) fn set(&self, permit: MemoryPermit) {

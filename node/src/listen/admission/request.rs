@@ -174,9 +174,9 @@ where
             match begun {
                 Err(error) => return Poll::Ready(Some(Err(RequestError::TooLong(error)))),
                 Ok(0) => return Poll::Ready(Some(Ok(frame))),
-                Ok(_) if self.memory.covers_more() => return Poll::Ready(Some(Ok(frame))),
+                Ok(bytes) if self.memory.covers(bytes) => return Poll::Ready(Some(Ok(frame))),
                 Ok(bytes) => {
-                    self.memory.release();
+                    self.memory.begin(bytes);
                     let bytes = bytes.max(std::mem::take(&mut self.first_bytes));
                     let share = self.share.as_ref();
                     match self.limits.requests.try_acquire_within(share, bytes) {

@@ -125,3 +125,22 @@ async fn a_large_upload_holds_memory_for_one_message_at_a_time() {
     let refused = uploads[1].frame().await.unwrap().unwrap_err();
     assert!(is_overload(&refused), "{refused}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_tiny_blob_does_not_cover_a_large_message() {
+    let config = ApiConfig {
+        memory_bytes: 1 << 20,
+        ..ApiConfig::default()
+    };
+    // It may begin before the call knows the size of its blob, or afterwards.
+    for lengths in [[1 << 20, 10], [10, 1 << 20]] {
+        let limits = Limits::new(&config);
+        let memory = Arc::new(CallMemory::default());
+        let messages = body(lengths.map(message).to_vec());
+        let mut upload = AdmittedBody::new(messages, Frames, limits.clone(), 100, memory.clone());
+        assert!(upload.frame().await.unwrap().is_ok());
+        memory.cover(20);
+        assert!(upload.frame().await.unwrap().is_ok());
+        assert!(limits.requests.try_acquire(1).is_err(), "{lengths:?}");
+    }
+}
