@@ -55,8 +55,8 @@ struct Update {
     instance_name: String,
     #[prost(message, optional, tag = "2")]
     action_digest: Option<Digest>,
-    #[prost(bytes = "bytes", tag = "3")]
-    action_result: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    action_result: Option<Bytes>,
     #[prost(int32, tag = "5")]
     digest_function: i32,
 }
@@ -123,7 +123,10 @@ async fn update(
     let caller = connection.caller(message.instance_name)?;
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let action = reapi_digest::required(message.action_digest.as_ref(), "action_digest")?;
-    let stored = results.update(&caller, action.into(), message.action_result, tool);
+    let Some(result) = message.action_result else {
+        return Err(Status::invalid_argument("action_result is not set"));
+    };
+    let stored = results.update(&caller, action.into(), result, tool);
     Ok(tonic::Response::new(Encoded(stored.await?)))
 }
 

@@ -165,3 +165,19 @@ async fn files_with_the_same_path_get_no_contents_of_each_other() {
     let found = client(&server).get_action_result(inline).await;
     assert_eq!(found.unwrap().into_inner(), stored);
 }
+
+#[tokio::test]
+async fn an_update_without_a_result_is_no_empty_result() {
+    let server = Server::start().await;
+    let action = Digest::of(b"action");
+    let request = UpdateActionResultRequest {
+        instance_name: INSTANCE.into(),
+        action_digest: Some(wire(action)),
+        ..UpdateActionResultRequest::default()
+    };
+    let refused = client(&server).update_action_result(request).await;
+    assert_eq!(code(refused), Code::InvalidArgument);
+    let found = client(&server).get_action_result(asked(action)).await;
+    assert_eq!(code(found), Code::NotFound);
+    update(&server, action, &ActionResult::default()).await;
+}

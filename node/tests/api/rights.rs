@@ -162,6 +162,7 @@ async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Res
             let request = UpdateActionResultRequest {
                 instance_name,
                 action_digest: Some(name),
+                action_result: Some(Default::default()),
                 ..Default::default()
             };
             ActionCacheClient::new(client)
