@@ -22,7 +22,10 @@ use tokio::time::Instant;
 use weir_cluster::{
     Digest, Error as BlobError,
     blob::{BlobStore, Lease},
-    state::{Ref, RefKey, refs::manifest},
+    state::{
+        Ref, RefKey,
+        refs::manifest::{self, ArtifactParts},
+    },
 };
 
 use super::{
@@ -84,7 +87,7 @@ impl CompletenessChecker {
         let granted = self.settings.lease_of_fetch(key, found);
         let lease = Duration::from_secs(granted.seconds.into());
         let now = Instant::now();
-        if let Some(leased) = self.remembered(found.revision)
+        if let Some(leased) = self.remembered(found)
             && now - leased < self.trust.min(lease / REMEMBERED_PART)
         {
             return Ok(Completeness::Complete {
@@ -108,7 +111,7 @@ impl CompletenessChecker {
             }
             Err(error) => Err(error.into()),
             Ok(None) => {
-                self.lock().remember(found.revision, now);
+                self.lock().remember(found.revision, now, found.parts());
                 Ok(Completeness::Complete { leased_until })
             }
         }
@@ -166,13 +169,15 @@ impl CompletenessChecker {
     /// clocks may differ, so this decides no more than the error code of an
     /// inconclusive check.
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
-        let fetched = self.remembered(found.revision);
+        let fetched = self.remembered(found);
         push_may_lease(found.value.pushed_at, SystemTime::now(), lease)
             || fetched.is_some_and(|leased| leased.elapsed() < lease)
     }
 
-    fn remembered(&self, revision: u64) -> Option<Instant> {
-        self.lock().get(revision)
+    /// The keys of one push have the same revision, but may promise different parts.
+    fn remembered(&self, found: &Ref) -> Option<Instant> {
+        let (leased, parts) = self.lock().get(found.revision)?;
+        parts.contains(found.parts()).then_some(leased)
     }
 
     fn lock(&self) -> MutexGuard<'_, CompleteRevisions> {
@@ -186,25 +191,25 @@ fn push_may_lease(pushed_at: u64, now: SystemTime, lease: Duration) -> bool {
     unix_seconds(now).saturating_sub(pushed_at) <= lease.as_secs()
 }
 
-/// Cache of complete closures: the time of the last check, by revision. In two
+/// Cache of complete closures: time and parts of the last check, by revision. In two
 /// generations: when the young one is full, it replaces the old one.
 #[derive(Default)]
 struct CompleteRevisions {
-    young: HashMap<u64, Instant>,
-    old: HashMap<u64, Instant>,
+    young: HashMap<u64, (Instant, ArtifactParts)>,
+    old: HashMap<u64, (Instant, ArtifactParts)>,
 }
 
 impl CompleteRevisions {
-    fn get(&self, revision: u64) -> Option<Instant> {
+    fn get(&self, revision: u64) -> Option<(Instant, ArtifactParts)> {
         let young = self.young.get(&revision);
         young.or_else(|| self.old.get(&revision)).copied()
     }
 
-    fn remember(&mut self, revision: u64, leased: Instant) {
+    fn remember(&mut self, revision: u64, leased: Instant, parts: ArtifactParts) {
         if self.young.len() >= REMEMBERED {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(revision, leased);
+        self.young.insert(revision, (leased, parts));
     }
 }
 
@@ -230,7 +235,7 @@ mod tests {
         let mut remembered = CompleteRevisions::default();
         let count = 5 * REMEMBERED as u64 / 2;
         for revision in 0..count {
-            remembered.remember(revision, Instant::now());
+            remembered.remember(revision, Instant::now(), ArtifactParts::all());
         }
         assert!(remembered.young.len() + remembered.old.len() <= 2 * REMEMBERED);
         assert!(remembered.get(count - 1).is_some());

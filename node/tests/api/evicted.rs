@@ -14,7 +14,7 @@ use weir_cluster::{
     replication::Replicated,
     results::ResultEvents,
     retention::{Retention, RetentionParts},
-    state::{Command, Ref, RefKey, RefKind, Settings},
+    state::{Command, Ref, RefKey, RefKind, Settings, refs::manifest::ArtifactParts},
     testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore},
 };
 use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
@@ -22,7 +22,7 @@ use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
 
 use crate::{
     asset::{fetch_from, push, uris},
-    support::{code, member, sample, serve, until, wire},
+    support::{Server, code, member, sample, serve, until, wire},
 };
 
 /// The client port of node 1, and the stores of all.
@@ -192,4 +192,27 @@ async fn one_blob_that_is_gone_makes_a_miss_whatever_a_node_that_is_down_may_hol
         cluster.applied("a").is_none()
     };
     until("the ref is withdrawn", refetched).await;
+}
+
+#[tokio::test]
+async fn a_trimmed_key_does_not_vouch_for_another_of_its_push() {
+    let server = Server::start().await;
+    let artifact = server.put(sample(9, 300)).await;
+    let part = server.put(sample(1, 10)).await;
+    let request = PushBlobRequest {
+        references_blobs: vec![wire(part)],
+        ..push(&["trimmed", "whole"], artifact)
+    };
+    let mut pusher = PushClient::new(server.channel.clone());
+    pusher.push_blob(request).await.unwrap();
+    let pushed = server.consensus.applied_ref(&key("trimmed")).unwrap();
+    let trim = Command::TrimRefs {
+        refs: vec![(key("trimmed"), pushed.unwrap().revision)],
+        parts: ArtifactParts::OTHER,
+    };
+    server.consensus.propose(trim).await.unwrap();
+    server.store.inner.remove(part);
+    fetch_from(&server.channel, &["trimmed"]).await.unwrap();
+    let whole = fetch_from(&server.channel, &["whole"]).await;
+    assert_eq!(code(whole), Code::NotFound);
 }
