@@ -1,6 +1,6 @@
 //! Times as people write and read them.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use time::{
     Date, OffsetDateTime, format_description::well_known::Rfc3339, macros::format_description,
@@ -11,7 +11,7 @@ use super::duration;
 /// The Unix second of a time, or of one so long ago.
 pub(super) fn moment(text: &str) -> Result<u64, String> {
     match duration(text) {
-        Ok(ago) => unix(OffsetDateTime::from(SystemTime::now()) - ago),
+        Ok(ago) => from_now(text, ago, OffsetDateTime::checked_sub),
         Err(_) => time(text, "one ago as 2d or 30m"),
     }
 }
@@ -19,9 +19,19 @@ pub(super) fn moment(text: &str) -> Result<u64, String> {
 /// The Unix second of a time or day, or of one in so much time.
 pub(super) fn end(text: &str) -> Result<u64, String> {
     match duration(text) {
-        Ok(wait) => unix(OffsetDateTime::from(SystemTime::now()) + wait),
+        Ok(wait) => from_now(text, wait, OffsetDateTime::checked_add),
         Err(_) => time(text, "one to come as 90d or 12h"),
     }
+}
+
+fn from_now(
+    text: &str,
+    span: Duration,
+    step: fn(OffsetDateTime, time::Duration) -> Option<OffsetDateTime>,
+) -> Result<u64, String> {
+    let span = time::Duration::try_from(span).ok();
+    let then = span.and_then(|span| step(SystemTime::now().into(), span));
+    unix(then.ok_or_else(|| format!("{text:?} is too far from now"))?)
 }
 
 fn time(text: &str, or: &str) -> Result<u64, String> {
@@ -59,5 +69,12 @@ mod tests {
             "{to_come}"
         );
         assert!(moment("yesterday").is_err());
+    }
+
+    #[test]
+    fn a_time_beyond_the_calendar_is_refused() {
+        for text in ["9999999d", "18446744073709551615s"] {
+            assert!(end(text).is_err() && moment(text).is_err(), "{text}");
+        }
     }
 }
