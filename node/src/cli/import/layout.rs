@@ -52,13 +52,19 @@ impl Walk {
         }
     }
 
+    /// Folders of refs are named after projects and elements, which may be called anything.
+    fn is_wanted(&self, folder: &Path) -> bool {
+        let below = folder.strip_prefix(&self.root).unwrap_or(folder);
+        ref_name(below).is_some() || !is_other(folder)
+    }
+
     fn enter(&mut self, folder: &Path) -> io::Result<()> {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let kind = entry.file_type()?;
             if kind.is_file() {
                 self.files.push(entry.path());
-            } else if kind.is_dir() && !is_other(&entry.path()) {
+            } else if kind.is_dir() && self.is_wanted(&entry.path()) {
                 self.folders.push(entry.path());
             }
         }
@@ -193,5 +199,16 @@ mod tests {
             file: dir.path().join(heads),
         };
         assert_eq!(found, [expected]);
+    }
+
+    #[test]
+    fn projects_and_elements_may_have_any_name() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in OTHERS {
+            let element = dir.path().join("cas/refs/heads").join(name).join(name);
+            fs::create_dir_all(&element).unwrap();
+            fs::write(element.join("0a1b"), b"a digest").unwrap();
+        }
+        assert_eq!(Walk::below(dir.path()).count(), OTHERS.len());
     }
 }
