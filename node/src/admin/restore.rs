@@ -23,17 +23,30 @@ impl Admin {
         let opened = self.parts.consensus.opened().await;
         opened.map_err(|error| grpc::status::from_error(&error))?;
         self.fresh_state().await?;
-        let begin = RestoreRefsResponse::default();
-        rows.map(async |row| self.restore_ref(row?).await)
-            .buffer_unordered(PROPOSALS)
-            .try_fold(begin, async |mut sum, is_restored| {
-                match is_restored {
-                    true => sum.restored += 1,
-                    false => sum.kept += 1,
-                }
-                Ok(sum)
+        let begin = (RestoreRefsResponse::default(), false);
+        let (sum, has_pins) = rows
+            .map(async |row| {
+                let row = row?;
+                let has_pin = row.pin.is_some();
+                Ok::<_, Status>((self.restore_ref(row).await?, has_pin))
             })
-            .await
+            .buffer_unordered(PROPOSALS)
+            .try_fold(
+                begin,
+                async |(mut sum, has_pins), (is_restored, has_pin)| {
+                    match is_restored {
+                        true => sum.restored += 1,
+                        false => sum.kept += 1,
+                    }
+                    Ok((sum, has_pins || has_pin))
+                },
+            )
+            .await?;
+        if has_pins {
+            // Their blobs are not kept until a pass has marked them.
+            self.propose(Command::RequestPass).await?;
+        }
+        Ok(sum)
     }
 
     /// `false` if there is such a ref.

@@ -1,6 +1,6 @@
 //! Protects: after a leaked key its refs are found and removed, and no others.
 
-use futures::{TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use weir_cluster::{
     Digest,
     blob::put_bytes,
@@ -162,4 +162,19 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
     let rows = stream::iter(backup.into_iter().map(Ok));
     cluster.admin.restore_refs(rows).await.unwrap();
     assert_eq!(list().await, expected);
+}
+
+#[tokio::test]
+async fn a_retention_pass_is_due_when_pins_are_restored() {
+    let cluster = Cluster::of(1, 1, 1);
+    push(&cluster, "token:ci", 100, "", "urn:a").await;
+    let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+    let mut backup: Vec<_> = rows.unwrap().try_collect().await.unwrap();
+    for is_pinned in [false, true] {
+        backup[0].pin = is_pinned.then(Default::default);
+        let rows = stream::iter(backup.clone()).map(Ok);
+        cluster.admin.restore_refs(rows).await.unwrap();
+        let retention = &cluster.state().retention;
+        assert_eq!(retention.changed != retention.covered, is_pinned);
+    }
 }
