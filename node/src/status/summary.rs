@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weir_cluster::peer::VolumeState;
+
 use super::{
     ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text,
     promises::promises_text,
@@ -70,13 +72,24 @@ impl ClusterStatus {
 
     #[must_use]
     pub fn health(&self) -> Health {
-        if self.leader.is_none() || self.copies.none > 0 {
+        if self.leader.is_none() || self.copies.none > 0 || !self.takes_uploads() {
             Health::Unavailable
         } else if !self.weaker.is_empty() {
             Health::Degraded
         } else {
             Health::Healthy
         }
+    }
+
+    /// `true` if enough owners for an upload answer and have their volume in use. One that has
+    /// just refused a blob counts: it may take the next.
+    fn takes_uploads(&self) -> bool {
+        let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
+        let takes = |node: &&NodeStatus| {
+            node.slots > 0 && node.is_up() && node.volume != VolumeState::Fenced
+        };
+        let taking = self.nodes.iter().filter(takes).count() as u64;
+        taking >= owners.min(self.write_quorum.min(self.replicas).into())
     }
 
     fn copies_text(&self) -> String {

@@ -1,6 +1,9 @@
 //! Tests of the text of `weir status`.
 
-use weir_cluster::{peer::Usage, placement::failure_impact::FailureImpact};
+use weir_cluster::{
+    peer::{Usage, VolumeState},
+    placement::failure_impact::FailureImpact,
+};
 
 use super::*;
 use crate::status::{DegradedPromise, EpochStatus, RepairStatus, SlotCopies};
@@ -174,4 +177,22 @@ fn a_document_of_an_older_node_is_read() {
     assert_eq!(status.bytes_left, 0);
     let text = status.to_text();
     assert!(text.starts_with("weir  degraded · 0 nodes in 0 zones\n- only one zone (P1)\n"));
+}
+
+#[test]
+fn a_cluster_with_too_few_volumes_for_an_upload_is_unavailable() {
+    let mut status = healthy();
+    status.write_quorum = 2;
+    status.weaker = vec!["b1 is down (P2 fault tolerance)".into()];
+    for node in &mut status.nodes {
+        node.slots = 16_384;
+    }
+    status.nodes[1].state = "down".into();
+    assert_eq!(status.health(), Health::Degraded);
+    status.nodes[2].volume = VolumeState::Fenced;
+    assert_eq!(status.health(), Health::Unavailable);
+    // The only owner is enough.
+    status.nodes.truncate(1);
+    status.epochs[0].owners = 1;
+    assert_eq!(status.health(), Health::Degraded);
 }
