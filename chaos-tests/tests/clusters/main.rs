@@ -14,6 +14,7 @@ mod buildstream2;
 mod commands;
 mod dashboard;
 mod dev;
+mod export;
 mod fleet;
 mod identity;
 mod import;

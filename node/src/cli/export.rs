@@ -11,7 +11,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, BufRead, BufReader, BufWriter, Write},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -56,9 +56,11 @@ pub(super) async fn run(
     let mut admin = admin_client::connect(node).await?;
     let rows = admin.list_refs(filter).await;
     let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+    let list = open_list(dir)?;
     let mut export = Export {
         dir: dir.to_owned(),
         admin,
+        list,
         refs: read_refs(dir)?,
         new_refs: 0,
         blobs: 0,
@@ -67,9 +69,12 @@ pub(super) async fn run(
     let (mut progress, mut incomplete) = (ProgressLine::default(), 0);
     while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
         let uri = row.uri.clone();
-        if let Err(error) = export.take(row).await {
-            incomplete += 1;
-            note(&format!("{uri} is left out: {error:#}"));
+        match export.take(row).await {
+            Ok(found) => export.add(found)?,
+            Err(error) => {
+                incomplete += 1;
+                note(&format!("{uri} is left out: {error:#}"));
+            }
         }
         progress.show(&export.text());
     }
@@ -84,16 +89,29 @@ pub(super) async fn run(
 
 /// The refs in an exported folder, by what names them.
 pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef>> {
-    let file = match File::open(dir.join(REFS)) {
+    let list = match fs::read(dir.join(REFS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        file => file?,
+        list => list?,
     };
     let mut refs = BTreeMap::new();
-    for line in BufReader::new(file).lines() {
-        let found: BackupRef = serde_json::from_str(&line?)?;
+    for line in list.split_inclusive(|byte| *byte == b'\n') {
+        if !line.ends_with(b"\n") {
+            note(&format!("the last line of {REFS} is cut off"));
+            break;
+        }
+        let found: BackupRef = serde_json::from_slice(line)?;
         refs.insert(name_of(&found), found);
     }
     Ok(refs)
+}
+
+/// Opens the list of refs for more lines, after its last whole one.
+fn open_list(dir: &Path) -> io::Result<File> {
+    let path = dir.join(REFS);
+    let list = File::options().create(true).append(true).open(&path)?;
+    let last = fs::read(path)?.iter().rposition(|byte| *byte == b'\n');
+    list.set_len(last.map_or(0, |at| at as u64 + 1))?;
+    Ok(list)
 }
 
 fn name_of(found: &BackupRef) -> String {
@@ -113,6 +131,7 @@ fn object(dir: &Path, digest: &Digest) -> PathBuf {
 struct Export {
     dir: PathBuf,
     admin: Client,
+    list: File,
     refs: BTreeMap<String, BackupRef>,
     new_refs: u64,
     blobs: u64,
@@ -129,7 +148,8 @@ impl Export {
         )
     }
 
-    async fn take(&mut self, row: RefRow) -> anyhow::Result<()> {
+    /// Fetches all that a ref needs.
+    async fn take(&mut self, row: RefRow) -> anyhow::Result<BackupRef> {
         if row.index_only {
             bail!("its blobs are on other servers");
         }
@@ -147,6 +167,13 @@ impl Export {
         for blobs in closure.chunks(BLOBS_AT_ONCE) {
             self.fetch(blobs).await?;
         }
+        Ok(found)
+    }
+
+    /// Adds a ref to the list. Of several lines for one ref the last counts.
+    fn add(&mut self, found: BackupRef) -> anyhow::Result<()> {
+        let line = serde_json::to_string(&found)? + "\n";
+        self.list.write_all(line.as_bytes())?;
         let name = name_of(&found);
         self.new_refs += u64::from(self.refs.insert(name, found).is_none());
         Ok(())
@@ -201,7 +228,7 @@ impl Export {
         Ok(())
     }
 
-    /// Writes the list of refs.
+    /// Writes the list anew, with each ref once.
     fn finish(&self) -> anyhow::Result<()> {
         let temporary = self.dir.join("refs.part");
         let mut file = BufWriter::new(File::create(&temporary)?);
