@@ -5,7 +5,21 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use weir_chaos_tests::{Trial, client::BlockingClient, fleet::Fleet};
+use weir_chaos_tests::{
+    Trial,
+    client::BlockingClient,
+    fleet::{Fleet, Options},
+    load::content::Digest,
+    runtime::single_threaded,
+};
+use weir_cluster::{DigestFunction, Keyspace};
+use weir_proto::{
+    asset::{PushBlobRequest, push_client::PushClient},
+    reapi::{
+        self, BatchUpdateBlobsRequest, batch_update_blobs_request,
+        content_addressable_storage_client::ContentAddressableStorageClient as Cas,
+    },
+};
 
 use crate::{support::sample, tls::one_node};
 
@@ -26,6 +40,47 @@ fn import(fleet: &Fleet, archive: &str) -> Result<String> {
     )
 }
 
+fn elsewhere() -> Options {
+    Options {
+        folder: "elsewhere",
+        ..one_node(false)
+    }
+}
+
+/// Pushes the ref `urn:LEN` to a sample of that length.
+fn push(fleet: &Fleet, instance: &str, function: DigestFunction, len: usize) -> Result<()> {
+    let data = sample(1, len);
+    let digest = weir_cluster::Digest::of_within(&data, Keyspace::SHARED.hashed_by(function));
+    let digest = Some(reapi::Digest {
+        hash: digest.hash_hex(),
+        size_bytes: len as i64,
+    });
+    let upload = BatchUpdateBlobsRequest {
+        instance_name: instance.into(),
+        requests: vec![batch_update_blobs_request::Request {
+            digest: digest.clone(),
+            data,
+            ..Default::default()
+        }],
+        digest_function: function as i32,
+    };
+    let push = PushBlobRequest {
+        instance_name: instance.into(),
+        uris: vec![format!("urn:{len}")],
+        blob_digest: digest,
+        digest_function: function as i32,
+        ..Default::default()
+    };
+    let url = &fleet.node(0).client;
+    single_threaded()?.block_on(async {
+        let mut cas = Cas::connect(url.clone()).await?;
+        cas.batch_update_blobs(upload).await?;
+        let mut refs = PushClient::connect(url.clone()).await?;
+        refs.push_blob(push).await?;
+        anyhow::Ok(())
+    })
+}
+
 #[test]
 fn an_export_that_was_cut_off_can_be_used_and_continued() {
     Trial::run("export-cut-off", LIMIT, |trial| {
@@ -44,6 +99,35 @@ fn an_export_that_was_cut_off_can_be_used_and_continued() {
             let said = import(&fleet, &archive)?;
             ensure!(said.contains("1 of 1 refs are set"), "{said}");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn blobs_of_an_isolated_instance_are_imported_there_alone() {
+    Trial::run("export-isolated", LIMIT, |trial| {
+        let far = Fleet::on_loopback(trial, elsewhere())?;
+        let rules = trial.dir().join("access.toml");
+        fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
+        weir(&far, &["access", "set", &rules.display().to_string()])?;
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        push(&fleet, "", DigestFunction::Sha256, 100)?;
+        push(&fleet, "secret", DigestFunction::Sha256, 200)?;
+        weir(&fleet, &["ref", "pin", "urn:100"])?;
+        let archive = trial.dir().join("archive").display().to_string();
+        weir(&fleet, &["ref", "export", &archive, "urn:*"])?;
+
+        let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
+        fs::rename(&blobs, &away)?;
+        ensure!(import(&far, &archive).is_err(), "no ref can be set");
+        fs::rename(away, blobs)?;
+
+        let said = import(&far, &archive)?;
+        ensure!(said.contains("2 of 2 refs are set"), "{said}");
+        ensure!(said.contains("1 refs had a pin"), "{said}");
+        let shared = BlockingClient::of(far.node(0))?;
+        shared.read(Digest::of(&sample(1, 100)))?;
+        ensure!(shared.read(Digest::of(&sample(1, 200))).is_err());
         Ok(())
     });
 }

@@ -103,13 +103,13 @@ pub(super) struct BackupRef {
     pushed_at: u64,
     pushed_by: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pin: Option<BackupPin>,
+    pub(super) pin: Option<BackupPin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     without: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct BackupPin {
+pub(super) struct BackupPin {
     until: u64,
     note: String,
 }

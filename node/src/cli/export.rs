@@ -122,7 +122,7 @@ fn name_of(found: &BackupRef) -> String {
 }
 
 /// The file of a blob.
-fn object(dir: &Path, digest: &Digest) -> PathBuf {
+pub(super) fn object(dir: &Path, digest: &Digest) -> PathBuf {
     let hash = digest.hash_hex();
     let (two, rest) = hash.split_at(2);
     dir.join("cas/objects").join(two).join(rest)
@@ -257,9 +257,17 @@ pub(super) fn references(
     {
         return Ok(named);
     }
-    let listed = fs::read(object(dir, &parse(&found.manifest)?))?;
-    let blobs = manifest::decode(&listed, ArtifactParts::all())?;
+    let blobs = listed_blobs(dir, found)?;
     Ok((blobs.into_iter().map(to_wire).collect(), Vec::new()))
+}
+
+/// The blobs in the manifest of an exported ref.
+pub(super) fn listed_blobs(dir: &Path, found: &BackupRef) -> anyhow::Result<Vec<Digest>> {
+    if found.manifest.is_empty() {
+        return Ok(Vec::new());
+    }
+    let listed = fs::read(object(dir, &parse(&found.manifest)?))?;
+    Ok(manifest::decode(&listed, ArtifactParts::all())?)
 }
 
 pub(super) fn parse(key: &str) -> anyhow::Result<Digest> {

@@ -3,14 +3,14 @@
 mod layout;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -19,6 +19,7 @@ use prost_types::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use weir_cluster::Digest;
 use weir_proto::{
     asset::{PushBlobRequest, PushDirectoryRequest, Qualifier, push_client::PushClient},
     buildstream::v2::{UpdateReferenceRequest, reference_storage_client::ReferenceStorageClient},
@@ -98,29 +99,21 @@ impl Import {
             connection: self.client.connect(&self.url).await?,
             instance: self.client.instance.clone(),
         };
+        if dir.join(export::REFS).exists() {
+            return uploader.import_export(dir).await;
+        }
         let mut refs = Vec::new();
         let mut progress = ProgressLine::default();
         let mut sum = Sum::default();
-        {
-            let blobs = Walk::below(dir).filter_map(|found| match found {
-                Ok(Found::Blob(blob)) => Some(Ok(blob)),
-                Ok(Found::Ref { name, file }) => {
-                    refs.push((name, file));
-                    None
-                }
-                Err(error) => Some(Err(error)),
-            });
-            let groups = stream::iter(Groups {
-                blobs: blobs.peekable(),
-            });
-            let mut done = groups
-                .map(async |group| uploader.upload(group?).await)
-                .buffer_unordered(GROUPS);
-            while let Some(more) = done.try_next().await? {
-                sum.add(more);
-                progress.show(&sum.text());
+        let blobs = Walk::below(dir).filter_map(|found| match found {
+            Ok(Found::Blob(blob)) => Some(Ok(blob)),
+            Ok(Found::Ref { name, file }) => {
+                refs.push((name, file));
+                None
             }
-        }
+            Err(error) => Some(Err(error)),
+        });
+        uploader.upload_all(blobs, &mut sum, &mut progress).await?;
         progress.end();
         if sum.blobs == 0 && refs.is_empty() {
             bail!(
@@ -130,11 +123,6 @@ impl Import {
             );
         }
         say(sum.text());
-        let exported = export::read_refs(dir)?;
-        if !exported.is_empty() {
-            let set = uploader.push_refs(dir, exported.values()).await?;
-            say(format_args!("{set} of {} refs are set", exported.len()));
-        }
         if !refs.is_empty() {
             let restored = uploader.set_refs(&refs).await?;
             say(format_args!("{restored} of {} refs are set", refs.len()));
@@ -210,6 +198,26 @@ struct Uploader {
 }
 
 impl Uploader {
+    /// Uploads the blobs that the cluster lacks, and adds them to the sum.
+    async fn upload_all(
+        &self,
+        blobs: impl Iterator<Item = io::Result<BlobFile>>,
+        sum: &mut Sum,
+        progress: &mut ProgressLine,
+    ) -> anyhow::Result<()> {
+        let groups = stream::iter(Groups {
+            blobs: blobs.peekable(),
+        });
+        let mut done = groups
+            .map(async |group| self.upload(group?).await)
+            .buffer_unordered(GROUPS);
+        while let Some(more) = done.try_next().await? {
+            sum.add(more);
+            progress.show(&sum.text());
+        }
+        Ok(())
+    }
+
     /// Uploads the blobs of a group that the cluster lacks.
     async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
         let mut sum = Sum {
@@ -315,6 +323,65 @@ impl Uploader {
         }
     }
 
+    /// Imports a folder of `weir ref export`.
+    async fn import_export(&self, dir: &Path) -> anyhow::Result<()> {
+        let refs = export::read_refs(dir)?;
+        self.upload_needed(dir, refs.values()).await?;
+        let set = self.push_refs(dir, refs.values()).await?;
+        say(format_args!("{set} of {} refs are set", refs.len()));
+        let pinned = refs.values().filter(|found| found.pin.is_some()).count();
+        if pinned > 0 {
+            say(format_args!(
+                "{pinned} refs had a pin, which is not taken over: see `weir ref pin`"
+            ));
+        }
+        ensure!(set == refs.len() as u64, "some refs lack blobs");
+        Ok(())
+    }
+
+    /// Uploads blobs to the instances whose refs need them, and to no other: one may be isolated.
+    async fn upload_needed(
+        &self,
+        dir: &Path,
+        refs: impl Iterator<Item = &BackupRef>,
+    ) -> anyhow::Result<()> {
+        let mut needed: BTreeMap<_, BTreeSet<Digest>> = BTreeMap::new();
+        for found in refs {
+            let target = export::parse(&found.blob)?;
+            let blobs = needed.entry(self.instance_of(found)).or_default();
+            blobs.insert(target);
+            match export::listed_blobs(dir, found) {
+                Ok(listed) => blobs.extend(listed),
+                Err(error) => note(&format!("the manifest of {}: {error:#}", found.uri)),
+            }
+        }
+        let (mut sum, mut progress) = (Sum::default(), ProgressLine::default());
+        for (instance, blobs) in needed {
+            let uploader = Self {
+                connection: self.connection.clone(),
+                instance,
+            };
+            let files = blobs.into_iter().map(|digest| BlobFile {
+                path: export::object(dir, &digest),
+                digest,
+                is_compressed: false,
+            });
+            let files = files.filter(|file| file.path.exists()).map(Ok);
+            uploader.upload_all(files, &mut sum, &mut progress).await?;
+        }
+        progress.end();
+        say(sum.text());
+        Ok(())
+    }
+
+    /// The instance that an exported ref goes to.
+    fn instance_of(&self, found: &BackupRef) -> String {
+        match &*self.instance {
+            "" => found.instance.clone(),
+            instance => instance.to_owned(),
+        }
+    }
+
     /// Pushes refs that were exported to this folder; returns the number of those that are
     /// complete.
     async fn push_refs(
@@ -340,10 +407,7 @@ impl Uploader {
     async fn push_ref(&self, dir: &Path, found: &BackupRef) -> anyhow::Result<Result<(), Status>> {
         let digest = export::parse(&found.blob)?;
         let target = Some(to_wire(digest));
-        let instance_name = match &*self.instance {
-            "" => found.instance.clone(),
-            instance => instance.to_owned(),
-        };
+        let instance_name = self.instance_of(found);
         let qualifiers = found.qualifiers.iter().filter_map(|text| {
             let (name, value) = text.split_once('=')?;
             let (name, value) = (name.to_owned(), value.to_owned());
