@@ -131,3 +131,21 @@ fn blobs_of_an_isolated_instance_are_imported_there_alone() {
         Ok(())
     });
 }
+
+#[test]
+fn refs_of_both_digest_functions_are_copied() {
+    Trial::run("export-functions", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        // The small ones are imported in batches, the large ones as streams.
+        for (function, len) in DigestFunction::ALL.into_iter().zip([100, 200]) {
+            push(&fleet, "", function, len)?;
+            push(&fleet, "", function, len + (1 << 20))?;
+        }
+        let archive = trial.dir().join("archive").display().to_string();
+        weir(&fleet, &["ref", "export", &archive, "urn:*"])?;
+        let far = Fleet::on_loopback(trial, elsewhere())?;
+        let said = import(&far, &archive)?;
+        ensure!(said.contains("4 of 4 refs are set"), "{said}");
+        Ok(())
+    });
+}

@@ -17,12 +17,12 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use sha2::{Digest as _, Sha256};
 use tonic::Code;
 use weir_cluster::{
     Digest,
     blob::SMALL_BLOB_BYTES,
     state::refs::manifest::{self, ArtifactParts},
+    words::hasher::Hasher,
 };
 use weir_proto::{
     cluster::{ReadBlobsRequest, RefFilter, RefRow},
@@ -201,7 +201,7 @@ impl Export {
             fs::create_dir_all(folder)?;
             let temporary = path.with_extension("part");
             let mut file = BufWriter::new(File::create(&temporary)?);
-            let mut sum = Sha256::new();
+            let mut sum = Hasher::new(blob.space.function);
             loop {
                 let part = parts.message().await;
                 let part = part.map_err(|status| match status.code() {
@@ -216,9 +216,8 @@ impl Export {
                 }
             }
             file.into_inner()?.sync_data()?;
-            let hash: [u8; 32] = sum.finalize().into();
             ensure!(
-                hash == blob.hash,
+                sum.finish() == blob.hash,
                 "the bytes of its blob {blob} are damaged"
             );
             fs::rename(temporary, path)?;

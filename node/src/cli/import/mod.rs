@@ -19,7 +19,7 @@ use prost_types::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use weir_cluster::Digest;
+use weir_cluster::{Digest, DigestFunction};
 use weir_proto::{
     asset::{PushBlobRequest, PushDirectoryRequest, Qualifier, push_client::PushClient},
     buildstream::v2::{UpdateReferenceRequest, reference_storage_client::ReferenceStorageClient},
@@ -98,6 +98,7 @@ impl Import {
         let uploader = Uploader {
             connection: self.client.connect(&self.url).await?,
             instance: self.client.instance.clone(),
+            function: None,
         };
         if dir.join(export::REFS).exists() {
             return uploader.import_export(dir).await;
@@ -195,6 +196,8 @@ type Outcome = Option<Result<(), Status>>;
 struct Uploader {
     connection: Connection,
     instance: String,
+    /// Of the blobs; none for the default of the instance.
+    function: Option<DigestFunction>,
 }
 
 impl Uploader {
@@ -229,7 +232,7 @@ impl Uploader {
         let request = FindMissingBlobsRequest {
             instance_name: self.instance.clone(),
             blob_digests: group.iter().map(|blob| to_wire(blob.digest)).collect(),
-            ..FindMissingBlobsRequest::default()
+            digest_function: self.function.map_or(0, |function| function as i32),
         };
         let missing = cas.find_missing_blobs(request).await;
         let missing = missing.map_err(admin_client::explain)?.into_inner();
@@ -280,7 +283,7 @@ impl Uploader {
         let request = BatchUpdateBlobsRequest {
             instance_name: self.instance.clone(),
             requests: reading.await??,
-            ..BatchUpdateBlobsRequest::default()
+            digest_function: self.function.map_or(0, |function| function as i32),
         };
         let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
         let answer = cas.batch_update_blobs(request).await;
@@ -304,9 +307,12 @@ impl Uploader {
             "" => String::new(),
             instance => format!("{instance}/"),
         };
+        let function = self
+            .function
+            .map_or_else(String::new, |it| format!("{}/", it.name()));
         let upload: u64 = rand::random();
         let name = format!(
-            "{prefix}uploads/{upload:x}/blobs/{}/{}",
+            "{prefix}uploads/{upload:x}/blobs/{function}{}/{}",
             digest.hash_hex(),
             digest.size
         );
@@ -348,7 +354,8 @@ impl Uploader {
         let mut needed: BTreeMap<_, BTreeSet<Digest>> = BTreeMap::new();
         for found in refs {
             let target = export::parse(&found.blob)?;
-            let blobs = needed.entry(self.instance_of(found)).or_default();
+            let place = (self.instance_of(found), target.space.function);
+            let blobs = needed.entry(place).or_default();
             blobs.insert(target);
             match export::listed_blobs(dir, found) {
                 Ok(listed) => blobs.extend(listed),
@@ -356,10 +363,11 @@ impl Uploader {
             }
         }
         let (mut sum, mut progress) = (Sum::default(), ProgressLine::default());
-        for (instance, blobs) in needed {
+        for ((instance, function), blobs) in needed {
             let uploader = Self {
                 connection: self.connection.clone(),
                 instance,
+                function: Some(function),
             };
             let files = blobs.into_iter().map(|digest| BlobFile {
                 path: export::object(dir, &digest),
@@ -407,6 +415,7 @@ impl Uploader {
     async fn push_ref(&self, dir: &Path, found: &BackupRef) -> anyhow::Result<Result<(), Status>> {
         let digest = export::parse(&found.blob)?;
         let target = Some(to_wire(digest));
+        let digest_function = digest.space.function as i32;
         let instance_name = self.instance_of(found);
         let qualifiers = found.qualifiers.iter().filter_map(|text| {
             let (name, value) = text.split_once('=')?;
@@ -430,7 +439,7 @@ impl Uploader {
                     blob_digest: target,
                     references_blobs,
                     references_directories,
-                    ..PushBlobRequest::default()
+                    digest_function,
                 };
                 push.push_blob(request).await.map(drop)
             }
@@ -441,6 +450,7 @@ impl Uploader {
                     qualifiers,
                     expire_at,
                     root_directory_digest: target,
+                    digest_function,
                     ..PushDirectoryRequest::default()
                 };
                 push.push_directory(request).await.map(drop)
