@@ -148,7 +148,7 @@ impl Admin {
             .route("/readyz", get(ready))
             .with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
-        Routes::from(http).add_service(AdminServer::new(service))
+        Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
     }
 
     /// The cluster as this node sees it now.

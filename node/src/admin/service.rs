@@ -36,8 +36,8 @@ impl AdminService {
 
 type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 
-/// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
-fn operator<T>(request: &Request<T>, right: Right) -> Result<Connection, Status> {
+/// Refuses callers that may call no method, before their message takes memory.
+pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     // A browser posts any bytes for any page, also to this machine, which needs no credentials.
     let headers = request.metadata().as_ref();
     if !is_grpc(headers) || headers.contains_key(ORIGIN) {
@@ -45,6 +45,12 @@ fn operator<T>(request: &Request<T>, right: Right) -> Result<Connection, Status>
             "this is for gRPC clients, not for web pages",
         ));
     }
+    operator(&request, Right::Pull)?;
+    Ok(request)
+}
+
+/// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
+fn operator<T>(request: &Request<T>, right: Right) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
     connection.check_operator(right)?;
     Ok(connection)

@@ -79,6 +79,19 @@ fn is_denied(answer: &Response<Body>) -> bool {
     [401, 403].contains(&answer.status().as_u16()) || [Some("7"), Some("16")].contains(&code)
 }
 
+fn anybody(address: &str, rules: Access) -> Connection {
+    Connection {
+        port: Port::Admin,
+        local_port: 8982,
+        address: Some(address.parse().unwrap()),
+        identity: Identity::Anonymous,
+        is_secure: true,
+        is_tls: false,
+        access: AccessSource::fixed(rules).now(),
+        named_instance: None,
+    }
+}
+
 fn callers() -> Vec<(&'static str, Identity)> {
     let by_certificate = |right: &'static str| {
         let common = Some(right.to_owned());
@@ -140,16 +153,7 @@ async fn every_method_and_page_needs_its_right() {
 #[tokio::test]
 async fn a_web_page_cannot_call_methods_from_the_own_machine() {
     let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
-    let connection = Connection {
-        port: Port::Admin,
-        local_port: 8982,
-        address: Some("127.0.0.1:7".parse().unwrap()),
-        identity: Identity::Anonymous,
-        is_secure: true,
-        is_tls: false,
-        access: AccessSource::fixed(Access::default()).now(),
-        named_instance: None,
-    };
+    let connection = anybody("127.0.0.1:7", Access::default());
     for (name, value) in [
         ("origin", "http://evil.example"),
         ("content-type", "text/plain"),
@@ -159,6 +163,19 @@ async fn a_web_page_cannot_call_methods_from_the_own_machine() {
         let answer = routes.clone().oneshot(forged).await.unwrap();
         assert!(is_denied(&answer), "{name}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_is_refused_before_its_message_is_read() {
+    let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
+    let rules = Access::parse("rule = [{ who = 'anyone', may = 'nothing' }]").unwrap();
+    let endless = futures::stream::pending::<std::io::Result<Bytes>>();
+    let call = request("Status", anybody("192.0.2.7:7", rules));
+    let call = routes.oneshot(call.map(|_| Body::new(axum::body::Body::from_stream(endless))));
+    let answer = tokio::time::timeout(std::time::Duration::from_secs(1), call).await;
+    assert!(is_denied(
+        &answer.expect("it waits for the message").unwrap()
+    ));
 }
 
 #[test]
