@@ -170,6 +170,22 @@ impl Access {
         })
     }
 
+    /// Refuses a rule with a pattern for its instance: one that denies would do nothing. For new
+    /// rules only, since a node that cannot read the agreed ones allows nothing.
+    pub(crate) fn check_instances(self) -> Result<Self, DocumentError> {
+        for (number, rule) in (1..).zip(&self.rules) {
+            if let Some(name) = &rule.instance
+                && (name.contains('*') || name.ends_with('/'))
+            {
+                let fault = format!(
+                    "instance = {name:?}: expected a name without * or a last /; it includes those below it"
+                );
+                return Err(DocumentError::Rule { number, fault });
+            }
+        }
+        Ok(self)
+    }
+
     /// The name of a token; or why it is not accepted.
     pub(crate) fn token_name(&self, token: &str) -> Result<Cow<'_, str>, &'static str> {
         // Found by its hash: how long it takes says nothing about the token.

@@ -31,7 +31,7 @@ impl Admin {
     /// Replaces the access rules, if they can be read and nobody else has changed them.
     pub(super) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
         let Rules { text, revision } = rules;
-        let access = Access::parse(&text);
+        let access = Access::parse(&text).and_then(Access::check_instances);
         let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
         // A node of the version before could not read them, and would allow nothing.
         if access.has_limits() && !self.fresh_state().await?.has_retention() {

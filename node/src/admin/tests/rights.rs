@@ -230,3 +230,18 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
         assert!(!String::from_utf8_lossy(&body).contains("urn:hidden"));
     }
 }
+
+#[tokio::test]
+async fn a_rule_that_would_miss_its_instances_is_refused() {
+    let cluster = Cluster::of(1, 1, 1);
+    for (instance, is_set) in [("secret/*", false), ("secret/", false), ("secret", true)] {
+        let text =
+            format!("rule = [{{ who = 'anyone', instance = '{instance}', may = 'nothing' }}]");
+        let rules = weir_proto::cluster::Rules { text, revision: 0 };
+        assert_eq!(
+            cluster.admin.set_access(rules).await.is_ok(),
+            is_set,
+            "{instance}"
+        );
+    }
+}
