@@ -75,11 +75,12 @@ impl SizeHistogram {
     pub(super) fn observe(&self, sizes: impl IntoIterator<Item = u64>) {
         let mut new = SizeCounts::default();
         for size in sizes {
-            new.bytes += size;
+            // Clients may ask for blobs of any size.
+            new.bytes = new.bytes.wrapping_add(size);
             new.blobs[BLOB_BYTES.partition_point(|bound| *bound < size)] += 1;
         }
         let mut counts = self.counts.lock();
-        counts.bytes += new.bytes;
+        counts.bytes = counts.bytes.wrapping_add(new.bytes);
         for (all, new) in counts.blobs.iter_mut().zip(new.blobs) {
             *all += new;
         }
@@ -115,7 +116,7 @@ mod tests {
         let (sizes, mut page) = (BlobSizes::default(), Registry::default());
         sizes.register(&mut page);
         sizes.read.observe([0, 1 << 10, (1 << 10) + 1]);
-        sizes.read.observe([1 << 40]);
+        sizes.read.observe([u64::MAX]);
         let mut text = String::new();
         prometheus_text::encode(&mut text, &page).unwrap();
         for line in [
