@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::stream;
 use weir_cluster::{
     BlobHash, Digest, Error,
     blob::{
@@ -98,7 +98,7 @@ impl BlobStore for LocalStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-        let sizes: Vec<u64> = blobs.iter().map(|blob| blob.digest().size).collect();
+        let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         let (small, large): (Vec<_>, Vec<_>) = blobs
             .into_iter()
             .partition(|blob| blob.digest().size <= SMALL_BLOB_BYTES);
@@ -106,20 +106,30 @@ impl BlobStore for LocalStore {
             true => Ok(()),
             false => self.core.append(small).await,
         };
-        let mut stored = stream::iter(large)
-            .then(async |blob| put_blob(self, blob).await.map(drop))
-            .collect::<Vec<_>>()
-            .await
-            .into_iter();
-        sizes
-            .into_iter()
-            .map(|size| match size <= SMALL_BLOB_BYTES {
-                true => appended.clone(),
-                false => stored
-                    .next()
-                    .unwrap_or_else(|| Err(Error::Internal("a blob has no answer".into()))),
-            })
-            .collect()
+        let mut large = large.into_iter();
+        let (mut answers, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
+        for digest in digests {
+            answers.push(
+                if digest.size > SMALL_BLOB_BYTES
+                    && let Some(blob) = large.next()
+                {
+                    put_blob(self, blob).await.map(drop)
+                } else if let Err(Error::Exhausted(_)) = appended
+                    && let here = self.touch(&digest)
+                    && here.is_present()
+                {
+                    // It needs no room.
+                    renewed.extend(here.renewal());
+                    Ok(())
+                } else {
+                    appended.clone()
+                },
+            );
+        }
+        if let Err(error) = self.core.persist_leases(&renewed).await {
+            answers.fill(Err(error));
+        }
+        answers
     }
 }
 

@@ -92,6 +92,9 @@ async fn a_store_full_of_kept_blobs_refuses_others() {
         }
     };
     assert!(matches!(refused, Error::Exhausted(_)));
+    let old_and_new = [0, 999].map(|seed| Verified::of(sample(seed, 100_000)));
+    let answers = store.put_batch(old_and_new.into()).await;
+    assert!(matches!(answers[..], [Ok(()), Err(Error::Exhausted(_))]));
     let missing = store.find_missing(&kept, Lease::kept(1)).await;
     assert!(missing.unwrap().is_empty());
     store.core.clock.advance(LEASE_OVER);
