@@ -11,14 +11,14 @@
 //! Invariant: sled has the last change of every ref that changed after the base. It may have
 //! older changes too, which say what the base says. So compaction first replaces the base and
 //! then prunes changes, and may be cut off anywhere.
+//!
+//! A batch is atomic without sled's transactions, each of which writes sled's log out twice.
+//! Readers wait for its end; and "position" is empty from its first write to its last. sled
+//! recovers writes in their order, so a start that finds a position has whole batches only.
 
-use std::{convert::Infallible, fs::File, io, mem, sync::Arc, time::Duration};
+use std::{fs::File, io, mem, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
-use sled::{
-    Transactional,
-    transaction::{ConflictableTransactionError, TransactionError},
-};
 
 use super::{
     Batch, Position, RequestBatch, RowStore,
@@ -58,6 +58,8 @@ pub(super) struct SledRows {
     filling: Mutex<Option<BaseWriter>>,
     /// A blocking mutex: held for each write of a compaction, which `close` ends.
     is_closed: Mutex<bool>,
+    /// A blocking lock: held to write a batch, and shared to read one row.
+    batch: RwLock<()>,
     changes: sled::Tree,
     recent: sled::Tree,
     meta: sled::Tree,
@@ -81,6 +83,7 @@ impl SledRows {
             base: RwLock::new(Arc::new(base.unwrap_or_default())),
             filling: Mutex::default(),
             is_closed: Mutex::default(),
+            batch: RwLock::default(),
             changes: db.open_tree("changes")?,
             recent: db.open_tree("recent")?,
             meta: db.open_tree("meta")?,
@@ -117,6 +120,26 @@ impl SledRows {
         // Last: a start that finds it may trust the rest.
         self.meta.insert(POSITION, codec::encode(&head.position))?;
         self.db.flush()?;
+        Ok(())
+    }
+
+    /// Writes all of a batch but the position that ends it.
+    pub(super) fn begin_batch(&self, batch: &Batch, index: u64) -> io::Result<()> {
+        self.meta.insert(POSITION, Vec::new())?;
+        for (key, row) in &batch.refs {
+            self.changes
+                .insert(encode_key(key), encode_change(index, row.as_ref()))?;
+        }
+        if let Some((last, _)) = batch.requests.last() {
+            self.recent
+                .insert(last.to_be_bytes(), codec::encode(&batch.requests))?;
+        }
+        for last in &batch.forget {
+            self.recent.remove(last.to_be_bytes())?;
+        }
+        if let Some(state) = &batch.state {
+            self.meta.insert(STATE, codec::encode(state))?;
+        }
         Ok(())
     }
 
@@ -159,7 +182,11 @@ impl SledRows {
     }
 
     fn meta<T: Codec + Default>(&self, key: &[u8]) -> io::Result<T> {
+        let _whole = self.batch.read();
         match self.meta.get(key)? {
+            Some(bytes) if bytes.is_empty() => {
+                Err(io::Error::other("the node ended in the middle of a batch"))
+            }
             Some(bytes) => decode(&bytes),
             None => Ok(T::default()),
         }
@@ -186,37 +213,10 @@ impl RowStore for SledRows {
     }
 
     fn write(&self, batch: &Batch, position: &Position) -> io::Result<()> {
-        let refs = batch.refs.iter();
-        let refs: Vec<_> = refs
-            .map(|(key, row)| {
-                (
-                    encode_key(key),
-                    encode_change(position.index(), row.as_ref()),
-                )
-            })
-            .collect();
-        let last = batch.requests.last();
-        let requests = last.map(|(last, _)| (last.to_be_bytes(), codec::encode(&batch.requests)));
-        let position = codec::encode(position);
-        let state = batch.state.as_ref().map(codec::encode);
-        let trees = (&self.changes, &self.recent, &self.meta);
-        let outcome = trees.transaction(|(changes, recent, meta)| {
-            for (key, change) in &refs {
-                changes.insert(key.as_slice(), change.as_slice())?;
-            }
-            if let Some((last, requests)) = &requests {
-                recent.insert(last, requests.as_slice())?;
-            }
-            for last in &batch.forget {
-                recent.remove(&last.to_be_bytes())?;
-            }
-            if let Some(state) = &state {
-                meta.insert(STATE, state.as_slice())?;
-            }
-            meta.insert(POSITION, position.as_slice())?;
-            Ok::<_, ConflictableTransactionError<Infallible>>(())
-        });
-        outcome.map_err(storage_error)
+        let _alone = self.batch.write();
+        self.begin_batch(batch, position.index())?;
+        self.meta.insert(POSITION, codec::encode(position))?;
+        Ok(())
     }
 
     fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
@@ -323,7 +323,11 @@ impl Drop for SledRows {
 impl RefRows for SledRows {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
         let (key, base) = (encode_key(key), self.base.read());
-        let row = match self.changes.get(&key) {
+        let change = {
+            let _whole = self.batch.read();
+            self.changes.get(&key)
+        };
+        let row = match change {
             Ok(Some(change)) => decode_change(&change),
             Ok(None) => base.get(&key),
             Err(error) => Err(error.into()),
@@ -349,13 +353,6 @@ fn decode_change(change: &[u8]) -> io::Result<Option<Ref>> {
 fn index_of(bytes: &[u8]) -> io::Result<u64> {
     let index = bytes.first_chunk().ok_or_else(|| invalid("a log index"))?;
     Ok(u64::from_be_bytes(*index))
-}
-
-fn storage_error(error: TransactionError<Infallible>) -> io::Error {
-    match error {
-        TransactionError::Abort(never) => match never {},
-        TransactionError::Storage(error) => error.into(),
-    }
 }
 
 fn invalid(what: &str) -> io::Error {

@@ -106,6 +106,45 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
     }
 }
 
+fn set_both(revision: u64) -> Batch {
+    Batch {
+        refs: [1, 2]
+            .map(|number| (key(number), Some(row(revision))))
+            .into(),
+        ..Batch::default()
+    }
+}
+
+#[test]
+fn no_start_finds_a_part_of_a_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = RowsFolder::open(dir.path())
+        .unwrap()
+        .create_current()
+        .unwrap();
+    set(&rows, 7);
+    rows.begin_batch(&set_both(8), 8).unwrap();
+    drop(rows);
+    let (_, rows) = open(dir.path());
+    assert_eq!(rows.position().unwrap().index(), 0);
+    assert_eq!(rows.refs_after(None, 9).unwrap(), []);
+}
+
+#[test]
+fn no_reader_finds_a_part_of_a_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, rows) = open(dir.path());
+    let write = |index| rows.write(&set_both(index), &position(index)).unwrap();
+    let revision = |number| rows.get(&key(number)).unwrap().map(|row| row.revision);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (1..2_000).for_each(write));
+        while !writer.is_finished() {
+            assert!(revision(1) <= revision(2));
+            rows.position().unwrap();
+        }
+    });
+}
+
 #[test]
 fn closed_rows_are_believed_after_the_machine_was_off() {
     let dir = tempfile::tempdir().unwrap();

@@ -49,7 +49,7 @@ impl AppliedRequests {
             .filter(|index| index + WINDOW_ENTRIES >= now)
     }
 
-    /// Batches that are  the window at index `now`, by the last index of
+    /// Batches that are outside the window at index `now`, by the last index of
     /// each.
     pub(crate) fn outdated(&self, now: u64) -> Vec<u64> {
         self.batches
