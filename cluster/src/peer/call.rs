@@ -14,6 +14,7 @@ use tonic::{Request, Status, Streaming};
 use weir_proto::cluster::{GetBatchRequest, GetRequest, peer_client::PeerClient};
 
 use super::{
+    coalesce::Coalescer,
     codec::{
         MAX_MESSAGE_BYTES,
         error::{error_of, item_error},
@@ -23,7 +24,12 @@ use super::{
     identity::{Removal, is_misdirected, stamp},
     link::{Connection, Link},
 };
-use crate::{Digest, Error, NodeId, blob::BlobStream, state::ClusterState, words::digest::pack};
+use crate::{
+    Digest, Epoch, Error, Keyspace, NodeId,
+    blob::{BlobStream, Lease, Verified},
+    state::ClusterState,
+    words::digest::pack,
+};
 
 /// Kind of traffic of a call, which decides its connection.
 #[derive(Clone, Copy)]
@@ -31,6 +37,9 @@ pub(super) enum Traffic {
     Questions,
     Blobs,
 }
+
+/// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
+type Writes = Coalescer<(NodeId, Epoch, Keyspace), Verified, Result<(), Error>>;
 
 /// Client of all other nodes, at the addresses that the node table gives.
 #[derive(Clone)]
@@ -41,6 +50,9 @@ pub struct GrpcPeers {
     removal: Removal,
     // A std mutex: held for map operations only, never across an await.
     links: Arc<Mutex<HashMap<NodeId, Arc<Link>>>>,
+    /// Questions for presence; the answer is `true` for a missing blob.
+    pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,
+    pub(super) writes: Arc<Writes>,
 }
 
 impl GrpcPeers {
@@ -53,6 +65,8 @@ impl GrpcPeers {
             dial,
             removal: Removal::default(),
             links: Arc::default(),
+            lookups: Arc::default(),
+            writes: Arc::default(),
         }
     }
 

@@ -11,6 +11,7 @@
 mod batch;
 mod call;
 pub mod client;
+mod coalesce;
 pub(crate) mod codec;
 pub(crate) mod deadline;
 pub mod dial;

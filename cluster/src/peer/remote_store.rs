@@ -28,7 +28,9 @@ use crate::{
 /// Chunks of an upload that wait to be written to the socket.
 const CHUNKS_AHEAD: usize = 4;
 
-/// The store of a node under an epoch. Each verb is one call.
+/// The store of a node under an epoch. Each verb is one call, which small ones share
+/// ([`super::coalesce`]).
+#[derive(Clone)]
 pub(super) struct RemoteStore {
     pub(super) peers: GrpcPeers,
     pub(super) node: NodeId,
@@ -38,25 +40,13 @@ pub(super) struct RemoteStore {
 #[async_trait]
 impl BlobStore for RemoteStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
-        let message = FindMissingRequest {
-            digests: pack(digests).into(),
-            epoch: self.epoch.0,
-            lease_seconds: lease.seconds,
-            retention_pass: lease.pass,
-        };
-        let asked = self.peers.call(
-            self.node,
-            Traffic::Questions,
-            message,
-            |mut client, request| async move { client.find_missing(request).await },
-        );
-        let missing = within(STEP_DEADLINE, self.node, asked).await?.missing;
-        match missing.last() {
-            Some(last) if *last as usize >= digests.len() => {
-                Err(miscounted(self.node, *last as usize + 1, digests.len()))
-            }
-            _ => Ok(missing),
-        }
+        let (this, key) = (self.clone(), (self.node, self.epoch, lease));
+        let send = move |digests| this.look_up(digests, lease);
+        let bytes = size_of_val(digests) as u64;
+        let asked = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
+        let answers = (0..).zip(asked.await?);
+        let missing = answers.filter_map(|(index, is_missing)| is_missing.then_some(index));
+        Ok(missing.collect())
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
@@ -121,6 +111,50 @@ impl BlobStore for RemoteStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        let Some(first) = blobs.first() else {
+            return Vec::new();
+        };
+        let (this, key) = (self.clone(), (self.node, self.epoch, first.digest().space));
+        let sizes = blobs
+            .iter()
+            .map(|blob| blob.digest().size + size_of::<Digest>() as u64);
+        let (count, bytes) = (blobs.len(), sizes.sum());
+        let written = self
+            .peers
+            .writes
+            .call(key, blobs, bytes, |blobs| this.write(blobs));
+        written
+            .await
+            .unwrap_or_else(|error| vec![Err(error); count])
+    }
+}
+
+impl RemoteStore {
+    /// One call of FindMissing; `true` for each blob that is missing.
+    async fn look_up(self, digests: Vec<Digest>, lease: Lease) -> Result<Vec<bool>, Error> {
+        let message = FindMissingRequest {
+            digests: pack(&digests).into(),
+            epoch: self.epoch.0,
+            lease_seconds: lease.seconds,
+            retention_pass: lease.pass,
+        };
+        let asked = self.peers.call(
+            self.node,
+            Traffic::Questions,
+            message,
+            |mut client, request| async move { client.find_missing(request).await },
+        );
+
+        let mut answers = vec![false; digests.len()];
+        for index in within(STEP_DEADLINE, self.node, asked).await?.missing {
+            let beyond = || miscounted(self.node, index as usize + 1, digests.len());
+            *answers.get_mut(index as usize).ok_or_else(beyond)? = true;
+        }
+        Ok(answers)
+    }
+
+    /// One call of PutBatch.
+    async fn write(self, blobs: Vec<Verified>) -> Result<Vec<Result<(), Error>>, Error> {
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         let message = PutBatchRequest {
             epoch: self.epoch.0,
@@ -133,20 +167,16 @@ impl BlobStore for RemoteStore {
             message,
             |mut client, request| async move { client.put_batch(request).await },
         );
-        let items = match within(STEP_DEADLINE, self.node, call).await {
-            Ok(answer) => answer.items,
-            Err(error) => return vec![Err(error); digests.len()],
-        };
+        let items = within(STEP_DEADLINE, self.node, call).await?.items;
         if items.len() != digests.len() {
-            let error = miscounted(self.node, items.len(), digests.len());
-            return vec![Err(error); digests.len()];
+            return Err(miscounted(self.node, items.len(), digests.len()));
         }
         let answers = items.into_iter().zip(digests);
         let answers = answers.map(|(item, digest)| match item.code {
             0 => Ok(()),
             code => Err(item_error(self.node, digest, code, item.message)),
         });
-        answers.collect()
+        Ok(answers.collect())
     }
 }
 
