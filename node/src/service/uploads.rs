@@ -7,7 +7,7 @@ use tokio::task::yield_now;
 use tracing::{Instrument, Span, debug_span, instrument};
 use weir_cluster::{
     Digest, Error as BlobError,
-    blob::{CHUNK_BYTES, Put, REPLAY_BYTES, Upload},
+    blob::{CHUNK_BYTES, Put, REPLAY_BYTES, Upload, Verified, put_blob},
 };
 
 use super::{Error, blobs::Blobs, compression::Decoder, resumable_uploads::ResumableUploads};
@@ -61,6 +61,22 @@ impl Blobs {
             decoder: None,
             span,
         }))
+    }
+
+    /// Verifies and stores a small blob whose bytes are all here; on OK it is durable, or not to
+    /// be kept.
+    #[instrument(name = "upload", level = "debug", skip_all, fields(%caller, size = digest.size))]
+    pub(crate) async fn store_small(
+        &self,
+        caller: &Caller,
+        digest: Digest,
+        bytes: Bytes,
+    ) -> Result<(), Error> {
+        if caller.permit(Right::Store)? != Permit::Skip && !digest.is_empty_blob() {
+            let blob = Verified::check(digest.within(caller.keyspace()), bytes)?;
+            put_blob(&*self.store, blob).await?;
+        }
+        Ok(())
     }
 
     /// Begins an upload that cannot be resumed; `None` as for [`Self::upload`].

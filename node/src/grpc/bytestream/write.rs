@@ -24,6 +24,10 @@ use crate::{
     service::compression,
 };
 
+/// Largest blob that goes to its owners without asking whether they have it, if it comes in one
+/// message. That saves a round trip between nodes, which costs more than these bytes.
+const AT_ONCE_BYTES: u64 = 64 << 10;
+
 /// Answers a Write call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     let memory = request.extensions().get::<Arc<CallMemory>>().cloned();
@@ -85,6 +89,10 @@ impl ByteStream {
         let mut cursor = Cursor::begin(digest, is_compressed, &first)?;
         let start = cursor.offset();
         cursor.accept(&first)?;
+        if first.finish_write && start == 0 && !is_compressed && digest.size <= AT_ONCE_BYTES {
+            self.blobs.store_small(&caller, digest, first.data).await?;
+            return Ok(Some(digest.size));
+        }
         let upload = match is_compressed {
             true => self.blobs.upload_compressed(&caller, digest, start).await?,
             false => {
