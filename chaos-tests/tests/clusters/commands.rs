@@ -441,7 +441,6 @@ fn a_node_with_uploads_under_way_stops_in_time() {
     });
 }
 
-#[cfg(not(debug_assertions))]
 #[test]
 fn no_bug_is_planted_in_the_program() {
     Trial::run("nothing-planted", LIMIT, |trial| {
