@@ -216,6 +216,22 @@ pub fn is_running(pid: u32) -> bool {
     !matches!(state, None | Some('Z' | 'X'))
 }
 
+/// Processor time of these processes together, since they began.
+pub fn processor_seconds(pids: &[u32]) -> Result<f64> {
+    /// Clock ticks of a second in `/proc`, on all machines that Weir runs on.
+    const TICKS: f64 = 100.0;
+    let mut ticks = 0;
+    for pid in pids {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        // Behind the program's name: see proc(5). Fields 14 and 15 are user and system time.
+        let (_, fields) = stat.rsplit_once(") ").context("no stat")?;
+        for field in fields.split(' ').skip(11).take(2) {
+            ticks += field.parse::<u64>()?;
+        }
+    }
+    Ok(ticks as f64 / TICKS)
+}
+
 /// The running processes whose command line names `path`.
 ///
 /// Asked before a process is killed by number alone: numbers are used again.

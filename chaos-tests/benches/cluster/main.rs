@@ -1,158 +1,223 @@
-//! Throughput of real nodes: one, and three with R=3 and W=2, all on this machine, every
-//! write durable; and what TLS costs.
+//! Speed of real nodes on this machine, with every write durable: beside buildbox-casd and the
+//! machine's limits, as one node and as three, with TLS, under load and from far away.
 //!
-//! Prints one table. Figures are to be read as ratios to the machine's own
-//! limits, which are measured in the same run. With three nodes the same cores
-//! carry each blob three times.
-//!
-//! With `WEIR_BASELINE`, the path of another `weir`, it compares that program with this one
-//! instead, and fails if a line has become slower by more than noise.
+//! Servers take turns line by line, and each ratio is of one round. docs/performance.md says how
+//! to run it, and has its tables.
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
-#[path = "cluster/baseline.rs"]
 mod baseline;
-#[path = "cluster/workloads.rs"]
+mod calls;
+mod latency;
+mod limits;
+mod servers;
+mod table;
 mod workloads;
 
 use std::{
-    fs::File,
-    io::{Read, Write},
-    net::{TcpListener, TcpStream},
-    path::PathBuf,
-    time::{Duration, Instant},
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
 };
 
-use anyhow::Result;
-use tokio::runtime::Runtime;
-use weir_chaos_tests::{
-    Trial,
-    fleet::{Fleet, Options},
-};
-use weir_cluster::Digest;
+use anyhow::{Context, Result};
+use clap::{Parser, ValueEnum};
+use weir_chaos_tests::{Trial, fleet::Options, invariants::bounds::sample, program};
 
-use self::workloads::{Figures, LARGE, LINES, SMALL, measure, unique};
+use self::{
+    latency::{far_away, p99_beside},
+    servers::{Server, nodes},
+    table::Table,
+    workloads::{Call, Figure, KIB, MIB, WORKLOADS, Workload},
+};
 
 /// A bound for a hang; all of it takes some minutes.
-const LIMIT: Duration = Duration::from_secs(1_200);
+const LIMIT: Duration = Duration::from_secs(3_600);
+const ROUNDS: usize = 3;
 
-/// SHA-256 of 64 MiB on one core, in MiB/s.
-fn sha256() -> f64 {
-    let blob = unique(LARGE);
-    let began = Instant::now();
-    std::hint::black_box(Digest::of(&blob));
-    LARGE as f64 / f64::from(1 << 20) / began.elapsed().as_secs_f64()
+/// Measure real nodes. Their data are in the folder that TMPDIR names
+#[derive(Parser)]
+struct Arguments {
+    /// Tables to make; all of them by default
+    tables: Vec<Topic>,
+    /// Put the tables into docs/performance.md
+    #[arg(long)]
+    write: bool,
+    /// Compare with this other build of weir instead, and fail if a line has become slower
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["tables", "write"])]
+    baseline: Option<PathBuf>,
+    /// Number of nodes in that comparison
+    #[arg(long, default_value_t = 1, requires = "baseline")]
+    nodes: usize,
+    /// Cargo passes it.
+    #[arg(long, hide = true)]
+    bench: bool,
 }
 
-/// 4 KiB records appended in groups of 256, each group synced: records a second.
-fn appended(dir: PathBuf) -> f64 {
-    let mut file = File::create(dir.join("log")).unwrap();
-    let group = unique(256 * SMALL);
-    let began = Instant::now();
-    let mut records = 0.0;
-    while began.elapsed() < Duration::from_secs(1) {
-        file.write_all(&group).unwrap();
-        file.sync_data().unwrap();
-        records += 256.0;
-    }
-    records / began.elapsed().as_secs_f64()
-}
-
-/// One TCP stream over loopback in writes of 256 KiB, in MiB/s.
-fn loopback() -> f64 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let mut receiver = listener.accept().unwrap().0;
-    let total = 1 << 30;
-    let began = Instant::now();
-    let sending = std::thread::spawn(move || {
-        let piece = vec![7; 256 << 10];
-        for _ in 0..total / piece.len() {
-            sender.write_all(&piece).unwrap();
-        }
-    });
-    let mut buffer = vec![0; 256 << 10];
-    while receiver.read(&mut buffer).unwrap() > 0 {}
-    sending.join().unwrap();
-    total as f64 / f64::from(1 << 20) / began.elapsed().as_secs_f64()
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Topic {
+    Throughput,
+    Latency,
+    Tls,
 }
 
 fn main() {
-    Trial::run("bench-cluster", LIMIT, |trial| {
-        match std::env::var_os("WEIR_BASELINE") {
-            Some(old) => baseline::compare(trial, old.as_ref()),
-            None => compare(trial),
+    let arguments = Arguments::parse();
+    Trial::run("bench-cluster", LIMIT, move |trial| {
+        if let Some(old) = &arguments.baseline {
+            return baseline::compare(trial, old, arguments.nodes);
         }
+        let topics = match &arguments.tables[..] {
+            [] => Topic::value_variants(),
+            named => named,
+        };
+        for topic in topics {
+            let table = topic.measure(trial)?;
+            println!("\n{table}");
+            if arguments.write {
+                topic.write(&table, &program::workspace().join("docs/performance.md"))?;
+            }
+        }
+        Ok(())
     });
 }
 
-/// Clusters that are measured, each as a column of the table.
-const COLUMNS: [(&str, Cluster); 4] = [
-    ("one node", Cluster::new(1, false, true)),
-    ("clients: TLS", Cluster::new(1, true, true)),
-    ("three nodes", Cluster::new(3, false, true)),
-    ("peers: plain", Cluster::new(3, false, false)),
-];
+impl Topic {
+    fn measure(self, trial: &Trial) -> Result<Table> {
+        let mut table = Table::new(match self {
+            Self::Throughput => &[
+                "one node",
+                "to casd",
+                "CPU to casd's",
+                "three nodes to one",
+                "their CPU to one's",
+                "one node to the limit",
+            ],
+            Self::Latency => &["one node", "with a window of 7 MiB", "three nodes", "casd"],
+            Self::Tls => &["clients with TLS to without", "peers with TLS to without"],
+        });
+        for round in 0..ROUNDS {
+            trial.step(format!("{self:?}: round {} of {ROUNDS}", round + 1));
+            match self {
+                Self::Throughput => throughput(trial, round, &mut table),
+                Self::Latency => latency(trial, &mut table),
+                Self::Tls => tls(trial, round, &mut table),
+            }?;
+        }
+        Ok(table)
+    }
 
-/// A cluster, and which of its connections are encrypted.
-#[derive(Clone, Copy)]
-struct Cluster {
-    nodes: usize,
-    client_tls: bool,
-    peer_tls: bool,
+    /// Replaces the table that follows this topic's comment in a page.
+    fn write(self, table: &Table, page: &Path) -> Result<()> {
+        let (text, mark) = (
+            fs::read_to_string(page)?,
+            format!("<!-- measured: {self:?} -->\n\n"),
+        );
+        let (before, rest) = text
+            .split_once(&mark)
+            .with_context(|| format!("{} lacks {mark}", page.display()))?;
+        let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
+        Ok(fs::write(page, format!("{before}{mark}{table}\n{after}"))?)
+    }
 }
 
-impl Cluster {
-    const fn new(nodes: usize, client_tls: bool, peer_tls: bool) -> Self {
-        Self {
-            nodes,
-            client_tls,
-            peer_tls,
-        }
-    }
-
-    fn figures(self, trial: &Trial, folder: &'static str) -> Result<Figures> {
-        let mut options = Options {
-            nodes: self.nodes,
-            tls: self.client_tls,
-            folder,
-            ..Options::plain()
-        };
-        if !self.peer_tls {
-            options.settings.push("tls.peer=off".into());
-        }
-        let fleet = Fleet::on_loopback(trial, options)?;
-        Runtime::new()?.block_on(measure(fleet.endpoint(0)?))
-    }
-}
-
-fn compare(trial: &Trial) -> Result<()> {
-    let (sha, log, tcp) = (sha256(), appended(trial.dir().into()), loopback());
-    println!(
-        "machine: SHA-256 {sha:.0} MiB/s a core, synced log {log:.0} records of 4 KiB a second, loopback {tcp:.0} MiB/s"
-    );
-    print!("{:<44} {:>10}", "", "");
-    let mut columns = Vec::new();
-    for (name, cluster) in COLUMNS {
-        print!(" {name:>12}");
-        columns.push(cluster.figures(trial, name)?);
-    }
-    println!("  one node to the machine");
-    for (line, (name, unit)) in LINES.iter().enumerate() {
-        print!("{name:<44} {unit:>10}");
-        for figures in &columns {
-            print!(" {:>12.0}", figures[line]);
-        }
-        let one = columns[0][line];
-        println!(
-            "  {}",
-            match line {
-                0 => format!("{:.2} of SHA-256", one / sha),
-                1 => format!("{:.2} of loopback", one / tcp),
-                2 => format!("{:.2} of the synced log", one / log),
-                _ => String::new(),
-            }
+fn throughput(trial: &Trial, round: usize, table: &mut Table) -> Result<()> {
+    let servers = [
+        Server::weir(trial, nodes(1, "one"))?,
+        Server::casd(trial)?,
+        Server::weir(trial, nodes(3, "three"))?,
+    ];
+    let files = tempfile::tempdir_in(trial.dir())?;
+    for workload in WORKLOADS {
+        let blobs = workload.make_blobs();
+        let [one, casd, three] = in_turns(&servers, round, |server| workload.run(server, &blobs))?;
+        let limit = limits::rate(workload, &blobs, files.path())?;
+        let figures = [
+            one.rate,
+            one.rate / casd.rate,
+            one.cost / casd.cost,
+            three.rate / one.rate,
+            three.cost / one.cost,
+        ];
+        table.add(
+            workload,
+            figures
+                .into_iter()
+                .chain(limit.map(|limit| one.rate / limit)),
         );
     }
     Ok(())
+}
+
+fn latency(trial: &Trial, table: &mut Table) -> Result<()> {
+    let mut wide = nodes(1, "wide");
+    wide.settings
+        .push(format!("api.upload_window_bytes={}", 7 * MIB));
+    let servers = [
+        Server::weir(trial, nodes(1, "one"))?,
+        Server::weir(trial, wide)?,
+        Server::weir(trial, nodes(3, "three"))?,
+        Server::casd(trial)?,
+    ];
+    let mut row = |name: &str, measure: &dyn Fn(&Server) -> Result<f64>| {
+        let figures: Result<Vec<_>> = servers.iter().map(measure).collect();
+        figures.map(|figures| table.add(name, figures))
+    };
+    row("resident memory of an idle process, MiB", &|server| {
+        Ok(sample(server.pids[0]).context("it has ended")?.rss_bytes as f64 / MIB as f64)
+    })?;
+    let large = Workload::new(Call::Write, 1, 64 * MIB, 1);
+    let blobs = large.make_blobs();
+    row("p99 of Read 1 KiB, ms", &|server| p99_beside(server, &[]))?;
+    row("the same beside uploads of 64 MiB, ms", &|server| {
+        p99_beside(server, &blobs)
+    })?;
+    for workload in [large, Workload::new(Call::BatchUpdate, 100, 4 * KIB, 8)] {
+        let blobs = workload.make_blobs();
+        row(&format!("25 ms away: {workload}"), &|server| {
+            Ok(workload.run(&far_away(server)?, &blobs)?.rate)
+        })?;
+    }
+    Ok(())
+}
+
+fn tls(trial: &Trial, round: usize, table: &mut Table) -> Result<()> {
+    let mut plain = nodes(3, "plain");
+    plain.settings.push("tls.peer=off".into());
+    let servers = [
+        Server::weir(
+            trial,
+            Options {
+                tls: true,
+                ..nodes(1, "tls")
+            },
+        )?,
+        Server::weir(trial, nodes(1, "one"))?,
+        Server::weir(trial, nodes(3, "three"))?,
+        Server::weir(trial, plain)?,
+    ];
+    // TLS costs by the byte: these have the most bytes for each call.
+    for workload in WORKLOADS
+        .iter()
+        .filter(|it| it.size == 64 * MIB || it.blobs > 1)
+    {
+        let blobs = workload.make_blobs();
+        let [tls, one, three, plain] =
+            in_turns(&servers, round, |server| workload.run(server, &blobs))?;
+        table.add(workload, [tls.rate / one.rate, three.rate / plain.rate]);
+    }
+    Ok(())
+}
+
+/// Measures each server; another one is the first in each round.
+fn in_turns<const N: usize>(
+    servers: &[Server; N],
+    round: usize,
+    measure: impl Fn(&Server) -> Result<Figure>,
+) -> Result<[Figure; N]> {
+    let mut figures = [Figure::default(); N];
+    for turn in round..round + N {
+        figures[turn % N] = measure(&servers[turn % N])?;
+    }
+    Ok(figures)
 }

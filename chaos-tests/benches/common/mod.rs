@@ -1,7 +1,6 @@
 //! Latency of pushes at a steady pace, as lines of a table, and processor time of nodes.
 
 use std::{
-    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -10,17 +9,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
-use weir_chaos_tests::{client::BlockingClient, fleet::Fleet, load::content::Digest};
+use anyhow::Result;
+use weir_chaos_tests::{
+    client::BlockingClient, fleet::Fleet, load::content::Digest, process::processor_seconds,
+};
 
 /// Between two pushes that are measured.
 pub(super) const PACE: Duration = Duration::from_millis(10);
 
 /// Retention rules that keep every ref.
 pub(super) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
-
-/// Clock ticks of a second in `/proc`, on all machines that Weir runs on.
-const TICKS: f64 = 100.0;
 
 /// Prints the head of the table that [`measure`] adds lines to.
 pub(super) fn print_head() {
@@ -74,24 +72,9 @@ pub(super) fn cores(
     fleet: &Fleet,
     happens: impl FnOnce() -> Result<()>,
 ) -> Result<(f64, Duration)> {
-    let (began, before) = (Instant::now(), processor_seconds(fleet)?);
+    let (began, before) = (Instant::now(), processor_seconds(&fleet.pids()())?);
     happens()?;
     let took = began.elapsed();
-    let used = processor_seconds(fleet)? - before;
+    let used = processor_seconds(&fleet.pids()())? - before;
     Ok((used / took.as_secs_f64(), took))
-}
-
-/// Processor time of all nodes since they began.
-fn processor_seconds(fleet: &Fleet) -> Result<f64> {
-    let mut ticks = 0;
-    for node in fleet.nodes() {
-        let pid = node.pid().context("a node does not run")?;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // Behind the program's name: see proc(5). Fields 14 and 15 are user and system time.
-        let (_, fields) = stat.rsplit_once(") ").context("no stat")?;
-        for field in fields.split(' ').skip(11).take(2) {
-            ticks += field.parse::<u64>()?;
-        }
-    }
-    Ok(ticks as f64 / TICKS)
 }

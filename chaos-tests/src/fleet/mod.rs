@@ -121,7 +121,10 @@ impl Fleet {
             plain: Namespace::plain()?,
             trial: trial.clone(),
             events,
-            weir: program::weir(trial)?,
+            weir: match &options.program {
+                Some(other) => other.clone(),
+                None => program::weir(trial)?,
+            },
             commands: std::cell::Cell::new(0),
             clients: Nodes::default(),
             pids: Arc::default(),

@@ -1,5 +1,7 @@
 //! Configuration of a fleet.
 
+use std::path::PathBuf;
+
 use crate::rig::VolumeSpec;
 
 /// Configuration of a fleet.
@@ -27,6 +29,8 @@ pub struct Options {
     pub seed: u64,
     /// Folder of the fleet below that of the trial. Two fleets of one trial need two.
     pub folder: &'static str,
+    /// Another `weir` than the one of these sources.
+    pub program: Option<PathBuf>,
 }
 
 impl Default for Options {
@@ -50,6 +54,7 @@ impl Default for Options {
             clocks: false,
             seed: 1,
             folder: "",
+            program: None,
         }
     }
 }
