@@ -54,6 +54,7 @@ nav:
 - Reference:
   - configuration.md
   - guarantees.md
+  - known-issues.md
   - performance.md
   - scale.md
   - glossary.md
