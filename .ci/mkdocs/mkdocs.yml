@@ -79,3 +79,4 @@ nav:
     - adr/0011-versions-of-results-are-blobs.md
     - adr/0012-values-are-records-and-pieces.md
     - adr/0013-refs-in-a-sorted-table.md
+    - adr/0014-placement-has-no-memory.md
