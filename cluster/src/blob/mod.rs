@@ -20,10 +20,12 @@ use futures::Stream;
 
 use crate::{BlobHash, Digest, Error};
 
+mod gather;
 pub mod inventory;
 pub mod listing;
 pub mod stage;
 
+pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
 pub use stage::{Stage, Staged, Verified};

@@ -15,7 +15,7 @@
 //!
 //! [`FINISHING_BYTES`]: super::FINISHING_BYTES
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -37,14 +37,11 @@ use super::{
 };
 use crate::{
     Digest, Error,
-    blob::{Put, REPLAY_BYTES, Upload},
+    blob::{Gathered, Put, REPLAY_BYTES, Upload},
     placement::quorum_size::QuorumSize,
     words::error::Mismatch,
 };
 
-/// Pieces below this are copied together. Writers count the bytes that they keep, but each
-/// piece keeps the whole message alive in which it came.
-const GATHER_BYTES: usize = 256 << 10;
 /// Bytes that may wait for an owner that still counts as keeping up.
 const KEEPING_UP: usize = 2 << 20;
 /// Bytes that may wait for an owner while a quorum keeps up: the most that an
@@ -102,8 +99,7 @@ struct Tee {
     digest: Digest,
     quorum_size: QuorumSize,
     received: u64,
-    /// Small pieces that no writer has yet.
-    gathered: Vec<u8>,
+    gathered: Gathered,
     /// Queue of each writer; none once its copy is lost or durable without more
     /// bytes.
     queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
@@ -147,7 +143,7 @@ impl Tee {
             digest,
             quorum_size,
             received: 0,
-            gathered: Vec::new(),
+            gathered: Gathered::default(),
             queues,
             tasks,
             behind_patience: BEHIND_PATIENCE,
@@ -238,16 +234,6 @@ impl Tee {
         Ok(())
     }
 
-    /// Hands bytes to the writers, once a quorum of them has room.
-    async fn pass_on(&mut self, chunk: Bytes) -> Result<(), Error> {
-        if !chunk.is_empty() {
-            self.wait_for_room().await?;
-            self.drop_stragglers().await?;
-            self.send(&chunk);
-        }
-        Ok(())
-    }
-
     fn send(&mut self, chunk: &Bytes) {
         let mut replicas = self.replicas.lock();
         for (index, queue) in self.queues.iter_mut().enumerate() {
@@ -306,16 +292,10 @@ impl Upload for Tee {
             return Ok(());
         }
         self.shared.foreground.bump();
-        let is_small = chunk.len() < GATHER_BYTES && received < self.digest.size;
-        if is_small {
-            self.gathered.extend_from_slice(&chunk);
-        }
-        if !is_small || self.gathered.len() >= GATHER_BYTES {
-            let gathered = mem::take(&mut self.gathered);
-            self.pass_on(gathered.into()).await?;
-        }
-        if !is_small {
-            self.pass_on(chunk).await?;
+        for piece in self.gathered.add(chunk, received == self.digest.size) {
+            self.wait_for_room().await?;
+            self.drop_stragglers().await?;
+            self.send(&piece);
         }
         self.received = received;
         Ok(())

@@ -20,7 +20,7 @@ use tokio::{
 };
 use weir_cluster::{
     Digest, Error,
-    blob::{CHUNK_BYTES, Upload},
+    blob::{CHUNK_BYTES, Gathered, Upload},
 };
 
 use super::writer::{FileWriter, NewFile};
@@ -37,6 +37,7 @@ const SYNC_BYTES: u64 = 8 << 20;
 pub(crate) struct LargeUpload {
     core: Arc<Core>,
     digest: Digest,
+    gathered: Gathered,
     /// The write under way or the last one, which gives the file back. None after
     /// the end.
     written: Option<JoinHandle<Result<FileWriter, Error>>>,
@@ -58,10 +59,32 @@ impl LargeUpload {
         Ok(Self {
             core,
             digest,
+            gathered: Gathered::default(),
             written: Some(begun),
             synced: None,
             synced_bytes: 0,
         })
+    }
+
+    /// Hands bytes to a thread, as soon as those before them are written.
+    async fn begin_write(&mut self, mut chunk: Bytes) -> Result<(), Error> {
+        while !chunk.is_empty() {
+            let piece = chunk.split_to(chunk.len().min(CHUNK_BYTES));
+            // The turn first: from the moment in which the file is taken nothing
+            // is waited for, so that a caller who gives up drops no file here.
+            let turn = turn(&self.core).await?;
+            if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
+                self.end_sync().await?;
+            }
+            let mut writing = self.file().await?;
+            self.begin_sync(&writing);
+            self.written = Some(spawn_blocking(move || {
+                let _turn = turn;
+                writing.write(&piece)?;
+                Ok(writing)
+            }));
+        }
+        Ok(())
     }
 
     /// Waits for the write under way and returns the file.
@@ -111,27 +134,17 @@ async fn turn(core: &Core) -> Result<OwnedSemaphorePermit, Error> {
 
 #[async_trait]
 impl Upload for LargeUpload {
-    async fn write(&mut self, mut chunk: Bytes) -> Result<(), Error> {
-        while !chunk.is_empty() {
-            let piece = chunk.split_to(chunk.len().min(CHUNK_BYTES));
-            // The turn first: from the moment in which the file is taken nothing
-            // is waited for, so that a caller who gives up drops no file here.
-            let turn = turn(&self.core).await?;
-            if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
-                self.end_sync().await?;
-            }
-            let mut writing = self.file().await?;
-            self.begin_sync(&writing);
-            self.written = Some(spawn_blocking(move || {
-                let _turn = turn;
-                writing.write(&piece)?;
-                Ok(writing)
-            }));
+    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
+        for piece in self.gathered.add(chunk, false) {
+            self.begin_write(piece).await?;
         }
         Ok(())
     }
 
     async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+        for piece in self.gathered.add(Bytes::new(), true) {
+            self.begin_write(piece).await?;
+        }
         let turn = turn(&self.core).await?;
         self.end_sync().await?;
         let writing = self.file().await?;
