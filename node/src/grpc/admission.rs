@@ -23,12 +23,6 @@ use crate::listen::admission::{
     request::AdmittedBody, response::attach_permit,
 };
 
-/// Path of ByteStream.Write.
-const WRITE_PATH: &str = "/google.bytestream.ByteStream/Write";
-
-/// The methods whose request is a stream of messages.
-const STREAMING_METHODS: [&str; 2] = ["Write", "ServerReflectionInfo"];
-
 /// The methods whose request has lists of names, which are checked after they are decoded.
 const LIST_METHODS: [&str; 6] = [
     "FetchBlob",
@@ -86,24 +80,19 @@ where
         };
         let memory = Arc::new(CallMemory::default());
         request.extensions_mut().insert(memory.clone());
-        let first_bytes = match request.uri().path() {
-            WRITE_PATH => SMALL_BLOB_BYTES,
-            _ => 0,
-        };
-        let framing = match STREAMING_METHODS.contains(&method_name(&request)) {
-            true => GrpcFraming::new(self.message_bytes),
-            false => GrpcFraming::single(self.message_bytes),
-        };
-        let framing = match LIST_METHODS.contains(&method_name(&request)) {
-            true => framing.weighing(LIST_WEIGHT),
-            false => framing,
+        let limit = self.message_bytes;
+        let (framing, first_bytes) = match method_name(&request) {
+            "Write" => (GrpcFraming::new(limit), SMALL_BLOB_BYTES),
+            "ServerReflectionInfo" => (GrpcFraming::new(limit), 0),
+            name if LIST_METHODS.contains(&name) => {
+                (GrpcFraming::single(limit).weighing(LIST_WEIGHT), 0)
+            }
+            _ => (GrpcFraming::single(limit), 0),
         };
         let (head, body) = request.into_parts();
-        let body = {
-            let (limits, memory) = (self.limits.clone(), memory.clone());
-            let body = AdmittedBody::new(body, framing, limits, first_bytes, memory);
-            Body::new(body.sent_by(&head.extensions).map_err(Status::from))
-        };
+        let limits = self.limits.clone();
+        let body = AdmittedBody::new(body, framing, limits, first_bytes, memory.clone());
+        let body = Body::new(body.sent_by(&head.extensions).map_err(Status::from));
         let answer = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
             let answer = answer.await;
