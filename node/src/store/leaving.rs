@@ -1,4 +1,4 @@
-//! The store of a node that leaves a lost cluster with its blobs.
+//! Removal of retention marks when a node leaves a lost cluster with `--keep-blobs`.
 //!
 //! The next cluster counts its retention passes from 1, so a mark of the old one would keep a
 //! blob for as many passes as that had made.

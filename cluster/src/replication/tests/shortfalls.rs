@@ -1,4 +1,4 @@
-//! Writes that meet two troubles at once.
+//! Write quorum failures with a dead owner beside full or slow ones.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Which blobs and copies are marked as kept.
+//! Retention marks under `keep_last`, and on copies that move during a pass.
 
 use super::*;
 
