@@ -205,6 +205,7 @@ impl Node {
             report.withdrawn_refs = retention.withdrawn();
             report.newest_version = ClusterVersion::NEWEST;
             report.up_seconds = started.elapsed().as_secs();
+            report.unix_seconds = unix_now();
             report.certificate = tls.as_ref().map(|tls| tls.report());
             report
         });

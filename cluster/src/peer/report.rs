@@ -26,6 +26,8 @@ pub struct Report {
     pub withdrawn_refs: u64,
     /// Time since the process started.
     pub up_seconds: u64,
+    /// Its wall clock.
+    pub unix_seconds: u64,
     pub version: String,
     /// The newest cluster version that its program supports.
     pub newest_version: ClusterVersion,

@@ -89,6 +89,7 @@ async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
             blobs: id,
             volume: VolumeState::Refusing,
             why: "full".into(),
+            unix_seconds: 1_800_000_000,
             ..Report::default()
         });
         let local = Arc::new(store.clone());
@@ -144,7 +145,7 @@ async fn a_store_behind_the_wire_keeps_what_every_store_keeps() {
     assert!(nodes[&1].store.digests().is_empty());
     let report = nodes[&1].peers.report(NodeId(3)).await.unwrap();
     assert_eq!((report.blobs, report.volume), (3, VolumeState::Refusing));
-    assert_eq!(report.why, "full");
+    assert_eq!((&*report.why, report.unix_seconds), ("full", 1_800_000_000));
 }
 
 #[tokio::test]

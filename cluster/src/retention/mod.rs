@@ -20,6 +20,7 @@
 //! - a ref is withdrawn only when every node that may hold one of its blobs has
 //!   answered that it does not, or when its time is over. What is in doubt stays for the next
 //!   sweep;
+//! - no time is over before a majority of voters says so, whatever the leader's clock shows;
 //! - one that was pushed again meanwhile stays: withdrawals go by revision;
 //! - nothing here uses or leases a blob, or what nobody wants would be kept for ever;
 //! - sweeps rest nine tenths of the time, and check [`PAGE_REFS`] refs a second at
@@ -36,6 +37,7 @@
 pub mod document;
 mod judge;
 mod keeper;
+mod majority_clock;
 mod pass;
 pub mod rules;
 mod source;
@@ -82,7 +84,7 @@ pub const PAGE_REFS: usize = 2_000;
 /// next fetch.
 const SUSPECTS_WAITING: usize = 1_024;
 
-/// Clock that says how old refs are, in Unix seconds.
+/// Wall clock of this node, in Unix seconds.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// A ref that may have lost a blob.

@@ -16,11 +16,11 @@ use tokio::{
 };
 
 use super::{
-    Clock, PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect, pass::Pass, source::RulesSource,
-    stores::Stores,
+    Clock, PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect, majority_clock::majority_time,
+    pass::Pass, source::RulesSource, stores::Stores,
 };
 use crate::{
-    Error,
+    Error, NodeId,
     raft::Consensus,
     state::{ClusterState, Command, Ref, RefKey, Response, refs::manifest::ArtifactParts},
 };
@@ -152,36 +152,44 @@ impl Worker {
         self.sweep_at += wait;
     }
 
-    /// Takes the next page of the sweep, if this node leads.
+    /// Goes on with the sweep, if this node leads.
     async fn sweep(&mut self) {
-        let now = (self.clock)();
-        let state = self.state.borrow().clone();
-        let is_pass_due = state.is_pass_due(now, PASS_SECONDS);
-        if self.consensus.roles().leader != Some(self.stores.me) {
+        let roles = self.consensus.roles();
+        if roles.leader != Some(self.stores.me) {
             // It may lead before the pass has ended elsewhere.
+            let is_pass_due = self
+                .state
+                .borrow()
+                .is_pass_due((self.clock)(), PASS_SECONDS);
             let soon = if is_pass_due { RETRY } else { self.interval };
             return self.end(self.interval.min(soon));
         }
+        if let Err(error) = self.advance(&roles.voters).await {
+            tracing::warn!(%error, "a sweep of refs has failed; it is tried again");
+            self.end(self.interval.min(RETRY));
+        }
+    }
+
+    /// Takes the next page. Begins a retention pass that is due before the first page, and ends
+    /// it after the last.
+    async fn advance(&mut self, voters: &[NodeId]) -> Result<(), Error> {
+        let Stores { me, peers, .. } = &self.stores;
+        let now = majority_time(*me, (self.clock)(), voters, &**peers).await?;
         if self.reached.is_none() {
-            self.pass = is_pass_due.then(|| {
+            let state = self.state.borrow().clone();
+            self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
                 let number = Some(state.retention.next_pass());
                 Pass::new(number, &state, self.rules.rules(), now)
             });
         }
-        match self.take_page(now).await {
-            Ok(true) => {}
-            Ok(false) => {
-                let pass = self.pass.take();
-                self.end(self.interval);
-                if let Some(pass) = pass {
-                    self.end_pass(&pass, now).await;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "a sweep of refs has failed; it is tried again");
-                self.end(self.interval.min(RETRY));
+        if !self.take_page(now).await? {
+            let pass = self.pass.take();
+            self.end(self.interval);
+            if let Some(pass) = pass {
+                self.end_pass(&pass, now).await;
             }
         }
+        Ok(())
     }
 
     /// Takes a page; `false` if it was the last.

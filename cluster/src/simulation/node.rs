@@ -178,8 +178,9 @@ pub(super) async fn start(
     );
     let (offered, offers) = mpsc::channel(64);
     let began = Instant::now();
+    let clock = move || BEGAN + began.elapsed().as_secs();
     let retention = Retention::start(RetentionParts {
-        clock: Arc::new(move || BEGAN + began.elapsed().as_secs()),
+        clock: Arc::new(clock),
         me,
         local: Arc::clone(&store) as _,
         peers: Arc::clone(&peers) as _,
@@ -204,7 +205,10 @@ pub(super) async fn start(
         me,
         local: store,
         view,
-        report: Arc::new(Report::default),
+        report: Arc::new(move || Report {
+            unix_seconds: clock(),
+            ..Report::default()
+        }),
         offered,
         check_in: Arc::new(move |node, start| Some(checking.answer_check_in(node, start))),
         scrub: Arc::new(|| {}),

@@ -33,6 +33,8 @@ pub struct MemoryConsensus {
     applied: Mutex<Applied>,
     state: watch::Sender<Arc<ClusterState>>,
     quorum: AtomicBool,
+    /// `true` if all members are shown as voters, and not this node alone.
+    all_vote: AtomicBool,
     barriers: AtomicU64,
 }
 
@@ -79,6 +81,7 @@ impl MemoryConsensus {
             applied: Mutex::default(),
             state: watch::Sender::new(Arc::default()),
             quorum: AtomicBool::new(true),
+            all_vote: AtomicBool::new(false),
             barriers: AtomicU64::new(0),
         }
     }
@@ -103,6 +106,11 @@ impl MemoryConsensus {
     /// barriers answer [`Error::NoQuorum`] at once; applied state stays readable.
     pub fn set_quorum(&self, there: bool) {
         self.quorum.store(there, Ordering::SeqCst);
+    }
+
+    /// Shows all members as voters from now on.
+    pub fn promote_all(&self) {
+        self.all_vote.store(true, Ordering::SeqCst);
     }
 
     /// Number of read barriers passed, to see which calls use them.
@@ -186,16 +194,16 @@ impl Consensus for MemoryConsensus {
     fn roles(&self) -> Roles {
         let quorum = self.quorum.load(Ordering::SeqCst);
         let applied = self.lock();
+        let others = applied.state.members.keys().copied();
+        let mut learners: Vec<_> = others.filter(|id| *id != self.node).collect();
+        let mut voters = vec![self.node];
+        if self.all_vote.load(Ordering::SeqCst) {
+            voters.append(&mut learners);
+        }
         Roles {
             leader: quorum.then_some(self.node),
-            voters: vec![self.node],
-            learners: applied
-                .state
-                .members
-                .keys()
-                .copied()
-                .filter(|id| *id != self.node)
-                .collect(),
+            voters,
+            learners,
             term: 1,
             last_applied: applied.revision,
         }

@@ -48,6 +48,8 @@ pub struct Faults {
     pub corrupt: bool,
     /// Does what is asked and loses the answer.
     pub loses_answers: bool,
+    /// Reports this Unix second as its time.
+    pub clock: u64,
 }
 
 /// Calls between nodes, by name, so that tests can count them.
@@ -347,7 +349,11 @@ impl Peers for FaultyPeers {
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {
         self.call(to, Verb::Report, Epoch::default()).await?;
-        self.answer(to, Report::default())
+        let report = Report {
+            unix_seconds: self.faults(to).clock,
+            ..Report::default()
+        };
+        self.answer(to, report)
     }
 
     async fn summaries(

@@ -38,6 +38,7 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         unkept_pushes: report.unkept_pushes,
         withdrawn_refs: report.withdrawn_refs,
         up_seconds: report.up_seconds,
+        unix_seconds: report.unix_seconds,
         version: report.version,
         newest_version: report.newest_version.0,
         repair: Some(report_response::Repair {
@@ -108,6 +109,7 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         unkept_pushes: message.unkept_pushes,
         withdrawn_refs: message.withdrawn_refs,
         up_seconds: message.up_seconds,
+        unix_seconds: message.unix_seconds,
         version: message.version,
         newest_version: ClusterVersion(message.newest_version),
         repair: RepairReport {
