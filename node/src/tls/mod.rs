@@ -6,7 +6,8 @@
 //! - new files count only when all of them together make a valid configuration; until
 //!   then the last good one is kept;
 //! - a change breaks no connection, except for those whose client certificate is no
-//!   longer accepted: they are closed at once.
+//!   longer accepted: they are closed at once;
+//! - a connection ends within seconds after its client's certificate has expired.
 
 pub(crate) mod authority;
 mod between_nodes;
@@ -19,11 +20,12 @@ mod tests;
 
 use std::{
     fmt,
+    ops::Range,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use arc_swap::ArcSwap;
@@ -69,6 +71,8 @@ struct Loaded {
 /// The certificate with which a client has opened a connection.
 struct ClientCertificate {
     chain: Vec<CertificateDer<'static>>,
+    /// Unix second at which each certificate of the chain expires.
+    ends: Vec<u64>,
     revoked: CancellationToken,
 }
 
@@ -104,9 +108,13 @@ impl Tls {
         chain: &[CertificateDer<'_>],
         used: &Arc<ServerConfig>,
     ) -> Revocation {
+        let ends = chain
+            .iter()
+            .filter_map(|link| certificate_expiry(link).ok());
         let chain = chain.iter().cloned().map(CertificateDer::into_owned);
         let client = Arc::new(ClientCertificate {
             chain: chain.collect(),
+            ends: ends.collect(),
             revoked: CancellationToken::new(),
         });
         {
@@ -118,12 +126,12 @@ impl Tls {
             clients.push(Arc::downgrade(&client));
         }
         // A handshake that resumes a session has verified nothing.
-        let mut ends = client.chain.iter().map(|link| certificate_expiry(link));
-        let has_expired = ends.any(|end| end.is_ok_and(|end| end < unix_now()));
+        let now = unix_now();
+        let has_expired = client.expires_within(&(0..now));
         // The files may have changed during the handshake.
         let current = self.current.load();
         if has_expired || !Arc::ptr_eq(&current.server, used) {
-            client.check(current.verifier.as_deref());
+            client.check(current.verifier.as_deref(), now);
         }
         async move { client.revoked.cancelled().await }.boxed()
     }
@@ -142,19 +150,39 @@ impl Tls {
         let verifier = loaded.verifier.clone();
         self.current.store(Arc::new(loaded));
         // After the store: a client that connected before it is in the list.
-        let clients = self.clients.lock().clone();
-        for client in clients.iter().filter_map(Weak::upgrade) {
-            client.check(verifier.as_deref());
+        for client in self.connected() {
+            client.check(verifier.as_deref(), unix_now());
         }
+    }
+
+    /// Closes the connections of clients whose certificate has expired in these Unix seconds.
+    /// The verifier decides: a chain may have a certificate that it does not need.
+    fn close_expired(&self, seconds: Range<u64>) {
+        let verifier = self.current.load().verifier.clone();
+        for client in self.connected() {
+            if client.expires_within(&seconds) {
+                client.check(verifier.as_deref(), seconds.end);
+            }
+        }
+    }
+
+    fn connected(&self) -> Vec<Arc<ClientCertificate>> {
+        let clients = self.clients.lock();
+        clients.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
 impl ClientCertificate {
-    /// Closes the connection if its certificate is not accepted.
-    fn check(&self, verifier: Option<&dyn ClientCertVerifier>) {
+    fn expires_within(&self, seconds: &Range<u64>) -> bool {
+        self.ends.iter().any(|end| seconds.contains(end))
+    }
+
+    /// Closes the connection if its certificate is not accepted at a Unix second.
+    fn check(&self, verifier: Option<&dyn ClientCertVerifier>, now: u64) {
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
         let is_accepted = verifier.zip(self.chain.split_first());
         let is_accepted = is_accepted.is_some_and(|(verifier, (own, others))| {
-            let verified = verifier.verify_client_cert(own, others, UnixTime::now());
+            let verified = verifier.verify_client_cert(own, others, now);
             verified.is_ok()
         });
         if !is_accepted {

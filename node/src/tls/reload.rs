@@ -10,7 +10,7 @@ use std::{
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Tls, TlsError, pem_files::PemFiles};
+use super::{Tls, TlsError, pem_files::PemFiles, unix_now};
 
 /// Interval at which the files are compared. What two looks in a row have found alike is
 /// loaded: certificate and key are often replaced one after the other.
@@ -26,7 +26,8 @@ struct Watch {
 }
 
 impl Tls {
-    /// Follows the files for ever: looks for changes, and reads them at once on SIGHUP.
+    /// Follows the files for ever: looks for changes, and reads them at once on SIGHUP. Each look
+    /// also closes the connections of clients whose certificate has expired since the last.
     pub(crate) async fn follow(self: Arc<Self>) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
             tracing::error!("cannot listen for SIGHUP; changed TLS files are not read");
@@ -37,11 +38,14 @@ impl Tls {
             decided: loaded.clone(),
             last: loaded,
         };
+        let mut looked = 0;
         loop {
             let is_forced = tokio::select! {
                 () = tokio::time::sleep(LOOK_INTERVAL) => false,
                 _ = hangup.recv() => true,
             };
+            let now = unix_now();
+            self.close_expired(std::mem::replace(&mut looked, now)..now);
             let read = self.read().await;
             if watch.is_due(&read) || is_forced {
                 self.take(&read);

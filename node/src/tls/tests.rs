@@ -1,12 +1,14 @@
 //! Protects: a node keeps its last good certificate, and says why another one is refused.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
+use time::OffsetDateTime;
+use tokio::time::timeout;
 
 use super::{
-    CertificateNames, Tls, TlsConfig, TlsError,
+    CertificateNames, Revocation, Tls, TlsConfig, TlsError,
     authority::{Authority, Issued, PRIVATE, Purpose, is_reserved, write},
     pem_files::PemFiles,
 };
@@ -165,20 +167,43 @@ fn names_are_read_from_a_certificate() {
     );
 }
 
+/// The TLS of a node that asks for client certificates.
+fn with_client_ca(files: &mut Files) -> Arc<Tls> {
+    files.config.client_ca = Some(files.ca.certificate());
+    files.load().unwrap().unwrap()
+}
+
+/// Connects a client whose certificate expires at that time.
+fn connect(files: &Files, tls: &Tls, expiry: OffsetDateTime) -> Revocation {
+    let read = |name| fs::read_to_string(files.dir.path().join(name)).unwrap();
+    let key = KeyPair::from_pem(&read("ca/ca.key")).unwrap();
+    let ca = Issuer::from_ca_cert_pem(&read("ca/ca.pem"), key).unwrap();
+    let mut params = CertificateParams::default();
+    params.not_after = expiry;
+    let own = params.signed_by(&KeyPair::generate().unwrap(), &ca);
+    tls.watch(&[own.unwrap().into()], &tls.server())
+}
+
 /// A handshake that resumes a session verifies nothing, and gives tickets for the next one.
 #[test]
 fn a_resumed_session_does_not_outlive_its_certificate() {
     let mut files = Files::new();
-    files.config.client_ca = Some(files.ca.certificate());
-    let tls = files.load().unwrap().unwrap();
-    let read = |name| fs::read_to_string(files.dir.path().join(name)).unwrap();
-    let key = KeyPair::from_pem(&read("ca/ca.key")).unwrap();
-    let ca = Issuer::from_ca_cert_pem(&read("ca/ca.pem"), key).unwrap();
+    let tls = with_client_ca(&mut files);
     for (year, is_closed) in [(2001, true), (3001, false)] {
-        let mut params = CertificateParams::default();
-        params.not_after = date_time_ymd(year, 1, 1);
-        let own = params.signed_by(&KeyPair::generate().unwrap(), &ca);
-        let closed = tls.watch(&[own.unwrap().into()], &tls.server());
+        let closed = connect(&files, &tls, date_time_ymd(year, 1, 1));
         assert_eq!(closed.now_or_never().is_some(), is_closed, "{year}");
     }
+}
+
+#[tokio::test]
+async fn an_open_connection_does_not_outlive_its_certificate() {
+    let mut files = Files::new();
+    let tls = with_client_ca(&mut files);
+    let soon = OffsetDateTime::now_utc() + Duration::from_secs(1);
+    let expiring = connect(&files, &tls, soon);
+    let lasting = connect(&files, &tls, date_time_ymd(3001, 1, 1));
+    tokio::spawn(Arc::clone(&tls).follow());
+    let closed = timeout(Duration::from_secs(60), expiring).await;
+    assert!(closed.is_ok(), "it is still open");
+    assert!(lasting.now_or_never().is_none());
 }
