@@ -1,47 +1,35 @@
 //! Composition of the peer port: its services, and the check that nodes alone call them.
 
-use std::{sync::Arc, time::Duration};
-
 use axum::{
     extract::{Request, State},
     middleware::{self, Next},
     response::Response,
 };
-use tokio::{sync::Semaphore, time::timeout};
 use tonic::{Status, service::Routes};
 use weir_cluster::{NodeId, peer::identity::FROM_KEY};
 
-use crate::{access::Identity, listen::caller::Connection};
+use crate::{
+    access::Identity,
+    joining::limit::{Joins, limit},
+    listen::caller::Connection,
+};
 
 /// The one service for machines that are no nodes yet.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
 
-/// Calls to join at once. Anybody may begin one, and it holds up to 4 MiB before its proof is read.
-const JOINS_AT_ONCE: usize = 32;
-/// Deadline of such a call: as long as a new node waits for its answer.
-const JOIN_LIMIT: Duration = Duration::from_secs(30);
-
 /// Lets only nodes call these services, and each in its own name.
 pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
-    let joins = Arc::new(Semaphore::new(JOINS_AT_ONCE));
+    let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()
 }
 
-async fn check_node(State(joins): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
+async fn check_node(joins: State<Joins>, request: Request, next: Next) -> Response {
     match authorize(&request) {
-        Ok(()) if request.uri().path().starts_with(JOINING) => join(&joins, request, next).await,
+        Ok(()) if request.uri().path().starts_with(JOINING) => limit(joins, request, next).await,
         Ok(()) => next.run(request).await,
         Err(refusal) => refusal.into_http(),
     }
-}
-
-async fn join(joins: &Semaphore, request: Request, next: Next) -> Response {
-    let Ok(_place) = joins.try_acquire() else {
-        return Status::unavailable("too many machines ask to join at once; try again").into_http();
-    };
-    let answer = timeout(JOIN_LIMIT, next.run(request)).await;
-    answer.unwrap_or_else(|_| Status::unavailable("joining took too long; try again").into_http())
 }
 
 fn authorize(request: &Request) -> Result<(), Status> {

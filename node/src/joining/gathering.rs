@@ -8,6 +8,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use anyhow::Context;
+use axum::middleware::from_fn_with_state;
 use hmac::Mac;
 use rand::rng;
 use tokio::sync::watch;
@@ -18,7 +19,11 @@ use weir_proto::cluster::{
     joining_server::{Joining, JoiningServer},
 };
 
-use super::{JoinSecret, Prover, mac};
+use super::{
+    JoinSecret, Prover,
+    limit::{Joins, limit},
+    mac,
+};
 use crate::{
     access::{Access, AccessSource},
     listen::{Listener, RunningServer},
@@ -57,7 +62,7 @@ impl Gathering {
             tls: Arc::clone(&tls),
             missing,
         };
-        let routes = Routes::new(JoiningServer::new(doorkeeper)).prepare();
+        let routes = doorkeeper.into_routes();
         let everybody = AccessSource::fixed(Access::default());
         Ok(Self {
             server: port.between_nodes(tls).serve(routes, everybody),
@@ -80,6 +85,13 @@ impl Gathering {
     /// Frees the port.
     pub(crate) async fn stop(self) {
         self.server.stop().await;
+    }
+}
+
+impl Doorkeeper {
+    fn into_routes(self) -> Routes {
+        let router = Routes::new(JoiningServer::new(self)).into_axum_router();
+        Routes::from(router.layer(from_fn_with_state(Joins::default(), limit))).prepare()
     }
 }
 
@@ -141,5 +153,22 @@ mod tests {
         ask("c:1", &secret).await;
         gathering.complete().await.unwrap();
         gathering.stop().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stranger_cannot_keep_a_call_open() {
+        let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
+        let (_, nobody) = watch::channel(Default::default());
+        let doorkeeper = Doorkeeper {
+            key: JoinSecret::mint().key(),
+            tls: NodeTls::new(PeerTlsMode::Required, &ca, ids, nobody).unwrap(),
+            missing: watch::Sender::default(),
+        };
+        let endless = futures::stream::pending::<std::io::Result<bytes::Bytes>>();
+        let request = http::Request::post("/weir.cluster.v1.Joining/Join");
+        let request = request.body(axum::body::Body::from_stream(endless));
+        let answer = tower::ServiceExt::oneshot(doorkeeper.into_routes(), request.unwrap());
+        let answer = tokio::time::timeout(Duration::from_secs(60), answer).await;
+        assert_eq!(answer.unwrap().unwrap().headers()["grpc-status"], "14");
     }
 }

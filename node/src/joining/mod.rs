@@ -15,6 +15,7 @@
 
 pub(crate) mod client;
 mod gathering;
+pub(crate) mod limit;
 mod reachability;
 mod service;
 #[cfg(test)]
