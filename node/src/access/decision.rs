@@ -2,7 +2,7 @@
 
 use weir_cluster::state::refs::is_within;
 
-use super::{Access, Identity, Right};
+use super::{Access, Identity, Right, document::Rule};
 
 /// What the rules say of a caller in an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,9 +54,8 @@ impl Access {
                 skips: false,
             };
         }
-        let fits = |rule: &super::document::Rule| {
-            rule.who.iter().any(|who| who.fits(identity))
-                && rule.port.is_none_or(|only| only == port)
+        let fits = |rule: &Rule| {
+            rule.is_for(identity, port)
                 && rule
                     .instance
                     .as_deref()
@@ -69,6 +68,26 @@ impl Access {
             rule: rule.map(|index| index + 1),
             skips: decisive.is_some_and(|rule| rule.skips),
         }
+    }
+
+    /// The highest right that a rule gives a caller, in whichever instance.
+    pub(crate) fn highest_right(&self, identity: &Identity, port: u16) -> Option<Right> {
+        let mut highest = self.rules.is_empty().then_some(Right::Admin);
+        for rule in self.rules.iter().filter(|rule| rule.is_for(identity, port)) {
+            highest = highest.max(rule.may);
+            if rule.instance.is_none() {
+                // It fits every call, so no later one decides anything.
+                break;
+            }
+        }
+        highest
+    }
+}
+
+impl Rule {
+    /// `true` if it is for this caller, in some instance.
+    fn is_for(&self, identity: &Identity, port: u16) -> bool {
+        self.who.iter().any(|who| who.fits(identity)) && self.port.is_none_or(|only| only == port)
     }
 }
 

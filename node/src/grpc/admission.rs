@@ -90,9 +90,9 @@ where
             _ => (GrpcFraming::single(limit), 0),
         };
         let (head, body) = request.into_parts();
-        let limits = self.limits.clone();
-        let body = AdmittedBody::new(body, framing, limits, first_bytes, memory.clone());
-        let body = Body::new(body.sent_by(&head.extensions).map_err(Status::from));
+        let (sender, limits) = (&head.extensions, &self.limits);
+        let body = AdmittedBody::new(body, sender, framing, limits, first_bytes, memory.clone());
+        let body = Body::new(body.map_err(Status::from));
         let answer = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
             let answer = answer.await;
@@ -116,9 +116,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        access::Identity,
+        access::{Access, AccessSource, Identity},
         config::ApiConfig,
         listen::{Port, caller::Connection},
+        tls::CertificateNames,
     };
 
     /// A request that announces a message of 4 MiB, and sends none of it.
@@ -159,6 +160,32 @@ mod tests {
         assert!((&mut own).now_or_never().is_none());
         drop(silent);
         own.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guests_from_many_addresses_leave_memory_to_callers_with_rights() {
+        let rules = r#"rule = [{ who = "certificate:*", may = "pull" },
+                               { who = "anyone", may = "pull" }]"#;
+        let access = AccessSource::fixed(Access::parse(rules).unwrap());
+        let limits = Limits::new(&ApiConfig::default());
+        let mut service = Admission::new(tower::service_fn(read), &limits, 4 << 20);
+        let mut call = |host, identity, ends| {
+            let mut request = announcement(host, ends);
+            let connection = request.extensions_mut().get_mut::<Connection>().unwrap();
+            (connection.identity, connection.access) = (identity, access.now());
+            service.call(request)
+        };
+        let guests = (1..=200).map(|host| call(host, Identity::Anonymous, false));
+        let mut guests: Vec<_> = guests.collect();
+        for guest in &mut guests {
+            assert!(guest.now_or_never().is_none());
+        }
+        let names = CertificateNames {
+            common: Some("ci".into()),
+            ..CertificateNames::default()
+        };
+        let known = call(1, Identity::Certificate(names.into()), true);
+        assert!(known.now_or_never().is_some(), "it waits for guests");
     }
 
     #[tokio::test(start_paused = true)]

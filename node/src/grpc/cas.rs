@@ -77,8 +77,9 @@ impl Cas {
         let caller = caller.hashing_by(digest_function(question.function)?);
         let missing = self.blobs.find_missing(&caller, &question.digests).await?;
         let answer = FindMissingResponse(missing);
-        let permit = self.limits.answers.acquire_for(&caller, answer.bytes());
-        Ok(with_permit(answer, permit.await?))
+        let share = self.limits.answers.share_of(&caller);
+        let permit = share.acquire(answer.bytes()).await?;
+        Ok(with_permit(answer, permit))
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn serve(
             let (blobs, limits) = (blobs.clone(), limits.clone());
             async move {
                 let caller = caller(&request, &request.get_ref().instance_name)?;
-                let permit = limits.answers.acquire_for(&caller, TREE_BYTES).await?;
+                let permit = limits.answers.share_of(&caller).acquire(TREE_BYTES).await?;
                 let tree = walk(&blobs, caller, request.get_ref())?;
                 Ok(with_permit(pages(tree).await?, permit))
             }

@@ -75,7 +75,7 @@ impl HttpCache {
         let length = range.length.min(digest.size);
         response.headers_mut().typed_insert(ContentLength(length));
         let stream = self.blobs.read(caller, digest, range).await?;
-        Ok(response.map(|_| send(caller, stream, length, self.limits.clone())))
+        Ok(response.map(|_| send(caller, stream, length, &self.limits)))
     }
 
     /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
@@ -90,7 +90,7 @@ impl HttpCache {
         // A weak tag: a part of these bytes does not fit a part of the blob.
         headers.typed_insert(tag(digest.into(), "W/")?);
         let stream = self.blobs.read_compressed(caller, digest, 0).await?;
-        Ok(response.map(|_| send(caller, stream, digest.size, self.limits.clone())))
+        Ok(response.map(|_| send(caller, stream, digest.size, &self.limits)))
     }
 
     /// Answers HEAD. Whoever skips an upload for it finds the blob present for as long as after
@@ -215,13 +215,13 @@ fn part_of(
 
 /// Sends a blob as the store gives it. Each piece has its place in the memory budget until the
 /// client has received it.
-pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: Arc<Limits>) -> Body {
+pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: &Limits) -> Body {
     let piece_bytes = length.min(CHUNK_BYTES as u64);
     let share = limits.answers.share_of(caller);
     Body::from_stream(stream::unfold(stream, move |mut stream| {
-        let (limits, share) = (limits.clone(), share.clone());
+        let share = share.clone();
         async move {
-            let permit = limits.answers.acquire_within(&share, piece_bytes).await;
+            let permit = share.acquire(piece_bytes).await;
             let piece: Result<_, axum::BoxError> = match permit {
                 Ok(permit) => stream.next().await?.map_or_else(
                     |error| Err(error.into()),

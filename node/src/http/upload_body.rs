@@ -44,8 +44,7 @@ impl UploadBody {
         let memory = Arc::new(CallMemory::default());
         let length = body.size_hint().exact();
         Self {
-            inner: AdmittedBody::new(body, Pieces, limits.clone(), 0, memory.clone())
-                .sent_by(&head.extensions),
+            inner: AdmittedBody::new(body, &head.extensions, Pieces, limits, 0, memory.clone()),
             memory,
             length,
             received: 0,

@@ -67,7 +67,7 @@ impl HttpCache {
     async fn get_value(&self, caller: &Caller, key: ValueKey) -> Result<Response<Body>, Refusal> {
         let found = self.values.get(caller, key).await?;
         let (found, stream) = found.ok_or_else(no_value)?;
-        Ok(describe(&found).map(|_| send(caller, stream, found.size, self.limits.clone())))
+        Ok(describe(&found).map(|_| send(caller, stream, found.size, &self.limits)))
     }
 
     async fn head_value(&self, caller: &Caller, key: ValueKey) -> Result<Response<Body>, Refusal> {

@@ -78,6 +78,18 @@ impl Connection {
         self.is_local_operator() || is_admin() || self.check(Right::Pull, instance).is_ok()
     }
 
+    /// `true` if the sender may be anybody who can reach the port: it has no right in any instance,
+    /// or no credentials and no right to upload.
+    pub(crate) fn is_guest(&self) -> bool {
+        let rules = self.access.as_ref().map(|access| &access.rules);
+        let may = rules.and_then(|rules| rules.highest_right(&self.identity, self.local_port));
+        match self.identity {
+            Identity::Rejected(_) => true,
+            Identity::Anonymous => may < Some(Right::Store) || !self.is_secure,
+            Identity::Certificate(_) | Identity::Token(_) | Identity::Node(_) => may.is_none(),
+        }
+    }
+
     fn is_local_operator(&self) -> bool {
         let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
         self.port == Port::Admin && self.address.as_ref().is_some_and(is_local)
@@ -203,10 +215,10 @@ impl fmt::Display for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::{Access, AccessSource};
 
-    #[test]
-    fn logs_name_the_client_and_its_instance() {
-        let connection = Connection {
+    fn connection() -> Connection {
+        Connection {
             port: Port::Client,
             local_port: 8980,
             address: Some(([192, 0, 2, 7], 41_234).into()),
@@ -215,10 +227,46 @@ mod tests {
             is_tls: false,
             access: None,
             named_instance: None,
-        };
+        }
+    }
+
+    #[test]
+    fn logs_name_the_client_and_its_instance() {
+        let connection = connection();
         let caller = connection.caller("main").unwrap();
         assert_eq!(caller.to_string(), "anonymous@192.0.2.7:41234/main");
         assert!(connection.caller("a//b").is_err());
         assert_eq!(caller.check_pull(), Err(Denied::NoRules));
+    }
+
+    #[test]
+    fn guests_are_those_whom_nobody_has_chosen() {
+        let known = || Identity::Token("ci".into());
+        let (public, closed) = (
+            "{ who = 'anyone', may = 'pull' }",
+            "{ who = 'ca:*', may = 'push' }",
+        );
+        let one_instance = "{ who = 'anyone', instance = 'a', may = 'nothing' },
+                            { who = 'anyone', instance = 'b', may = 'store' }";
+        let shadowed = "{ who = 'anyone', may = 'nothing' }, { who = 'anyone', may = 'push' }";
+        for (rules, identity, is_secure, is_guest) in [
+            ("", Identity::Anonymous, true, false),
+            ("", Identity::Anonymous, false, true),
+            ("", Identity::Rejected("expired"), true, true),
+            (public, Identity::Anonymous, true, true),
+            (public, known(), true, false),
+            (closed, known(), true, true),
+            (one_instance, Identity::Anonymous, true, false),
+            (shadowed, known(), true, true),
+        ] {
+            let access = Access::parse(&format!("rule = [{rules}]")).unwrap();
+            let connection = Connection {
+                identity,
+                is_secure,
+                access: AccessSource::fixed(access).now(),
+                ..connection()
+            };
+            assert_eq!(connection.is_guest(), is_guest, "{connection} by {rules}");
+        }
     }
 }

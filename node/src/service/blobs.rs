@@ -112,7 +112,12 @@ impl Blobs {
         caller.check_pull()?;
         let bytes = digest.size.saturating_sub(offset);
         let memory = compression::encoder_bytes(bytes);
-        let permit = self.limits.encoders.acquire_for(caller, memory).await?;
+        let permit = self
+            .limits
+            .encoders
+            .share_of(caller)
+            .acquire(memory)
+            .await?;
         let range = ByteRange {
             offset,
             ..ByteRange::ALL

@@ -95,8 +95,8 @@ impl CompletenessChecker {
             });
         }
         let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
-        let permit = self.limits.answers.acquire(manifest_bytes * CLOSURE_COPIES);
-        let _permit = permit.await?;
+        let share = self.limits.answers.for_the_node();
+        let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
         let leased_until = SystemTime::now() + lease;
         match self.first_absent(found, granted).await {
             Ok(Some(absent)) => {

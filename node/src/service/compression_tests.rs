@@ -26,7 +26,8 @@ fn decode(digest: Digest, input: &Bytes, piece: usize) -> Result<Vec<u8>, Error>
 async fn encode(blob: &Bytes, piece: usize) -> Vec<u8> {
     let limits = Limits::new(&ApiConfig::default());
     let size = blob.len() as u64;
-    let permit = limits.encoders.acquire(encoder_bytes(size)).await.unwrap();
+    let share = limits.encoders.for_the_node();
+    let permit = share.acquire(encoder_bytes(size)).await.unwrap();
     let pieces: Vec<_> = blob
         .chunks(piece)
         .map(|it| Ok(blob.slice_ref(it)))

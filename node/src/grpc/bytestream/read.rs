@@ -14,7 +14,6 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
 use http_body::Frame;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -27,8 +26,7 @@ use super::{ByteStream, MESSAGE_BYTES};
 use crate::{
     grpc::{arguments::connection, method::ResponseFuture, resource_name, status::from_error},
     listen::admission::{
-        Limits,
-        memory_budget::{MemoryPermit, Overloaded, Share},
+        memory_budget::{MemoryPermit, PendingPermit, Share},
         response::hold_permit,
     },
 };
@@ -40,7 +38,7 @@ const COPIED_BYTES: usize = 8 << 10;
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         Ok(match open(&service, request).await {
-            Ok((stream, bytes, share)) => answer(stream, bytes, service.limits.clone(), share),
+            Ok((stream, bytes, share)) => answer(stream, bytes, share),
             Err(status) => status.into_http(),
         })
     })
@@ -102,9 +100,8 @@ fn range(size: u64, request: &ReadRequest) -> Result<ByteRange, Status> {
     Ok(ByteRange { offset, length })
 }
 
-fn answer(stream: BlobStream, bytes: u64, limits: Arc<Limits>, share: Share) -> Response<Body> {
+fn answer(stream: BlobStream, bytes: u64, share: Share) -> Response<Body> {
     let mut response = Response::new(Body::new(Messages {
-        limits,
         share,
         chunk_bytes: bytes.min(CHUNK_BYTES as u64),
         stream,
@@ -118,7 +115,6 @@ fn answer(stream: BlobStream, bytes: u64, limits: Arc<Limits>, share: Share) -> 
 
 /// The response body: encoded `ReadResponse` messages.
 struct Messages {
-    limits: Arc<Limits>,
     share: Share,
     /// Most bytes of data in one message.
     chunk_bytes: u64,
@@ -129,7 +125,7 @@ struct Messages {
 enum State {
     /// The next message needs memory first.
     Next,
-    Waiting(BoxFuture<'static, Result<MemoryPermit, Overloaded>>),
+    Waiting(PendingPermit),
     /// The memory is there; the store has to deliver the bytes.
     Head(MemoryPermit),
     /// The head is sent.
@@ -147,11 +143,7 @@ impl http_body::Body for Messages {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             let (state, frame) = match std::mem::replace(&mut self.state, State::Over) {
-                State::Next => match self
-                    .limits
-                    .answers
-                    .try_acquire_within(Some(&self.share), self.chunk_bytes)
-                {
+                State::Next => match self.share.try_acquire(self.chunk_bytes) {
                     Ok(permit) => (State::Head(permit), None),
                     Err(wait) => (State::Waiting(wait), None),
                 },

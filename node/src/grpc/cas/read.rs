@@ -42,8 +42,8 @@ impl Cas {
         let parse = |digest| reapi_digest::parse(digest).map_err(Status::from);
         let mut asked: Vec<_> = batch.digests.iter().map(parse).collect();
         let answer_bytes = leave_out(&mut asked)?;
-        let permit = self.limits.answers.acquire_for(&caller, answer_bytes);
-        let permit = permit.await?;
+        let share = self.limits.answers.share_of(&caller);
+        let permit = share.acquire(answer_bytes).await?;
         let mut explained = 0;
         let digests: Vec<_> = asked.iter().flatten().copied().collect();
         let mut answers = self.blobs.read_batch(&caller, &digests).await?;

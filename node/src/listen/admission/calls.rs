@@ -33,14 +33,9 @@ impl Calls {
     /// Counts the request with these extensions.
     pub(crate) fn admit(&self, request: &Extensions) -> Result<QuotaPermit, TooManyCalls> {
         self.0
-            .take(holder(request))
+            .take(holder_of(request.get()))
             .ok_or(TooManyCalls(self.0.limit))
     }
-}
-
-/// The caller of the request with these extensions.
-pub(super) fn holder(request: &Extensions) -> Holder {
-    holder_of(request.get::<Connection>())
 }
 
 /// The caller behind a connection.

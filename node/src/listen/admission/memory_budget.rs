@@ -1,40 +1,69 @@
 //! Memory budget that all calls share.
+//!
+//! A permit counts against up to three limits, and its call waits for them in this order, so that
+//! it waits in the way of as few others as can be:
+//!
+//! ```text
+//!   its caller: 7/8 of the next limit ──► all guests: 1/2 ──► the whole budget
+//! ```
+//!
+//! Guests ([`Connection::is_guest`]) may be anybody, with any number of addresses. So the limit of
+//! each caller alone would not keep them from holding everything.
 
 use std::{
     collections::HashMap,
-    iter,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::calls::holder_of;
-use crate::listen::{caller::Caller, quota::Holder};
+use crate::listen::{
+    caller::{Caller, Connection},
+    quota::Holder,
+};
 
-/// Part of a budget that one caller has to leave to the others: an eighth, by default enough for
+/// Part of a limit that one caller has to leave to the others: an eighth, by default enough for
 /// two of the largest messages. More would slow a build farm that has one token.
-const LEFT_TO_OTHERS: u64 = 8;
+const LEFT_TO_OTHERS: u32 = 8;
+
+/// Part of a budget that all guests together may hold: half.
+const GUESTS_PART: u32 = 2;
 
 /// Least share of a caller: a smaller budget has too few messages to divide them.
-const LEAST_SHARE_BYTES: u64 = 64 << 20;
+const LEAST_SHARE_BYTES: u32 = 64 << 20;
 
 /// A limited number of bytes, handed out as permits.
 pub(crate) struct MemoryBudget {
-    free: Arc<Semaphore>,
-    bytes: u64,
+    whole: Arc<Semaphore>,
+    guests: Arc<Semaphore>,
+    terms: Terms,
+    /// What each caller may still take, as a guest or not. A blocking mutex: held to find or add
+    /// an entry.
+    callers: Mutex<HashMap<(Holder, bool), Weak<Semaphore>>>,
+}
+
+#[derive(Clone, Copy)]
+struct Terms {
+    /// Size of the whole budget.
+    bytes: u32,
     /// Bytes of memory for each byte of a message.
     copies: u64,
     patience: Duration,
-    /// A blocking mutex: held to find or add a share.
-    shares: Mutex<HashMap<Holder, Weak<Semaphore>>>,
 }
 
-/// What one caller may still take of a budget. Its calls wait for that first, and so in nobody
-/// else's way.
-pub(crate) type Share = Arc<Semaphore>;
+/// The part of a [`MemoryBudget`] that a caller may take.
+#[derive(Clone)]
+pub(crate) struct Share {
+    /// Of the caller, of guests, and of the whole budget.
+    limits: [Option<Arc<Semaphore>>; 3],
+    /// Size of the narrowest of them.
+    bytes: u32,
+    terms: Terms,
+}
 
 /// The error of a call that waited too long for memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -48,134 +77,148 @@ pub(crate) struct Overloaded {
 
 /// A part of a [`MemoryBudget`]; returned when dropped.
 pub(crate) struct MemoryPermit {
-    permit: OwnedSemaphorePermit,
-    of_share: Option<OwnedSemaphorePermit>,
+    of_limits: [Option<OwnedSemaphorePermit>; 3],
     copies: u64,
 }
 
-impl MemoryPermit {
-    /// Returns the part beyond `bytes`.
-    pub(crate) fn shrink_to(&mut self, bytes: u64) {
-        let keep = usize::try_from(bytes.saturating_mul(self.copies)).unwrap_or(usize::MAX);
-        for permit in iter::once(&mut self.permit).chain(&mut self.of_share) {
-            let more = permit.num_permits().saturating_sub(keep);
-            drop(permit.split(more));
-        }
-    }
-}
+/// The wait for a permit. It fails after the patience of the budget.
+pub(crate) type PendingPermit = BoxFuture<'static, Result<MemoryPermit, Overloaded>>;
 
 impl MemoryBudget {
     /// A budget of at most 4 GiB, since permits are counted in u32.
     pub(super) fn new(bytes: u64, copies: u64, patience: Duration) -> Self {
-        let bytes = bytes.min(u64::from(u32::MAX));
-        Self {
-            free: Arc::new(Semaphore::new(bytes as usize)),
-            bytes,
+        let terms = Terms {
+            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             copies,
             patience,
-            shares: Mutex::default(),
+        };
+        Self {
+            whole: semaphore(terms.bytes),
+            guests: semaphore(terms.guests_bytes()),
+            terms,
+            callers: Mutex::default(),
         }
     }
 
-    /// The share of a caller, the same for all its calls.
-    pub(super) fn share(&self, holder: Holder) -> Share {
-        let mut shares = self.shares.lock();
-        if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
-            return share;
+    /// The share of the sender of a call, the same for all its calls.
+    pub(crate) fn share_of(&self, caller: &Caller) -> Share {
+        self.share(Some(caller.connection()))
+    }
+
+    /// The same before the call has named its instance.
+    pub(super) fn share(&self, connection: Option<&Connection>) -> Share {
+        let is_guest = connection.is_none_or(Connection::is_guest);
+        let bytes = match is_guest {
+            true => self.terms.of_one_caller(self.terms.guests_bytes()),
+            false => self.terms.of_one_caller(self.terms.bytes),
+        };
+        let own = self.limit_of((holder_of(connection), is_guest), bytes);
+        let guests = is_guest.then(|| self.guests.clone());
+        Share {
+            limits: [Some(own), guests, Some(self.whole.clone())],
+            bytes,
+            terms: self.terms,
+        }
+    }
+
+    /// A share of no caller, for memory that the node frees whatever its client does.
+    pub(crate) fn for_the_node(&self) -> Share {
+        Share {
+            limits: [None, None, Some(self.whole.clone())],
+            bytes: self.terms.of_one_caller(self.terms.bytes),
+            terms: self.terms,
+        }
+    }
+
+    fn limit_of(&self, caller: (Holder, bool), bytes: u32) -> Arc<Semaphore> {
+        let mut callers = self.callers.lock();
+        if let Some(limit) = callers.get(&caller).and_then(Weak::upgrade) {
+            return limit;
         }
         // As rarely as the table grows.
-        if shares.len() == shares.capacity() {
-            shares.retain(|_, share| share.strong_count() > 0);
+        if callers.len() == callers.capacity() {
+            callers.retain(|_, limit| limit.strong_count() > 0);
         }
-        let share = Arc::new(Semaphore::new(self.share_bytes() as usize));
-        shares.insert(holder, Arc::downgrade(&share));
-        share
+        let limit = semaphore(bytes);
+        callers.insert(caller, Arc::downgrade(&limit));
+        limit
+    }
+}
+
+impl Terms {
+    fn guests_bytes(self) -> u32 {
+        self.at_least_a_share(self.bytes / GUESTS_PART)
     }
 
-    /// The same for the sender of a call.
-    pub(crate) fn share_of(&self, caller: &Caller) -> Share {
-        self.share(holder_of(Some(caller.connection())))
+    /// The bytes that one caller may take of a limit.
+    fn of_one_caller(self, limit: u32) -> u32 {
+        self.at_least_a_share(limit - limit / LEFT_TO_OTHERS)
     }
 
-    fn share_bytes(&self) -> u32 {
-        LEAST_SHARE_BYTES.max(self.bytes - self.bytes / LEFT_TO_OTHERS) as u32
+    fn at_least_a_share(self, bytes: u32) -> u32 {
+        bytes.max(LEAST_SHARE_BYTES).min(self.bytes)
     }
+}
 
-    /// A permit for `bytes`, or a future that waits for it. A request for more than the
-    /// share of a caller takes that much, so no two of them run at once.
-    pub(crate) fn try_acquire(
-        &self,
-        bytes: u64,
-    ) -> Result<MemoryPermit, BoxFuture<'static, Result<MemoryPermit, Overloaded>>> {
-        self.try_acquire_within(None, bytes)
-    }
+fn semaphore(bytes: u32) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(bytes as usize))
+}
 
-    /// The same within the share of a caller.
-    pub(crate) fn try_acquire_within(
-        &self,
-        share: Option<&Share>,
-        bytes: u64,
-    ) -> Result<MemoryPermit, BoxFuture<'static, Result<MemoryPermit, Overloaded>>> {
-        let most = self.bytes.min(u64::from(self.share_bytes()));
-        let permits = bytes.saturating_mul(self.copies).min(most) as u32;
-        let of_share = share.map(|share| share.clone().try_acquire_many_owned(permits));
-        if let Ok(of_share) = of_share.transpose()
-            && let Ok(permit) = self.free.clone().try_acquire_many_owned(permits)
-        {
-            return Ok(MemoryPermit {
-                permit,
-                of_share,
-                copies: self.copies,
-            });
-        }
-        let (free, limit_bytes, patience) = (self.free.clone(), self.bytes, self.patience);
-        let (share, copies) = (share.cloned(), self.copies);
-        Err(Box::pin(async move {
-            let wait = async {
-                let of_share = match share {
-                    Some(share) => Some(share.acquire_many_owned(permits).await?),
-                    None => None,
-                };
-                let permit = free.acquire_many_owned(permits).await?;
-                Ok::<_, AcquireError>(MemoryPermit {
-                    permit,
-                    of_share,
-                    copies,
-                })
-            };
-            match tokio::time::timeout(patience, wait).await {
-                Ok(Ok(permit)) => Ok(permit),
-                Ok(Err(_)) | Err(_) => Err(Overloaded { limit_bytes }),
-            }
-        }))
-    }
-
+impl Share {
     /// Waits for a permit for `bytes`.
-    pub(crate) async fn acquire(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+    pub(crate) async fn acquire(self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
         match self.try_acquire(bytes) {
             Ok(permit) => Ok(permit),
             Err(wait) => wait.await,
         }
     }
 
-    /// The same within the share of a caller: for memory that is held until the caller reads.
-    pub(crate) async fn acquire_within(
-        &self,
-        share: &Share,
-        bytes: u64,
-    ) -> Result<MemoryPermit, Overloaded> {
-        match self.try_acquire_within(Some(share), bytes) {
-            Ok(permit) => Ok(permit),
-            Err(wait) => wait.await,
+    /// A permit for `bytes`, or a future that waits for it. A request for more than the share
+    /// takes all of it, so no two of them run at once.
+    pub(crate) fn try_acquire(&self, bytes: u64) -> Result<MemoryPermit, PendingPermit> {
+        let count = bytes.saturating_mul(self.terms.copies);
+        let count = count.min(self.bytes.into()) as u32;
+        let mut permit = self.empty_permit();
+        for (held, limit) in permit.of_limits.iter_mut().zip(&self.limits) {
+            let taken = limit.clone().map(|it| it.try_acquire_many_owned(count));
+            *held = taken.transpose().map_err(|_| self.wait(count))?;
         }
+        Ok(permit)
     }
 
-    /// The same for a call that needs one permit only.
-    pub(crate) async fn acquire_for(
-        &self,
-        caller: &Caller,
-        bytes: u64,
-    ) -> Result<MemoryPermit, Overloaded> {
-        self.acquire_within(&self.share_of(caller), bytes).await
+    fn wait(&self, count: u32) -> PendingPermit {
+        let (limits, terms, mut permit) = (self.limits.clone(), self.terms, self.empty_permit());
+        let wait = async move {
+            for (held, limit) in permit.of_limits.iter_mut().zip(limits) {
+                if let Some(limit) = limit {
+                    *held = Some(limit.acquire_many_owned(count).await.ok()?);
+                }
+            }
+            Some(permit)
+        };
+        Box::pin(async move {
+            let permit = tokio::time::timeout(terms.patience, wait).await;
+            permit.ok().flatten().ok_or(Overloaded {
+                limit_bytes: terms.bytes.into(),
+            })
+        })
+    }
+
+    fn empty_permit(&self) -> MemoryPermit {
+        MemoryPermit {
+            of_limits: Default::default(),
+            copies: self.terms.copies,
+        }
+    }
+}
+
+impl MemoryPermit {
+    /// Returns the part beyond `bytes`.
+    pub(crate) fn shrink_to(&mut self, bytes: u64) {
+        let keep = usize::try_from(bytes.saturating_mul(self.copies)).unwrap_or(usize::MAX);
+        for permit in self.of_limits.iter_mut().flatten() {
+            let more = permit.num_permits().saturating_sub(keep);
+            drop(permit.split(more));
+        }
     }
 }

@@ -70,6 +70,7 @@ impl Limits {
     /// Waits for memory for `bytes` that a request has more than were received, since they came
     /// compressed.
     pub(crate) async fn grow(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        self.answers.acquire(bytes.saturating_mul(COPIES)).await
+        let share = self.answers.for_the_node();
+        share.acquire(bytes.saturating_mul(COPIES)).await
     }
 }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use http::Extensions;
 use http_body::{Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
@@ -17,8 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::{
     Limits,
     call_memory::CallMemory,
-    calls::holder,
-    memory_budget::{MemoryPermit, Overloaded, Share},
+    memory_budget::{Overloaded, PendingPermit, Share},
 };
 
 /// Parser that finds the messages in the body of a request.
@@ -56,8 +54,8 @@ pub(crate) enum RequestError<E> {
 /// module](super).
 pub(crate) struct AdmittedBody<B, F> {
     inner: B,
-    limits: Arc<Limits>,
-    share: Option<Share>,
+    share: Share,
+    stall: Duration,
     /// Least size of the permit for the first message.
     first_bytes: u64,
     memory: Arc<CallMemory>,
@@ -70,23 +68,25 @@ pub(crate) struct AdmittedBody<B, F> {
 
 /// A frame that is held back until there is memory for the messages in it.
 struct Waiting {
-    permit: BoxFuture<'static, Result<MemoryPermit, Overloaded>>,
+    permit: PendingPermit,
     frame: Frame<Bytes>,
 }
 
 impl<B, F> AdmittedBody<B, F> {
-    /// Wraps a body. The permit for its first message is for `first_bytes` at least.
+    /// Wraps the body of the request with these extensions. The permit for its first message is
+    /// for `first_bytes` at least.
     pub(crate) fn new(
         inner: B,
+        request: &Extensions,
         framing: F,
-        limits: Arc<Limits>,
+        limits: &Limits,
         first_bytes: u64,
         memory: Arc<CallMemory>,
     ) -> Self {
         Self {
             inner,
-            limits,
-            share: None,
+            share: limits.requests.share(request.get()),
+            stall: limits.stall,
             first_bytes,
             memory,
             framing,
@@ -96,12 +96,6 @@ impl<B, F> AdmittedBody<B, F> {
         }
     }
 
-    /// Counts its memory for the caller of the request with these extensions, too.
-    pub(crate) fn sent_by(mut self, request: &Extensions) -> Self {
-        self.share = Some(self.limits.requests.share(holder(request)));
-        self
-    }
-
     /// Changes the least size of the permit for the first message, which is still to come.
     pub(crate) fn set_first_bytes(&mut self, bytes: u64) {
         self.first_bytes = bytes;
@@ -109,7 +103,7 @@ impl<B, F> AdmittedBody<B, F> {
 
     /// Ready when the client has sent nothing for too long.
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let stall = self.limits.stall;
+        let stall = self.stall;
         self.silence
             .get_or_insert_with(|| Box::pin(sleep(stall)))
             .as_mut()
@@ -161,11 +155,11 @@ where
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => {
                     ready!(self.poll_silence(context));
-                    return Poll::Ready(Some(Err(RequestError::Stalled(self.limits.stall))));
+                    return Poll::Ready(Some(Err(RequestError::Stalled(self.stall))));
                 }
             };
             if let Some(silence) = &mut self.silence {
-                silence.as_mut().reset(Instant::now() + self.limits.stall);
+                silence.as_mut().reset(Instant::now() + self.stall);
             }
             let begun = match frame.data_ref() {
                 Some(data) => self.framing.scan(data),
@@ -178,8 +172,7 @@ where
                 Ok(bytes) => {
                     self.memory.begin(bytes);
                     let bytes = bytes.max(std::mem::take(&mut self.first_bytes));
-                    let share = self.share.as_ref();
-                    match self.limits.requests.try_acquire_within(share, bytes) {
+                    match self.share.try_acquire(bytes) {
                         Ok(permit) => {
                             self.memory.set(permit);
                             return Poll::Ready(Some(Ok(frame)));

@@ -16,7 +16,15 @@ impl Framing for Frames {
 }
 
 fn admitted(inner: Body, limits: &Arc<Limits>) -> AdmittedBody<Body, Frames> {
-    AdmittedBody::new(inner, Frames, limits.clone(), 0, Arc::default())
+    AdmittedBody::new(inner, &Extensions::new(), Frames, limits, 0, Arc::default())
+}
+
+/// An upload of messages of these lengths, whose first permit is for 100 bytes.
+fn upload(lengths: &[usize], limits: &Limits) -> (AdmittedBody<Body, Frames>, Arc<CallMemory>) {
+    let (memory, request) = (Arc::<CallMemory>::default(), Extensions::new());
+    let messages = body(lengths.iter().copied().map(message).collect());
+    let upload = AdmittedBody::new(messages, &request, Frames, limits, 100, memory.clone());
+    (upload, memory)
 }
 
 fn message(length: usize) -> Bytes {
@@ -83,12 +91,7 @@ async fn an_upload_that_began_never_waits_for_memory() {
         ..ApiConfig::default()
     };
     let limits = Limits::new(&config);
-    let begin = || {
-        let memory = Arc::new(CallMemory::default());
-        let messages = body(vec![message(10), message(10), message(80)]);
-        let upload = AdmittedBody::new(messages, Frames, limits.clone(), 100, memory.clone());
-        (upload, memory)
-    };
+    let begin = || upload(&[10, 10, 80], &limits);
     let (mut first, memory) = begin();
     assert!(first.frame().await.unwrap().is_ok());
     // Of its first message the call learns how large its blob is.
@@ -114,9 +117,7 @@ async fn a_large_upload_holds_memory_for_one_message_at_a_time() {
     let limits = Limits::new(&config);
     let mut uploads = Vec::new();
     for _ in 0..5 {
-        let memory = Arc::new(CallMemory::default());
-        let messages = body(vec![message(80), message(80)]);
-        let mut upload = AdmittedBody::new(messages, Frames, limits.clone(), 100, memory.clone());
+        let (mut upload, memory) = upload(&[80, 80], &limits);
         assert!(upload.frame().await.unwrap().is_ok());
         memory.release();
         uploads.push(upload);
@@ -135,12 +136,11 @@ async fn a_tiny_blob_does_not_cover_a_large_message() {
     // It may begin before the call knows the size of its blob, or afterwards.
     for lengths in [[1 << 20, 10], [10, 1 << 20]] {
         let limits = Limits::new(&config);
-        let memory = Arc::new(CallMemory::default());
-        let messages = body(lengths.map(message).to_vec());
-        let mut upload = AdmittedBody::new(messages, Frames, limits.clone(), 100, memory.clone());
+        let (mut upload, memory) = upload(&lengths, &limits);
         assert!(upload.frame().await.unwrap().is_ok());
         memory.cover(20);
         assert!(upload.frame().await.unwrap().is_ok());
-        assert!(limits.requests.try_acquire(1).is_err(), "{lengths:?}");
+        let another = limits.requests.for_the_node().try_acquire(1);
+        assert!(another.is_err(), "{lengths:?}");
     }
 }

@@ -87,21 +87,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn room_is_given_back_when_the_last_byte_is_gone() {
         let budget = MemoryBudget::new(100, 1, Duration::from_secs(1));
+        let acquire = || budget.for_the_node().acquire(60);
         let bytes = Bytes::from_static(b"some bytes");
         let mut response = Response::new(Body::new(http_body_util::Full::new(bytes)));
-        let permit = Arc::new(budget.acquire(60).await.unwrap());
+        let permit = Arc::new(acquire().await.unwrap());
         response.extensions_mut().insert(permit);
         let mut body = attach_permit(response, Body::new).into_body();
         let bytes = body.frame().await.unwrap().unwrap().into_data().unwrap();
         drop(body);
         let slice = bytes.slice(3..5);
         drop(bytes);
-        assert_eq!(
-            budget.acquire(60).await.err(),
-            Some(Overloaded { limit_bytes: 100 })
-        );
+        assert_eq!(acquire().await.err(), Some(Overloaded { limit_bytes: 100 }));
         assert_eq!(&slice[..], b"e ");
         drop(slice);
-        assert!(budget.acquire(60).await.is_ok());
+        assert!(acquire().await.is_ok());
     }
 }
