@@ -7,8 +7,8 @@ use std::{
     path::PathBuf,
 };
 
-/// What this machine lacks for a trial: a tool or a right. As the error of a trial, also
-/// with context, it skips the test.
+/// A tool or a right that this machine lacks for a trial. As the error of a trial, also with
+/// context, it skips the test.
 #[derive(Clone, Debug)]
 pub struct Missing(pub String);
 

@@ -84,7 +84,7 @@ pub enum Origin {
     Joined,
 }
 
-/// What a cluster begins with.
+/// Initial state of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub settings: Settings,

@@ -40,7 +40,7 @@ pub struct Auth {
     pub own: Option<Credentials>,
 }
 
-/// What a client proves itself with.
+/// Credentials of a client.
 #[derive(Clone, Debug)]
 pub enum Credentials {
     /// A certificate and its key.

@@ -141,7 +141,7 @@ mod tests {
         misfits(std::slice::from_ref(mutant), &sources).join("\n")
     }
 
-    /// What happens when code is changed, moved or renamed.
+    /// Changed, moved or renamed code is reported with its mutant.
     #[test]
     fn a_misfit_is_named() {
         let mutant: Mutant = toml::from_str(

@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Environment variable for the number of seeds of the simulation.
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
 
-/// What cargo built of the copy.
+/// Test programs that cargo built of the copy.
 pub struct Suites {
     /// By the folder of the package and the name of the suite.
     programs: BTreeMap<(String, String), TestProgram>,

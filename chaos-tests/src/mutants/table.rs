@@ -35,7 +35,7 @@ pub struct Mutant {
     /// Number of the promise that it breaks.
     #[serde(skip)]
     pub promise: u8,
-    /// What goes wrong with it.
+    /// The behaviour that it breaks.
     pub breaks: String,
     package: String,
     suite: String,

@@ -15,7 +15,7 @@ pub struct Edit {
     pub file: String,
     /// A short text that occurs once in the file.
     pub find: String,
-    /// What takes its place. Blanks around it do not count.
+    /// Replacement text. Blanks around it do not count.
     pub replace: String,
 }
 

@@ -37,7 +37,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(45);
 /// Memory that a node may have more of after a flood.
 const GROWTH_MIB: u64 = 96;
 
-/// What others wait for an answer during a flood, on a busy machine.
+/// Longest wait of other clients for an answer during a flood, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

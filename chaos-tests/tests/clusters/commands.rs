@@ -64,7 +64,7 @@ struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    /// Who asks the first node.
+    /// An operator who asks the first node.
     fn of(fleet: &'a Fleet) -> Operator<'a> {
         Operator { fleet, at: 0 }
     }

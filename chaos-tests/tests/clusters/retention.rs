@@ -27,7 +27,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(60);
 const CAPACITY: u64 = 96 << 20;
 const BLOB: usize = 1 << 20;
 
-/// How often other builds fill the cluster; `WEIR_FILLINGS` says otherwise.
+/// Number of times that other builds fill the cluster, unless `WEIR_FILLINGS` is set.
 const FILLINGS: u64 = 3;
 
 /// Uploads other things until they would have filled a node, as builds do: what is refused

@@ -54,7 +54,7 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What `weir client-config` prints, with the lines for sandboxes switched on.
+/// Output of `weir client-config`, with the lines for sandboxes switched on.
 fn config(fleet: &Fleet, node: usize) -> Result<String> {
     let admin = &fleet.node(node).admin;
     let printed = fleet.weir(node, &["client-config", "--node", admin], STEP_LIMIT)?;

@@ -7,7 +7,7 @@ use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 /// Languages that a block may not have, since the commands in it would not be run.
 const NOT_SH: &[&str] = &["", "bash", "console", "shell", "zsh"];
 
-/// What a comment above a block may say, as `key: value`, one a line.
+/// Keys of a comment above a block, which has `key: value`, one a line.
 const KEYS: &[&str] = &["not run", "on", "before", "shows", "file"];
 
 /// A page of the documents.

@@ -20,8 +20,8 @@ const SAFE_LIMIT: Duration = Duration::from_secs(120);
 
 const NODES: [usize; 3] = [0, 1, 2];
 
-/// What an operator does: waits until `weir status` calls the node safe to stop, and starts it
-/// again with another program.
+/// Upgrades a node as an operator does: waits until `weir status` calls it safe to stop, and starts
+/// it again with another program.
 fn change(scene: &mut Scene, number: usize, weir: Option<&Path>) -> Result<()> {
     let name = scene.fleet.node(number).name.clone();
     until(format!("{name} is safe to stop"), SAFE_LIMIT, || {

@@ -53,7 +53,7 @@ impl ActionCache {
         self.parts.events.add(action, event);
     }
 
-    /// What the members that answer remember of an action, oldest first.
+    /// Events of an action's result on the members that answer, oldest first.
     pub async fn events(&self, action: ActionKey) -> Vec<ResultEvent> {
         let parts = &self.parts;
         let asked = self.members().into_iter().map(async |node| {

@@ -68,7 +68,7 @@ struct Parts {
     events: ResultEvents,
 }
 
-/// What the owners of an action have answered.
+/// Answers of the owners of an action.
 #[derive(Default)]
 struct Found {
     newest: Option<Verified>,

@@ -48,7 +48,7 @@ pub struct GrpcPeers {
     state: watch::Receiver<Arc<ClusterState>>,
     dial: Dial,
     removal: Removal,
-    // A std mutex: held for map operations only, never across an await.
+    // A blocking mutex: held for map operations only, never across an await.
     links: Arc<Mutex<HashMap<NodeId, Arc<Link>>>>,
     /// Questions for presence; the answer is `true` for a missing blob.
     pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,

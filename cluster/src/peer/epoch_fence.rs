@@ -197,7 +197,7 @@ impl Upload for FencedUpload {
     }
 }
 
-/// What a node says of its blobs to the repair of others.
+/// Inventory of a node, as the repair of others reads it.
 impl<S: Inventory + ?Sized> EpochFenced<S> {
     /// As [`Inventory::idle`]. The epochs are compared after that: a copy that a newer
     /// one had handed on meanwhile would be missed.

@@ -35,7 +35,7 @@ pub(crate) struct Link {
     connections: [tokio::sync::Mutex<Option<Connection>>; CONNECTIONS + 1],
     turn: AtomicUsize,
     opened: AtomicUsize,
-    // A std mutex: held for short synchronous sections.
+    // A blocking mutex: held for short synchronous sections.
     refusal: Mutex<Refusal>,
 }
 

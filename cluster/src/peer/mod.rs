@@ -84,7 +84,7 @@ pub trait Peers: Send + Sync + 'static {
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error>;
 
-    /// What a node remembers of an action ([`ResultEvents`](crate::results::ResultEvents)).
+    /// Events of an action's result on a node ([`ResultEvents`](crate::results::ResultEvents)).
     async fn result_events(&self, to: NodeId, action: ActionKey)
     -> Result<Vec<ResultEvent>, Error>;
 

@@ -17,7 +17,7 @@ const STEP: Duration = Duration::from_millis(500);
 /// Progress, written by the worker and read for reports.
 #[derive(Default)]
 pub(super) struct Progress {
-    // A std mutex: held for a few assignments, never across an await.
+    // A blocking mutex: held for a few assignments, never across an await.
     inner: Mutex<Inner>,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct Throttle {
     begun: Instant,
     foreground: Foreground,
     view: watch::Receiver<Arc<View>>,
-    // A std mutex: held for some arithmetic, never across an await.
+    // A blocking mutex: held for some arithmetic, never across an await.
     budget: Mutex<Budget>,
 }
 

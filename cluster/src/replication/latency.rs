@@ -24,7 +24,7 @@ const NODES_LIMIT: usize = 4_096;
 /// Latencies and recent failures of all peers.
 #[derive(Default)]
 pub(super) struct Latencies {
-    // A std mutex: held for map operations only, never across an await.
+    // A blocking mutex: held for map operations only, never across an await.
     nodes: Mutex<HashMap<NodeId, PeerLatency>>,
 }
 

@@ -44,7 +44,7 @@ pub(super) enum Ack {
 pub(super) struct Replicas {
     shared: Arc<Shared>,
     digest: Digest,
-    // A std mutex: held for short synchronous sections, never across an await.
+    // A blocking mutex: held for short synchronous sections, never across an await.
     state: Mutex<ReplicasState>,
     changed: Notify,
 }

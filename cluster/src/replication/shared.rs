@@ -39,13 +39,13 @@ pub(super) struct Shared {
     pub(super) liveness: Liveness,
     /// Counts client requests, to which repair yields.
     pub(super) foreground: Foreground,
-    /// Bytes that may still be sent to each node in batches. A std mutex: held for
+    /// Bytes that may still be sent to each node in batches. A blocking mutex: held for
     /// map operations only.
     pub(super) in_flight: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     pub(super) finishing: Arc<Semaphore>,
     pub(super) lacking: mpsc::Sender<Lacking>,
     pub(super) lacking_count: AtomicU64,
-    /// Taken once, by repair. A std mutex: held for one `take`.
+    /// Taken once, by repair. A blocking mutex: held for one `take`.
     pub(super) lacking_notes: Mutex<Option<mpsc::Receiver<Lacking>>>,
 }
 

@@ -18,7 +18,7 @@ pub struct ResultEvents {
     latest: Arc<Mutex<VecDeque<(ActionKey, ResultEvent)>>>,
 }
 
-/// What became of a result.
+/// Event in the life of a result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResultEvent {
     /// Unix second.

@@ -34,11 +34,11 @@ pub struct FoundResult {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ResultPage {
     pub found: BTreeMap<ActionKey, FoundResult>,
-    /// Where to go on; none at the end.
+    /// Start of the next page; none at the end.
     pub next: Option<ActionKey>,
 }
 
-/// What a removal goes by; none if the record is malformed.
+/// Fields of a record that a removal compares; none if the record is malformed.
 #[must_use]
 pub fn written(record: &ActionRecord) -> Option<WrittenResult<'_>> {
     let action: &[u8; BLOB_HASH_BYTES] = (&*record.action).try_into().ok()?;

@@ -95,8 +95,8 @@ async fn read(
     found.collect()
 }
 
-/// What operators ask for: all but the bytes that clients have stored. The rest is copied, since
-/// a slice would keep those in memory.
+/// A record for operators: all but the bytes that clients have stored. The rest is copied, since a
+/// slice would keep those in memory.
 fn without_contents(record: ActionRecord) -> ActionRecord {
     let value = record.value.map(|value| Value {
         content: Bytes::new(),

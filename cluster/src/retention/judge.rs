@@ -144,8 +144,8 @@ impl Newest {
     }
 }
 
-/// What the refs to all artifacts of an element have in common: kind, instance, and the URI but
-/// for its last part.
+/// Common prefix of the refs to all artifacts of an element: kind, instance, and the URI but for
+/// its last part.
 fn element_of(key: &RefKey) -> (RefKind, &str, &str) {
     let path = key.uri.rsplit_once('/').map_or(&*key.uri, |(path, _)| path);
     (key.kind, &key.instance, path)

@@ -1,6 +1,6 @@
 //! Time of retention: a Unix second that the clocks of a majority of voters have reached.
 //!
-//! What ends by time cannot be taken back: refs are removed, and their blobs evicted. The tempting
+//! An end by time cannot be taken back: refs are removed, and their blobs evicted. The tempting
 //! alternative, the leader's own clock, would end every timed pin and rule as soon as one machine
 //! has the wrong year. A clock that is behind only delays the end.
 

@@ -47,7 +47,7 @@ pub(super) struct Pass {
     marked: [HashSet<[u8; 16]>; 2],
 }
 
-/// What is to be done with refs of a page.
+/// Changes that a pass asks for on the refs of a page.
 #[derive(Default, Debug)]
 pub(super) struct Outcome {
     /// Refs to remove: their time is over.

@@ -33,7 +33,7 @@ pub(super) struct Stores {
     pub(super) view: watch::Receiver<Arc<View>>,
 }
 
-/// What all nodes together say of some blobs.
+/// Presence and idle time of some blobs, over all nodes.
 #[derive(Default, Debug)]
 pub(super) struct Found {
     /// Blobs that no node has.
@@ -44,7 +44,7 @@ pub(super) struct Found {
     pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// What nodes have marked.
+/// Outcome of marking blobs on all nodes.
 #[derive(Default, Debug)]
 pub(super) struct Marked {
     /// Blobs that none of the nodes which have answered holds.

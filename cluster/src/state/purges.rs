@@ -68,7 +68,7 @@ impl fmt::Display for ActionHash {
     }
 }
 
-/// What a removal goes by.
+/// Fields of a stored result that a removal compares.
 #[derive(Clone, Copy, Debug)]
 pub struct WrittenResult<'a> {
     pub instance: &'a str,

@@ -12,7 +12,7 @@ use crate::NodeId;
 /// Most rows of one kind in [`Usage`].
 pub const MAX_USAGE_ROWS: usize = 64;
 
-/// What a cluster agrees on about retention, beside the pins of refs.
+/// Agreed state of retention, beside the pins of refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Retention {
@@ -26,7 +26,7 @@ pub struct Retention {
     pub changed: u64,
     /// The one that the last pass has taken into account.
     pub covered: u64,
-    /// What the last pass has counted.
+    /// Figures of the last pass.
     pub usage: Usage,
 }
 

@@ -96,7 +96,7 @@ impl Verb {
 #[derive(Clone)]
 pub struct FaultyPeers {
     stores: Arc<BTreeMap<NodeId, Arc<dyn Inventory>>>,
-    // A std mutex: held for map operations only, never across an await.
+    // A blocking mutex: held for map operations only, never across an await.
     state: Arc<Mutex<State>>,
 }
 

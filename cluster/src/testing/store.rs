@@ -20,7 +20,7 @@ use crate::{
 /// content.
 #[derive(Clone, Default)]
 pub struct MemoryStore {
-    // A std mutex: held for map operations only, never across an await.
+    // A blocking mutex: held for map operations only, never across an await.
     content: Arc<Mutex<Content>>,
 }
 

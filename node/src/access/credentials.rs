@@ -64,7 +64,7 @@ fn token_in_header(value: &str) -> Option<String> {
     }
 }
 
-/// What some clients leave of `user:password@host` in `:authority`.
+/// The `user:password` that some clients leave in `:authority`.
 fn userinfo(uri: &Uri) -> Option<&str> {
     Some(uri.authority()?.as_str().rsplit_once('@')?.0)
 }

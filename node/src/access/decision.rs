@@ -4,7 +4,7 @@ use weir_cluster::state::refs::is_within;
 
 use super::{Access, Identity, Right, document::Rule};
 
-/// What the rules say of a caller in an instance.
+/// Verdict of the rules on a caller in an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Verdict {
     /// None for nothing.
@@ -16,7 +16,7 @@ pub(crate) struct Verdict {
     pub(crate) skips: bool,
 }
 
-/// What is done with an upload or push that is not refused.
+/// Treatment of an upload or push that is not refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(crate) enum Permit {
@@ -45,7 +45,7 @@ pub(crate) enum Denied {
 }
 
 impl Access {
-    /// What a caller may do in an instance, on a port of the node.
+    /// Decides the right of a caller in an instance, on a port of the node.
     pub(crate) fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         if self.rules.is_empty() {
             return Verdict {

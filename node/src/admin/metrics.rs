@@ -260,7 +260,7 @@ impl Page {
         );
     }
 
-    /// What each retention rule keeps; there are 64 at most.
+    /// Refs and bytes that each retention rule keeps; there are 64 rules at most.
     fn retention(&mut self, usage: &Usage) {
         type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
         let (refs, bytes) = (ByRule::default(), ByRule::default());

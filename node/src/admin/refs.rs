@@ -32,7 +32,7 @@ const REFS_AT_ONCE: usize = 128;
 /// Refs whose blobs are marked at once, before they are pinned.
 const KEPT_AT_ONCE: usize = 8;
 
-/// What is done with the refs that fit.
+/// Action on the refs that fit.
 #[derive(Clone, Debug)]
 pub(super) enum Action {
     List,

@@ -120,7 +120,7 @@ impl Admin {
         })
     }
 
-    /// What all nodes remember of the result of an action, and what became of it.
+    /// Looks up the result of an action on all nodes, with the events that they remember.
     async fn look_up(
         &self,
         instance: &str,

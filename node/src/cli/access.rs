@@ -15,7 +15,7 @@ use crate::{
     tls::CertificateNames,
 };
 
-/// What is printed while there are no rules.
+/// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../../deploy/config/access.toml");
 
 /// Letters and digits of a token: 256 random bits.

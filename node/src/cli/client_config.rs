@@ -56,7 +56,7 @@ pub(super) struct ClientConfig {
     print_ca: bool,
 }
 
-/// Where a client keeps the CA of the cluster's certificates.
+/// Path at which a client keeps the CA of the cluster's certificates.
 const OWN_CA: &str = "~/.config/weir/ca.pem";
 
 /// Off by default in BuildStream, so that the first hiccup would end a pull.

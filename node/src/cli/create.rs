@@ -190,7 +190,7 @@ impl Create {
     }
 }
 
-/// What a first node learned from the others.
+/// State of the other nodes, as a first node has found it.
 enum Found {
     /// All of them are as new as this one.
     NoCluster,

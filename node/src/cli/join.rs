@@ -31,7 +31,7 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long to wait for a cluster that takes no nodes in yet.
+/// Length of the wait for a cluster that takes no nodes in yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
     /// Somebody waits for the command.

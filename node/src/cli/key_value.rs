@@ -59,7 +59,7 @@ struct Clear {
     space: String,
 }
 
-/// What is in a space.
+/// Values and bytes in a space.
 #[derive(Default)]
 struct Usage {
     values: u64,

@@ -136,7 +136,7 @@ struct Selection {
     json: bool,
 }
 
-/// What is done with the refs.
+/// Action on the selected refs.
 enum Action {
     List,
     Show,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::status::{RetentionPlan, evicted_text, usage_text};
 
-/// What is printed while there are no rules.
+/// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../../deploy/config/retention.toml");
 
 /// Show, try out or change the retention rules

@@ -63,7 +63,7 @@ pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
 
 /// A value for one key that counts more than the file.
 pub(super) struct Override {
-    /// Where it was given, for faults.
+    /// Option or variable that gave it, for faults.
     place: String,
     /// `section.key=value`.
     text: String,

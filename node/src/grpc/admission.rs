@@ -33,7 +33,7 @@ const LIST_METHODS: [&str; 6] = [
     "GetActionResult",
 ];
 
-/// How many times such a request counts: an empty entry takes two bytes on the wire and up to 48
+/// Weight of such a request in the budget: an empty entry takes two bytes on the wire and up to 48
 /// in memory, of which the budget expects 16.
 const LIST_WEIGHT: u64 = 4;
 

@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use super::whole;
 use crate::{listen::caller::Connection, service::refs::unix_seconds};
 
-/// What the store of a node holds.
+/// Blobs, bytes and capacity of a node's store.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Usage {
     pub blobs: u64,

@@ -9,7 +9,7 @@ use weir_cluster::BlobHash;
 use super::refusal::Refusal;
 use crate::access::SPACES;
 
-/// What a path names.
+/// Resource that a path names.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Target<'a> {
     /// `/`

@@ -128,7 +128,7 @@ impl HttpCache {
     }
 }
 
-/// What the cluster cannot answer is a miss.
+/// Turns a failure of the cluster into a miss.
 fn miss(refusal: Refusal) -> Refusal {
     match refusal.is_of_cluster() {
         true => refusal.with_status(StatusCode::NOT_FOUND),

@@ -9,10 +9,10 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::whole;
 
-/// What a path means, and the rest of ASCII that is no plain text in XML. Paths come encoded.
+/// Characters that are no plain text in XML. Paths come encoded.
 const XML: &AsciiSet = &CONTROLS.add(b'&').add(b'<').add(b'>').add(b'"').add(b'\'');
 
-/// What is at a path.
+/// Kind of the resource at a path.
 pub(super) enum Resource {
     Folder,
     File { size: u64, written_at: SystemTime },

@@ -28,7 +28,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// Longer than a node waits for a leader, and tries to reach the new node.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-/// What a new node learns of its cluster.
+/// The cluster's answer to a node that has joined.
 pub(crate) struct Joined {
     pub(crate) cluster: ClusterId,
     pub(crate) ca: ClusterCa,

@@ -53,7 +53,7 @@ impl Connection {
         Ok(self.within(InstanceScope::new(instance)?))
     }
 
-    /// What the rules say of the sender in an instance.
+    /// Verdict of the rules on the sender in an instance.
     pub(crate) fn verdict(&self, instance: &str) -> Result<Verdict, Denied> {
         let access = self.access.as_ref().ok_or(Denied::NoRules)?;
         let rules = &access.rules;

@@ -84,7 +84,7 @@ impl Target {
     }
 }
 
-/// What a walk does with a directory that is absent.
+/// Treatment of an absent directory in a walk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Absent {
     /// It is a leaf.

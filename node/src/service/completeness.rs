@@ -49,7 +49,7 @@ pub(crate) struct CompletenessChecker {
     settings: ClusterSettings,
     limits: Arc<Limits>,
     trust: Duration,
-    // A std mutex: held for map operations only, never across an await.
+    // A blocking mutex: held for map operations only, never across an await.
     remembered: Mutex<CompleteRevisions>,
 }
 

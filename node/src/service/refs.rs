@@ -54,7 +54,7 @@ impl RefNames<'_> {
     }
 }
 
-/// What a client accepts.
+/// Conditions of a client's fetch.
 #[derive(Clone, Copy)]
 struct Asked<'a> {
     keys: &'a [RefKey],

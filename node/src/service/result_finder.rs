@@ -30,7 +30,7 @@ pub(crate) struct ResultFinder {
     pub(crate) settings: ClusterSettings,
 }
 
-/// What there is of the result of an action.
+/// Outcome of the search for the result of an action.
 #[derive(Debug)]
 pub(crate) enum Finding {
     /// With the result, encoded as it was stored.

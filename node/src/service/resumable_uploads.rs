@@ -18,7 +18,7 @@ pub(crate) struct ResumableUploads {
     keep_for: Duration,
     max_uploads: usize,
     max_bytes: u64,
-    // A std mutex: held for map operations only; uploads are dropped outside.
+    // A blocking mutex: held for map operations only; uploads are dropped outside.
     table: Mutex<Table>,
 }
 

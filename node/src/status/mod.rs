@@ -78,7 +78,7 @@ pub struct ClusterStatus {
     /// go on.
     #[serde(default)]
     pub safe_to_stop: Vec<String>,
-    /// What the last retention pass has counted.
+    /// Figures of the last retention pass.
     #[serde(default)]
     pub retention: RetentionUsage,
     /// Traffic of the clients of all nodes.

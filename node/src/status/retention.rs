@@ -43,7 +43,7 @@ impl RetentionPlan {
     }
 }
 
-/// What the nodes have evicted in the last day, in a sentence.
+/// Evictions of all nodes in the last day, in a sentence.
 #[must_use]
 pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     let bytes: u64 = nodes.iter().map(|node| node.usage.evicted_bytes_day).sum();
@@ -77,7 +77,7 @@ pub fn kept_text(usage: &Usage) -> String {
     rows.join(", ")
 }
 
-/// What a survey has counted, as tables.
+/// Figures of a survey, as tables.
 #[must_use]
 pub fn usage_text(usage: &Usage) -> String {
     let rows = |rows: &[UsageRow]| {

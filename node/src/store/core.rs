@@ -36,7 +36,7 @@ pub(super) struct Core {
     pub(super) quarantine: Quarantine,
     pub(super) horizon: Horizon,
     pub(super) shares: Shares,
-    /// What retention keeps, for people. A blocking mutex: held to copy it.
+    /// Summary of what retention keeps, for people. A blocking mutex: held to copy it.
     pub(super) kept: Mutex<String>,
     pub(super) scrub: Scrub,
     /// Remembers which action results were evicted.

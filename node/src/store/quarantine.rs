@@ -52,7 +52,7 @@ impl fmt::Display for Defect {
 /// List of the replicas found damaged since the start.
 #[derive(Default)]
 pub(super) struct Quarantine {
-    // A std mutex: held for list operations only, never across an await.
+    // A blocking mutex: held for list operations only, never across an await.
     held: Mutex<VecDeque<Digest>>,
     total: AtomicU64,
     noted: Arc<Notify>,

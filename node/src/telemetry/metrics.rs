@@ -154,7 +154,7 @@ fn labels(name: RequestName, code: &'static str) -> RequestLabels {
     }
 }
 
-/// What is looked up.
+/// The cache that a lookup is in.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Cache {
     Refs,

@@ -66,7 +66,7 @@ pub(crate) fn is_record(file: &Path) -> bool {
     file.ends_with(ISSUED)
 }
 
-/// What a certificate is for. It is refused for anything else.
+/// Purpose of a certificate. It is refused for anything else.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     Server,

@@ -12,11 +12,11 @@ pub struct TlsConfig {
     /// This node's certificate, followed by those of intermediate CAs. The private key may
     /// be in the same file.
     pub certificate: Option<PathBuf>,
-    /// Where there is no CA: names and IP addresses in the clients' URLs. The node issues
-    /// itself a certificate for them by the cluster's own CA, which clients have to trust
-    /// (`weir client-config --print-ca`). It is good for ever, and also for the name in
-    /// `advertise.client`, for the machine's own name and for `localhost`. With
-    /// `certificate` they mean nothing.
+    /// Names and IP addresses in the clients' URLs, where there is no CA. The node issues itself a
+    /// certificate for them by the cluster's own CA, which clients have to trust (`weir
+    /// client-config --print-ca`). It is good for ever, and also for the name in
+    /// `advertise.client`, for the machine's own name and for `localhost`. With `certificate` they
+    /// mean nothing.
     pub names: Vec<String>,
     /// The private key, if it has a file of its own.
     pub key: Option<PathBuf>,

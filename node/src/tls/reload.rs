@@ -20,7 +20,7 @@ type Read = Result<Option<PemFiles>, TlsError>;
 
 /// Memory of the files from look to look.
 struct Watch {
-    /// What was loaded or refused last.
+    /// The files that were loaded or refused last.
     decided: Read,
     last: Read,
 }

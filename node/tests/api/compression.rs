@@ -298,7 +298,7 @@ async fn batches_have_compressed_blobs_among_others() {
     }
 }
 
-/// What a batch becomes counts, not what it is sent as.
+/// The decompressed size of a batch counts, not that on the wire.
 #[tokio::test]
 async fn a_batch_that_grows_over_the_limit_is_refused() {
     let server = server().await;
@@ -328,7 +328,7 @@ async fn a_batch_that_grows_over_the_limit_is_refused() {
     );
 }
 
-/// What clients ask for by name they get. What they may only accept, they get uncompressed.
+/// Clients get compressed bytes if they ask for them by name, and not if they only accept them.
 #[tokio::test]
 async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
     for is_on in [false, true] {

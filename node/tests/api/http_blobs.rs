@@ -213,7 +213,7 @@ async fn what_cannot_be_stored_is_refused_with_the_reason() {
     assert_eq!(put(bytes).await.status(), 200);
 }
 
-/// What is sent after an answer would destroy it, since HTTP/1.1 ends the connection.
+/// Bytes that are sent after an answer would destroy it, since HTTP/1.1 ends the connection.
 #[tokio::test]
 async fn a_client_that_asks_first_sends_nothing_in_vain() {
     let server = Server::start().await;

@@ -71,7 +71,7 @@ impl Cluster {
     }
 }
 
-/// What a key may have. None is a removed value.
+/// Values that a key may have. None is a removed value.
 #[derive(Default)]
 struct Expected {
     written: Option<u64>,

@@ -377,7 +377,7 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
     assert_eq!(refused.kind(), io::ErrorKind::Unsupported, "{refused}");
 }
 
-/// What a later version adds is never overlooked.
+/// Additions of a later version are never overlooked.
 #[test]
 fn fields_commands_and_keyspaces_of_a_later_version_are_refused() {
     let row = encode(&Ref::new(value(), 3));

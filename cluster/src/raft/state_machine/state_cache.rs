@@ -140,7 +140,7 @@ pub(crate) struct AgreedState {
     pub(crate) state: ClusterState,
 }
 
-/// What can be read of [`AgreedState`] in any cluster version.
+/// The part of [`AgreedState`] that can be read in any cluster version.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AnyState {
     state: Versioned,

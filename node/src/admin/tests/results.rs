@@ -157,7 +157,7 @@ async fn removed_results_stay_away_though_a_node_still_has_them() {
     assert_eq!(found(&cluster, wrong).await.len(), 1);
 }
 
-/// What clients have removed is not among them.
+/// Values that clients have removed are not listed.
 #[tokio::test]
 async fn values_of_keys_are_listed_with_their_size() {
     let cluster = Cluster::of(3, 3, 2);

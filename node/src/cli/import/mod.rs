@@ -71,7 +71,7 @@ pub(super) struct Import {
     client: ClientArgs,
 }
 
-/// What was done with blobs.
+/// Totals of the imported blobs.
 #[derive(Clone, Copy, Default)]
 struct Sum {
     blobs: u64,
@@ -186,7 +186,7 @@ impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
     }
 }
 
-/// What came of an upload; none if the file has gone meanwhile.
+/// Outcome of an upload; none if the file has gone meanwhile.
 type Outcome = Option<Result<(), Status>>;
 
 struct Uploader {

@@ -41,8 +41,7 @@ pub(crate) struct MemoryBudget {
     whole: Arc<Semaphore>,
     guests: Arc<Semaphore>,
     terms: Terms,
-    /// What each caller may still take, as a guest or not. A blocking mutex: held to find or add
-    /// an entry.
+    /// Limit of each caller, as a guest or not. A blocking mutex: held to find or add an entry.
     callers: Mutex<HashMap<(Holder, bool), Weak<Semaphore>>>,
 }
 

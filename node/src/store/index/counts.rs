@@ -29,7 +29,7 @@ pub(crate) struct Counts {
     bytes: AtomicU64,
     slot_blobs: Box<[AtomicU32]>,
     slot_sums: Box<[AtomicU64]>,
-    /// Segments that small blobs are in. A std mutex: held for one operation on
+    /// Segments that small blobs are in. A blocking mutex: held for one operation on
     /// the map.
     live: Mutex<HashMap<u32, Live>>,
     /// Bytes of isolated instances, by namespace. A blocking mutex: held for one operation on

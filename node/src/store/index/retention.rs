@@ -52,7 +52,7 @@ pub(crate) struct Moment {
     pub(crate) pass: u32,
 }
 
-/// What of a lease or mark is not on disk yet; zero for nothing.
+/// Part of a lease or mark that is not on disk yet; zero for nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Unsaved {
     pub(crate) lease_end: u32,

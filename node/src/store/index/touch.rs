@@ -42,7 +42,7 @@ impl Touch {
         self != Self::Absent
     }
 
-    /// What has to be written to disk.
+    /// The renewal that has to be written to disk, if any.
     pub(crate) fn renewal(self) -> Option<Renewal> {
         match self {
             Self::Absent | Self::Present => None,
@@ -126,7 +126,7 @@ impl Index {
         }
     }
 
-    /// What retention is judged by at that time.
+    /// Store time and retention pass by which blobs are judged at that time.
     pub(crate) fn moment(&self, now: u32) -> Moment {
         let pass = self.pass.load(Relaxed);
         Moment { now, pass }

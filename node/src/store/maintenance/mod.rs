@@ -33,7 +33,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// Requests to the maintenance thread.
 #[derive(Default)]
 pub(super) struct Maintenance {
-    // A std mutex: held to leave and take requests, never across an await.
+    // A blocking mutex: held to leave and take requests, never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
 }

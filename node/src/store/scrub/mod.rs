@@ -38,7 +38,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// Requests to the scrub thread, and its progress.
 pub(super) struct Scrub {
-    // A std mutex: held to leave and take requests, never across an await.
+    // A blocking mutex: held to leave and take requests, never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
     progress: watch::Sender<ScrubReport>,

@@ -51,7 +51,7 @@ pub(crate) fn run(core: Arc<Core>) {
 struct Appender {
     core: Arc<Core>,
     active: Option<Arc<Segment>>,
-    /// Where the zeros end that were written ahead in the active segment.
+    /// End of the zeros that were written ahead in the active segment.
     zeroed: u64,
     /// Table of contents of the active segment.
     contents: Contents,

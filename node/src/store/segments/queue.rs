@@ -40,7 +40,7 @@ pub(crate) enum Job {
 
 /// Queue of the appender.
 pub(crate) struct Queue {
-    // A std mutex: held to push and to take, never across an await.
+    // A blocking mutex: held to push and to take, never across an await.
     waiting: Mutex<Waiting>,
     arrived: Condvar,
     permits: Arc<Semaphore>,

@@ -128,7 +128,7 @@ async fn a_newer_checkpoint_or_journal_of_leases_is_refused_and_stays() {
     }
 }
 
-/// What a checkpoint lists is not read from the segments again, and a table that is not
+/// Blobs that a checkpoint lists are not read from the segments again, and a table that is not
 /// known would be cut off for a write that never ended.
 #[tokio::test]
 async fn unknown_keyspaces_in_tables_and_names_are_refused() {
