@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -155,7 +155,7 @@ async fn carry(mut client: TcpStream, serving: Serving, turn: usize) {
 
 impl Serving {
     fn set(&self, url: &str, is_serving: bool) {
-        let mut serving = self.lock();
+        let mut serving = self.0.lock();
         if is_serving {
             serving.entry(url.to_owned()).or_default();
         } else {
@@ -166,7 +166,7 @@ impl Serving {
 
     /// The serving nodes, beginning with another one each turn.
     fn in_turn(&self, turn: usize) -> Vec<(SocketAddr, watch::Receiver<()>)> {
-        let serving = self.lock();
+        let serving = self.0.lock();
         let mut all: Vec<_> = serving
             .iter()
             .filter_map(|(url, sender)| Some((address(url).ok()?, sender.subscribe())))
@@ -176,10 +176,6 @@ impl Serving {
             all.rotate_left(first);
         }
         all
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<()>>> {
-        self.0.lock()
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 /// Interval at which a waiting client checks if it should give up.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,14 +49,14 @@ impl Gate {
 
     /// Lets clients use a node.
     pub fn open(&self, url: &str) {
-        self.lock().entry(url.to_owned()).or_default().is_open = true;
+        self.nodes.lock().entry(url.to_owned()).or_default().is_open = true;
         self.changed.notify_all();
     }
 
     /// Closes a node to clients, and waits until those that use it are done.
     pub fn close(&self, url: &str, limit: Duration) -> Result<()> {
         let end = Instant::now() + limit;
-        let mut nodes = self.lock();
+        let mut nodes = self.nodes.lock();
         if let Some(entry) = nodes.get_mut(url) {
             entry.is_open = false;
         }
@@ -72,7 +72,7 @@ impl Gate {
 
     /// The nodes that are open.
     pub fn urls(&self) -> Vec<String> {
-        let nodes = self.lock();
+        let nodes = self.nodes.lock();
         let open = nodes.iter().filter(|(_, entry)| entry.is_open);
         open.map(|(url, _)| url.clone()).collect()
     }
@@ -80,7 +80,7 @@ impl Gate {
     /// Waits for permission to use one of the open nodes, in turn. `None` once `ended`
     /// says so.
     pub fn enter(self: &Arc<Gate>, turn: usize, ended: impl Fn() -> bool) -> Option<Pass> {
-        let mut nodes = self.lock();
+        let mut nodes = self.nodes.lock();
         loop {
             if ended() {
                 return None;
@@ -98,16 +98,11 @@ impl Gate {
             self.changed.wait_for(&mut nodes, LOOK_INTERVAL);
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        // Whole after a panic elsewhere: each change is one assignment.
-        self.nodes.lock()
-    }
 }
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        if let Some(entry) = self.gate.lock().get_mut(&self.url) {
+        if let Some(entry) = self.gate.nodes.lock().get_mut(&self.url) {
             entry.users = entry.users.saturating_sub(1);
         }
         self.gate.changed.notify_all();

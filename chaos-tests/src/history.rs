@@ -17,7 +17,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// Value of an absent key.
@@ -169,13 +169,13 @@ pub struct Recorder(Arc<Mutex<Vec<Operation>>>);
 
 impl Recorder {
     pub fn record(&self, operation: Operation) {
-        self.lock().push(operation);
+        self.0.lock().push(operation);
     }
 
     /// Number of operations by now.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().len()
+        self.0.lock().len()
     }
 
     #[must_use]
@@ -186,12 +186,7 @@ impl Recorder {
     /// All operations so far.
     #[must_use]
     pub fn snapshot(&self) -> Vec<Operation> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Operation>> {
-        // The list is whole after a panic elsewhere: it only grows by `push`.
-        self.0.lock()
+        self.0.lock().clone()
     }
 }
 

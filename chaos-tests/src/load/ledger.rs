@@ -7,7 +7,7 @@
 use std::{collections::HashSet, fs::File, io::Write, path::Path, sync::Arc};
 
 use anyhow::{Context, Result};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::content::Digest;
 
@@ -58,13 +58,13 @@ impl Ledger {
             .open(path)
             .with_context(|| format!("cannot write {}", path.display()))?;
         let ledger = Ledger::default();
-        ledger.lock().file = Some(file);
+        ledger.0.lock().file = Some(file);
         Ok(ledger)
     }
 
     /// Enters a blob, once.
     pub fn blob(&self, at: u64, node: u16, name: Digest) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if inner.blobs.insert(name) {
             let what = Acknowledged::Blob(name);
             inner.enter(Entry { at, node, what });
@@ -73,13 +73,13 @@ impl Ledger {
 
     /// Enters a push of a ref.
     pub fn push(&self, entry: Entry) {
-        self.lock().enter(entry);
+        self.0.lock().enter(entry);
     }
 
     /// Number of entries by now.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().entries.len()
+        self.0.lock().entries.len()
     }
 
     #[must_use]
@@ -90,20 +90,20 @@ impl Ledger {
     /// The first entries, up to a length that was taken earlier.
     #[must_use]
     pub fn first(&self, length: usize) -> Vec<Entry> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         inner.entries[..length.min(inner.entries.len())].to_vec()
     }
 
     /// All entries by now.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
-        self.lock().entries.clone()
+        self.0.lock().entries.clone()
     }
 
     /// Number of acknowledged pushes of refs by now.
     #[must_use]
     pub fn refs(&self) -> usize {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let is_ref = |entry: &&Entry| matches!(entry.what, Acknowledged::Ref { .. });
         inner.entries.iter().filter(is_ref).count()
     }
@@ -111,7 +111,7 @@ impl Ledger {
     /// A blob, chosen by any number; `None` if there is none yet.
     #[must_use]
     pub fn some_blob(&self, number: u64) -> Option<Digest> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let count = inner.entries.len();
         let from = number.checked_rem(count as u64)? as usize;
         let entries = inner.entries[from..].iter().chain(&inner.entries[..from]);
@@ -121,11 +121,6 @@ impl Ledger {
                 Acknowledged::Ref { .. } => None,
             })
             .next()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Whole after a panic elsewhere: entries are only added.
-        self.0.lock()
     }
 }
 

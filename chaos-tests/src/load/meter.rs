@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tonic::Code;
 
 /// Over all nodes together.
@@ -146,7 +146,7 @@ pub struct Report(pub BTreeMap<(Rpc, u16), Row>);
 impl Meter {
     /// Notes one call.
     pub fn add(&self, rpc: Rpc, node: u16, start: u64, end: u64, code: Code) {
-        let mut rows = self.lock();
+        let mut rows = self.0.lock();
         for node in [node, ANY_NODE] {
             rows.entry((rpc, node)).or_default().add(start, end, code);
         }
@@ -155,13 +155,8 @@ impl Meter {
     /// All counts so far.
     #[must_use]
     pub fn report(&self) -> Report {
-        let rows = self.lock();
+        let rows = self.0.lock();
         Report(rows.iter().map(|(at, row)| (*at, row.closed())).collect())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Rpc, u16), Row>> {
-        // Rows are only counters: none is left half changed by a panic.
-        self.0.lock()
     }
 }
 

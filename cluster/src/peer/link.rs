@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
@@ -116,7 +116,7 @@ impl Link {
         let dialled = timeout(CONNECT_DEADLINE, dial(self.address.clone())).await;
         let cause = match dialled {
             Ok(Ok(channel)) => {
-                *self.lock() = Refusal::default();
+                *self.refusal.lock() = Refusal::default();
                 let opened = Connection {
                     channel,
                     place,
@@ -156,7 +156,7 @@ impl Link {
     }
 
     fn fail_fast(&self) -> Result<(), Error> {
-        let refusal = self.lock();
+        let refusal = self.refusal.lock();
         match refusal.until {
             Some(until) if Instant::now() < until => Err(self.unreachable(refusal.cause.clone())),
             _ => Ok(()),
@@ -164,7 +164,7 @@ impl Link {
     }
 
     fn refused(&self, cause: &str) {
-        let mut refusal = self.lock();
+        let mut refusal = self.refusal.lock();
         let growth = 1 << refusal.times.min(8);
         let most = (BACKOFF_LEAST * growth).min(BACKOFF_MOST);
         // Jitter, so that the nodes of a cluster do not all return at once.
@@ -179,9 +179,5 @@ impl Link {
             node: self.node,
             cause,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Refusal> {
-        self.refusal.lock()
     }
 }

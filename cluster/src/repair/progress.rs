@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::peer::RepairReport;
@@ -39,7 +39,7 @@ struct Inner {
 
 impl Progress {
     pub(super) fn report(&self) -> RepairReport {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let now = Instant::now();
         inner.forget(now);
         let age = inner.last_round_began.map_or(Duration::ZERO, |at| now - at);
@@ -51,19 +51,19 @@ impl Progress {
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut RepairReport)) {
-        change(&mut self.lock().report);
+        change(&mut self.inner.lock().report);
     }
 
     /// Records the end of a round that began then, and its result in the same step.
     pub(super) fn round_ended(&self, began: Instant, change: impl FnOnce(&mut RepairReport)) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.last_round_began = Some(began);
         change(&mut inner.report);
     }
 
     /// Records that fetches run from now on, or still, with this limit.
     pub(super) fn fetching_started(&self, limit: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.fetching.is_none() {
             inner.recent.clear();
         }
@@ -73,12 +73,12 @@ impl Progress {
 
     /// Records that nothing is fetched until the next round.
     pub(super) fn fetching_stopped(&self) {
-        self.lock().fetching = None;
+        self.inner.lock().fetching = None;
     }
 
     /// Sets the numbers of lacking and of surplus blobs.
     pub(super) fn set_backlog(&self, lacking: u64, surplus: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let (blobs, bytes) = inner.observed;
         let mean = bytes / blobs.max(1);
         let report = &mut inner.report;
@@ -88,7 +88,7 @@ impl Progress {
 
     /// Records the sizes of blobs that were listed.
     pub(super) fn observe_sizes(&self, sizes: impl Iterator<Item = u64>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         for size in sizes {
             inner.observed.0 += 1;
             inner.observed.1 = inner.observed.1.saturating_add(size);
@@ -97,7 +97,7 @@ impl Progress {
 
     pub(super) fn fetched(&self, blobs: u64, bytes: u64) {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.forget(now);
         match inner.recent.back_mut() {
             Some((at, sum)) if now - *at < STEP => *sum += bytes,
@@ -115,10 +115,6 @@ impl Progress {
             report.surplus_blobs = report.surplus_blobs.saturating_sub(blobs);
             report.surplus_bytes = report.surplus_bytes.saturating_sub(bytes);
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::read_order::Distance;
@@ -37,7 +37,7 @@ struct PeerLatency {
 impl Latencies {
     /// Records the time that a peer took for its first byte.
     pub(super) fn observe(&self, node: NodeId, took: Duration) {
-        let mut nodes = self.lock();
+        let mut nodes = self.nodes.lock();
         if nodes.len() >= NODES_LIMIT && !nodes.contains_key(&node) {
             nodes.clear();
         }
@@ -52,18 +52,18 @@ impl Latencies {
 
     /// Records that a peer failed a call for a reason of its own.
     pub(super) fn failed(&self, node: NodeId) {
-        self.lock().entry(node).or_default().failed_at = Some(Instant::now());
+        self.nodes.lock().entry(node).or_default().failed_at = Some(Instant::now());
     }
 
     /// Smoothed latency of a peer; none before its first answer.
     pub(super) fn of(&self, node: NodeId) -> Option<Duration> {
-        let smoothed = self.lock().get(&node)?.smoothed;
+        let smoothed = self.nodes.lock().get(&node)?.smoothed;
         (!smoothed.is_zero()).then_some(smoothed)
     }
 
     /// Distance of a node, to sort candidates for a read by.
     pub(super) fn distance(&self, view: &View, node: NodeId) -> Distance {
-        let peer = self.lock().get(&node).copied().unwrap_or_default();
+        let peer = self.nodes.lock().get(&node).copied().unwrap_or_default();
         Distance {
             remote: node != view.me(),
             recently_failed: peer
@@ -86,9 +86,5 @@ impl Latencies {
             return most;
         }
         (distance.latency * PATIENCE_FACTOR).clamp(PATIENCE_LEAST, most)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, PeerLatency>> {
-        self.nodes.lock()
     }
 }

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Shared;
@@ -49,12 +49,12 @@ struct PeerLiveness {
 impl Liveness {
     /// `true` if a node is known not to answer anything.
     pub(super) fn is_dead(&self, node: NodeId) -> bool {
-        self.lock().get(&node).is_some_and(|peer| peer.dead)
+        self.nodes.lock().get(&node).is_some_and(|peer| peer.dead)
     }
 
     /// Records an answer of a node, whatever it said.
     fn answered(&self, node: NodeId) {
-        let mut nodes = self.lock();
+        let mut nodes = self.nodes.lock();
         if nodes.len() >= NODE_LIMIT && !nodes.contains_key(&node) {
             // Nodes that left; the others are learned again.
             nodes.clear();
@@ -66,16 +66,12 @@ impl Liveness {
 
     /// Marks a node as dead; `false` if it was already.
     fn mark_dead(&self, node: NodeId) -> bool {
-        let mut nodes = self.lock();
+        let mut nodes = self.nodes.lock();
         !std::mem::replace(&mut nodes.entry(node).or_default().dead, true)
     }
 
     fn peer(&self, node: NodeId) -> PeerLiveness {
-        self.lock().entry(node).or_default().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, PeerLiveness>> {
-        self.nodes.lock()
+        self.nodes.lock().entry(node).or_default().clone()
     }
 }
 

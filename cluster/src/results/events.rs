@@ -18,7 +18,7 @@ pub struct ResultEvents {
     latest: Arc<Mutex<VecDeque<(ActionKey, ResultEvent)>>>,
 }
 
-/// Event in the life of a result.
+/// Eviction of a result, or refusal to store it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResultEvent {
     /// Unix second.

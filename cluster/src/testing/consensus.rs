@@ -13,7 +13,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -120,7 +120,7 @@ impl MemoryConsensus {
     }
 
     fn apply(&self, command: Command) -> Result<Response, Error> {
-        let mut applied = self.lock();
+        let mut applied = self.applied.lock();
         let Applied {
             state,
             rows,
@@ -151,11 +151,6 @@ impl MemoryConsensus {
             causes: vec![(self.node, "its quorum was taken away".into())],
         }))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Applied> {
-        // `apply` leaves the state whole at every point where it could panic.
-        self.applied.lock()
-    }
 }
 
 #[async_trait]
@@ -172,7 +167,7 @@ impl Consensus for MemoryConsensus {
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
-        Ok(self.lock().rows.get(key).cloned())
+        Ok(self.applied.lock().rows.get(key).cloned())
     }
 
     async fn applied_refs(
@@ -181,7 +176,7 @@ impl Consensus for MemoryConsensus {
         most: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let applied = self.lock();
+        let applied = self.applied.lock();
         let page = applied.rows.range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
         Ok(page.take(most).collect())
@@ -193,7 +188,7 @@ impl Consensus for MemoryConsensus {
 
     fn roles(&self) -> Roles {
         let quorum = self.quorum.load(Ordering::SeqCst);
-        let applied = self.lock();
+        let applied = self.applied.lock();
         let others = applied.state.members.keys().copied();
         let mut learners: Vec<_> = others.filter(|id| *id != self.node).collect();
         let mut voters = vec![self.node];

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::MemoryStore;
@@ -137,54 +137,60 @@ impl FaultyPeers {
 
     /// Replaces a node's faults; streams under way have them from now on.
     pub fn set(&self, node: NodeId, faults: Faults) {
-        self.lock().faults.insert(node, faults);
+        self.state.lock().faults.insert(node, faults);
     }
 
     /// Gives a node a view of its own.
     pub fn set_view(&self, node: NodeId, view: watch::Receiver<Arc<View>>) {
-        self.lock().views.insert(node, view);
+        self.state.lock().views.insert(node, view);
     }
 
     /// Sets the channel on which a node's repair learns what others hold for it.
     pub fn set_offers(&self, node: NodeId, offers: mpsc::Sender<Offered>) {
-        self.lock().offers.insert(node, offers);
+        self.state.lock().offers.insert(node, offers);
     }
 
     /// Heals every node.
     pub fn heal(&self) {
-        self.lock().faults.clear();
+        self.state.lock().faults.clear();
     }
 
     /// Number of calls of a verb to a node since the start or the last
     /// [`Self::reset_calls`].
     #[must_use]
     pub fn calls(&self, node: NodeId, verb: Verb) -> u64 {
-        self.lock().calls.get(&(node, verb)).copied().unwrap_or(0)
+        self.state
+            .lock()
+            .calls
+            .get(&(node, verb))
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Bytes of summaries, lists and offers between nodes, as encoded, since the
     /// start or the last [`Self::reset_calls`].
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
-        self.lock().repair_bytes
+        self.state.lock().repair_bytes
     }
 
     pub fn reset_calls(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.calls.clear();
         state.repair_bytes = 0;
     }
 
     fn count_bytes(&self, question: usize, answer: usize) {
-        self.lock().repair_bytes += (question + answer) as u64;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.state.lock().repair_bytes += (question + answer) as u64;
     }
 
     fn faults(&self, node: NodeId) -> Faults {
-        self.lock().faults.get(&node).copied().unwrap_or_default()
+        self.state
+            .lock()
+            .faults
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Counts a call, applies the faults, and returns the node's store.
@@ -194,13 +200,13 @@ impl FaultyPeers {
         verb: Verb,
         epoch: Epoch,
     ) -> Result<EpochFenced<dyn Inventory>, Error> {
-        *self.lock().calls.entry((node, verb)).or_default() += 1;
+        *self.state.lock().calls.entry((node, verb)).or_default() += 1;
         let busy = match verb {
             Verb::Report => Duration::ZERO,
             _ => self.faults(node).busy,
         };
         self.suffer(node, verb, busy).await?;
-        let view = self.lock().views.get(&node).cloned();
+        let view = self.state.lock().views.get(&node).cloned();
         match (self.stores.get(&node), view) {
             (Some(store), Some(view)) => Ok(EpochFenced::new(node, store, &view, epoch)),
             _ => Err(unreachable_node(node, "unknown")),
@@ -395,7 +401,7 @@ impl Peers for FaultyPeers {
         let store = self.call(to, Verb::Offer, epoch).await?;
         let verdicts = store.judge(blobs).await?;
         self.count_bytes(held_bytes(blobs), blobs.len());
-        if let Some(offers) = self.lock().offers.get(&to) {
+        if let Some(offers) = self.state.lock().offers.get(&to) {
             let wanted = blobs.iter().zip(&verdicts);
             for (blob, _) in wanted.filter(|(_, verdict)| **verdict == OfferVerdict::Wants) {
                 let _ = offers.try_send(Offered { from, blob: *blob });

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::stream;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{
     BlobHash, Digest, Error, Keyspace, Slot,
@@ -78,22 +78,22 @@ impl MemoryStore {
     /// Digests of all blobs, ascending.
     #[must_use]
     pub fn digests(&self) -> Vec<Digest> {
-        self.lock().blobs.keys().copied().collect()
+        self.content.lock().blobs.keys().copied().collect()
     }
 
     #[must_use]
     pub fn contains(&self, digest: Digest) -> bool {
-        self.lock().blobs.contains_key(&digest)
+        self.content.lock().blobs.contains_key(&digest)
     }
 
     /// Forgets a blob; `true` if it was there.
     pub fn remove(&self, digest: Digest) -> bool {
-        self.lock().remove(digest)
+        self.content.lock().remove(digest)
     }
 
     /// Forgets everything, as a volume that was lost.
     pub fn clear(&self) {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         content.blobs.clear();
         content.bytes = 0;
         content.changes += 1;
@@ -103,7 +103,7 @@ impl MemoryStore {
     /// large inventories.
     #[cfg(test)]
     pub(crate) fn claim(&self, digests: impl IntoIterator<Item = Digest>) {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         let claimed = digests.into_iter().map(|digest| (digest, Bytes::new()));
         content.blobs.extend(claimed);
         content.changes += 1;
@@ -112,34 +112,36 @@ impl MemoryStore {
     /// Retention pass that keeps a blob; 0 for none.
     #[must_use]
     pub fn pass_of(&self, digest: Digest) -> u32 {
-        self.lock().passes.get(&digest).copied().unwrap_or(0)
+        self.content
+            .lock()
+            .passes
+            .get(&digest)
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Refuses blobs beyond so many bytes, as a store full of leased blobs does.
     pub fn set_limit(&self, bytes: Option<u64>) {
-        self.lock().limit_bytes = bytes;
+        self.content.lock().limit_bytes = bytes;
     }
 
     /// Declines blobs that were idle for longer than this, as a full store
     /// would.
     pub fn set_horizon(&self, seconds: u32) {
-        self.lock().horizon_seconds = Some(seconds);
+        self.content.lock().horizon_seconds = Some(seconds);
     }
 
     /// Sets the idle time that all blobs report.
     pub fn set_idle(&self, seconds: u32) {
-        self.lock().idle_seconds = seconds;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Content> {
-        self.content.lock()
+        self.content.lock().idle_seconds = seconds;
     }
 
     fn bytes(&self, digest: Digest) -> Result<Bytes, Error> {
         if digest.is_empty_blob() {
             return Ok(Bytes::new());
         }
-        self.lock()
+        self.content
+            .lock()
             .blobs
             .get(&digest)
             .cloned()
@@ -150,7 +152,7 @@ impl MemoryStore {
 #[async_trait]
 impl BlobStore for MemoryStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         if lease.pass > 0 {
             let kept = digests.iter().map(|digest| (*digest, lease.pass));
             content.passes.extend(kept);
@@ -167,7 +169,7 @@ impl BlobStore for MemoryStore {
         if blob.is_of_empty_blob() {
             return Ok(Some(0));
         }
-        let content = self.lock();
+        let content = self.content.lock();
         let found = content.blobs.keys().find(|it| BlobHash::from(**it) == blob);
         Ok(found.map(|digest| digest.size))
     }
@@ -186,10 +188,10 @@ impl BlobStore for MemoryStore {
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
-        if digest.is_empty_blob() || self.lock().blobs.contains_key(&digest) {
+        if digest.is_empty_blob() || self.content.lock().blobs.contains_key(&digest) {
             return Ok(Put::Present);
         }
-        self.lock().check_room(digest)?;
+        self.content.lock().check_room(digest)?;
         Ok(Put::Upload(Box::new(MemoryUpload {
             store: self.clone(),
             stage: Stage::new(digest),
@@ -198,7 +200,7 @@ impl BlobStore for MemoryStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-        let mut stored = self.lock();
+        let mut stored = self.content.lock();
         blobs
             .into_iter()
             .map(|blob| {
@@ -216,20 +218,20 @@ impl Inventory for MemoryStore {
     fn version(&self) -> Version {
         Version {
             opened: 1,
-            changes: self.lock().changes,
+            changes: self.content.lock().changes,
         }
     }
 
     fn summaries(&self) -> Summaries {
         let mut summaries = Summaries::empty(self.version());
-        for digest in self.lock().blobs.keys() {
+        for digest in self.content.lock().blobs.keys() {
             summaries.slots[digest.slot().index()].add(digest);
         }
         summaries
     }
 
     async fn list(&self, slots: &[Slot]) -> Result<Vec<Held>, Error> {
-        let content = self.lock();
+        let content = self.content.lock();
         let digests = content.blobs.keys();
         Ok(digests
             .filter(|digest| slots.contains(&digest.slot()))
@@ -243,7 +245,7 @@ impl Inventory for MemoryStore {
     }
 
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
-        let content = self.lock();
+        let content = self.content.lock();
         let is_here =
             |digest: &Digest| digest.is_empty_blob() || content.blobs.contains_key(digest);
         let idle = digests.iter();
@@ -252,7 +254,7 @@ impl Inventory for MemoryStore {
     }
 
     async fn hold(&self, blobs: &[Held]) -> Vec<bool> {
-        let content = self.lock();
+        let content = self.content.lock();
         blobs
             .iter()
             .map(|blob| blob.digest.is_empty_blob() || content.blobs.contains_key(&blob.digest))
@@ -260,7 +262,7 @@ impl Inventory for MemoryStore {
     }
 
     fn declines(&self, blob: &Held) -> bool {
-        let horizon = self.lock().horizon_seconds;
+        let horizon = self.content.lock().horizon_seconds;
         blob.lease_seconds == 0 && horizon.is_some_and(|seconds| blob.idle_seconds > seconds)
     }
 
@@ -286,7 +288,7 @@ impl Inventory for MemoryStore {
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
-        let content = self.lock();
+        let content = self.content.lock();
         let is_of = |digest: &Digest| digest.space == space && digest.hash.starts_with(&action.0);
         let records = content.blobs.iter().filter(|(digest, _)| is_of(digest));
         let newest = records.max_by_key(|(digest, _)| digest.hash);
@@ -294,7 +296,7 @@ impl Inventory for MemoryStore {
     }
 
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
-        let mut content = self.lock();
+        let mut content = self.content.lock();
         let dropped = blobs.iter().filter(|blob| content.remove(blob.digest));
         Ok(dropped.count() as u64)
     }
@@ -317,6 +319,7 @@ impl Upload for MemoryUpload {
     async fn commit(self: Box<Self>) -> Result<(), Error> {
         let staged = self.stage.finish()?;
         self.store
+            .content
             .lock()
             .insert(staged.digest(), self.bytes.freeze())
     }

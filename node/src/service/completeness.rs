@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_cluster::{
     Digest, Error as BlobError,
@@ -111,7 +111,9 @@ impl CompletenessChecker {
             }
             Err(error) => Err(error.into()),
             Ok(None) => {
-                self.lock().remember(found.revision, now, found.parts());
+                self.remembered
+                    .lock()
+                    .remember(found.revision, now, found.parts());
                 Ok(Completeness::Complete { leased_until })
             }
         }
@@ -176,12 +178,8 @@ impl CompletenessChecker {
 
     /// The keys of one push have the same revision, but may promise different parts.
     fn remembered(&self, found: &Ref) -> Option<Instant> {
-        let (leased, parts) = self.lock().get(found.revision)?;
+        let (leased, parts) = self.remembered.lock().get(found.revision)?;
         parts.contains(found.parts()).then_some(leased)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CompleteRevisions> {
-        self.remembered.lock()
     }
 }
 

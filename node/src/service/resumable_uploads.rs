@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 use weir_cluster::blob::Upload;
 
@@ -66,7 +66,7 @@ impl ResumableUploads {
             return;
         }
         let mut given_up = Vec::new();
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         given_up.extend(table.remove(&name));
         while table.uploads.len() >= self.max_uploads || table.bytes + offset > self.max_bytes {
             let oldest = table.uploads.iter().min_by_key(|(_, entry)| entry.number);
@@ -98,7 +98,7 @@ impl ResumableUploads {
 
     /// Takes an upload out to resume it, if exactly `offset` bytes were accepted.
     pub(crate) fn take(&self, name: &str, offset: u64) -> Option<Box<dyn Upload>> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.uploads.get(name)?.offset != offset {
             return None;
         }
@@ -107,20 +107,21 @@ impl ResumableUploads {
 
     /// Drops an upload, as its client begins anew.
     pub(crate) fn forget(&self, name: &str) {
-        let entry = self.lock().remove(name);
+        let entry = self.table.lock().remove(name);
         drop(entry);
     }
 
     /// Number of accepted bytes of an upload; 0 if it is not here.
     pub(crate) fn offset(&self, name: &str) -> u64 {
-        self.lock()
+        self.table
+            .lock()
             .uploads
             .get(name)
             .map_or(0, |entry| entry.offset)
     }
 
     fn expire(&self, name: &str, number: u64) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let same = |entry: &Entry| entry.number == number;
         let entry = match table.uploads.get(name) {
             Some(entry) if same(entry) => table.remove(name),
@@ -128,10 +129,6 @@ impl ResumableUploads {
         };
         drop(table);
         drop(entry);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
     }
 }
 
@@ -202,7 +199,7 @@ mod tests {
         assert_eq!(resumable.offset("d"), 95);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(resumable.offset("d"), 0);
-        assert_eq!(resumable.lock().bytes, 0);
+        assert_eq!(resumable.table.lock().bytes, 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weir_cluster::{Digest, Error, journal::disk::DiskFile};
 
@@ -67,7 +67,7 @@ impl Quarantine {
         }
         self.total.fetch_add(1, Relaxed);
         {
-            let mut held = self.lock();
+            let mut held = self.held.lock();
             if let Some(digest) = digest
                 && !held.contains(&digest)
             {
@@ -82,7 +82,7 @@ impl Quarantine {
 
     /// The digests that are remembered, oldest first.
     pub(super) fn digests(&self) -> Vec<Digest> {
-        self.lock().iter().copied().collect()
+        self.held.lock().iter().copied().collect()
     }
 
     /// Number of damages reported since the start.
@@ -93,10 +93,6 @@ impl Quarantine {
     /// Notified after each report.
     pub(super) fn notify(&self) -> Arc<Notify> {
         self.noted.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Digest>> {
-        self.held.lock()
     }
 }
 

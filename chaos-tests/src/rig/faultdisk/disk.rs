@@ -85,7 +85,7 @@ impl Disk {
 
     /// Bytes of it.
     pub fn size(&self) -> u64 {
-        self.lock().size
+        self.state.lock().size
     }
 
     /// Reads up to `length` bytes, fewer at the end.
@@ -120,7 +120,7 @@ impl Disk {
         let entered = self.enter(Access::Sync, 0, 0);
         let mut state = match entered {
             Err(error) => {
-                self.lock().cache.lose();
+                self.state.lock().cache.lose();
                 return Err(error);
             }
             Ok(state) => state,
@@ -132,7 +132,7 @@ impl Disk {
 
     /// Executes a command, and returns the status after it.
     pub fn obey(&self, order: &Order) -> io::Result<DiskStatus> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match order {
             Order::Cut { keep, seed } => {
                 state.is_dead = true;
@@ -167,11 +167,11 @@ impl Disk {
 
     /// Applies the rules to an access: waits, then fails it or lets it pass.
     fn enter(&self, access: Access, offset: u64, length: u64) -> io::Result<MutexGuard<'_, State>> {
-        let delay = self.lock().rules.delay(access);
+        let delay = self.state.lock().rules.delay(access);
         if !delay.is_zero() {
             thread::sleep(delay);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_dead || state.rules.refuse(access, offset, length) {
             return Err(Errno::IO.into());
         }
@@ -181,10 +181,6 @@ impl Disk {
     fn store(&self, writes: &[Write]) -> io::Result<()> {
         let mut all = writes.iter();
         all.try_for_each(|one| self.file.write_all_at(&one.bytes, one.offset))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

@@ -28,7 +28,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{Backing, Namespace, Volume, VolumeSpec};
 use crate::program;
@@ -74,7 +74,7 @@ impl FaultDisk {
             child,
             wires: Mutex::new((input, BufReader::new(output))),
         };
-        answer(&mut disk.lock().1).context("a disk does not start")?;
+        answer(&mut disk.wires.lock().1).context("a disk does not start")?;
         Ok(disk)
     }
 
@@ -85,16 +85,12 @@ impl FaultDisk {
 
     /// Sends a command to the disk, and waits until it is done.
     pub fn order(&self, order: &Order) -> Result<DiskStatus> {
-        let (input, output) = &mut *self.lock();
+        let (input, output) = &mut *self.wires.lock();
         let line = serde_json::to_string(order)?;
         writeln!(input, "{line}")
             .map_err(anyhow::Error::from)
             .and_then(|()| answer(output))
             .with_context(|| format!("a disk, ordered {line}"))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (ChildStdin, BufReader<ChildStdout>)> {
-        self.wires.lock()
     }
 }
 

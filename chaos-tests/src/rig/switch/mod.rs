@@ -23,7 +23,7 @@ use std::{
 };
 
 use anyhow::Result;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use serde_json::json;
 
@@ -84,7 +84,7 @@ impl Switch {
 
     /// Plugs in a wire; its namespace has the address that ends in `octet`.
     pub(super) fn plug(&self, tun: OwnedFd, octet: u8) -> usize {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let port = state.ports.len();
         state.ports.push(Arc::new(tun));
         state.routes.insert(octet, port);
@@ -95,7 +95,7 @@ impl Switch {
 
     /// Sends packets for an address to another port.
     pub(super) fn route(&self, octet: u8, port: usize) {
-        self.shared.lock().routes.insert(octet, port);
+        self.shared.state.lock().routes.insert(octet, port);
     }
 
     /// Puts rules on directions, on top of those that there are, and enters
@@ -110,7 +110,7 @@ impl Switch {
         for (pair, link) in &merged {
             written.entry(describe(link)).or_default().push(*pair);
         }
-        let id = self.shared.lock().rules.lay(merged);
+        let id = self.shared.state.lock().rules.lay(merged);
         let detail = json!({"rule": what, "layer": id, "links": written});
         self.events.enter("network", detail);
         Layer(id)
@@ -118,13 +118,13 @@ impl Switch {
 
     /// Takes rules away.
     pub fn lift(&self, layer: Layer) {
-        self.shared.lock().rules.lift(layer.0);
+        self.shared.state.lock().rules.lift(layer.0);
         self.events.enter("network", json!({"lifted": layer.0}));
     }
 
     /// Packet counts of a direction so far.
     pub fn counts(&self, pair: Pair) -> Counts {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         state
             .wires
             .get(&pair)
@@ -134,7 +134,7 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        self.shared.lock().is_closed = true;
+        self.shared.state.lock().is_closed = true;
         self.shared.wake();
         if let Some(engine) = self.engine.take() {
             // Its panic was printed; here is nobody to tell.
@@ -144,12 +144,6 @@ impl Drop for Switch {
 }
 
 impl Shared {
-    /// A panic elsewhere leaves the state whole: changes are single
-    /// assignments.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn wake(&self) {
         // Fails only when a wake is pending already.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
@@ -157,7 +151,7 @@ impl Shared {
 
     /// All ports, or `None` once the switch is closed.
     fn open_ports(&self) -> Option<Vec<Arc<OwnedFd>>> {
-        let state = self.lock();
+        let state = self.state.lock();
         (!state.is_closed).then(|| state.ports.clone())
     }
 
@@ -165,7 +159,7 @@ impl Shared {
     /// here.
     fn decide(&self, from: usize, packet: &[u8], now: Duration) -> Option<(usize, Arrival)> {
         let octet = destination(packet)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let state = &mut *state;
         let to = *state.routes.get(&octet)?;
         let link = state.rules.link((from, to));

@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, future::Future, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::Instrument;
 
@@ -76,7 +76,7 @@ impl InFlight {
         proposals: Vec<Proposal>,
         batch: &watch::Receiver<Option<ForwardAnswer>>,
     ) -> (Vec<AnswerHandle>, Vec<Proposal>) {
-        let mut tracked = self.lock();
+        let mut tracked = self.handles.lock();
         let (mut handles, mut new) = (Vec::with_capacity(proposals.len()), Vec::new());
         for proposal in proposals {
             if let Some(handle) = tracked.get(&proposal.request) {
@@ -97,14 +97,10 @@ impl InFlight {
     }
 
     fn leave(&self, requests: &[RequestId]) {
-        let mut tracked = self.lock();
+        let mut tracked = self.handles.lock();
         for request in requests {
             tracked.remove(request);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<RequestId, AnswerHandle>> {
-        self.handles.lock()
     }
 }
 
@@ -166,7 +162,7 @@ mod tests {
         answer.send(ForwardAnswer::Done(done)).unwrap();
         let expected = ForwardAnswer::Done(vec![applied(8), applied(9)]);
         assert_eq!(again.await, expected);
-        assert!(in_flight.lock().is_empty());
+        assert!(in_flight.handles.lock().is_empty());
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{Batch, Position, RequestBatch, RowStore, RowStores};
 use crate::{
@@ -63,10 +63,6 @@ impl MemoryRows {
             watcher: Arc::clone(&self.watcher),
         })
     }
-
-    fn lock(&self) -> MutexGuard<'_, Applied> {
-        self.content.lock()
-    }
 }
 
 impl RowStores for MemoryRows {
@@ -88,25 +84,25 @@ impl RowStores for MemoryRows {
 
 impl RefRows for MemoryRows {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
-        Ok(self.lock().refs.get(key).cloned())
+        Ok(self.content.lock().refs.get(key).cloned())
     }
 }
 
 impl RowStore for MemoryRows {
     fn position(&self) -> io::Result<Position> {
-        Ok(self.lock().position.clone())
+        Ok(self.content.lock().position.clone())
     }
 
     fn state(&self) -> io::Result<ClusterState> {
-        Ok(self.lock().state.clone())
+        Ok(self.content.lock().state.clone())
     }
 
     fn recent(&self) -> io::Result<Vec<RequestBatch>> {
-        Ok(self.lock().recent.values().cloned().collect())
+        Ok(self.content.lock().recent.values().cloned().collect())
     }
 
     fn write(&self, batch: &Batch, position: &Position) -> io::Result<()> {
-        let mut applied = self.lock();
+        let mut applied = self.content.lock();
         for (key, row) in &batch.refs {
             match row {
                 Some(row) => applied.refs.insert(key.clone(), row.clone()),
@@ -129,12 +125,12 @@ impl RowStore for MemoryRows {
     }
 
     fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
-        self.lock().refs.extend(refs);
+        self.content.lock().refs.extend(refs);
         Ok(())
     }
 
     fn finish(&self, head: &SnapshotHeader) -> io::Result<()> {
-        let mut applied = self.lock();
+        let mut applied = self.content.lock();
         let recent = head.recent.iter();
         applied.recent = recent.map(|batch| (batch.0, batch.clone())).collect();
         applied.state.clone_from(&head.state);
@@ -144,13 +140,13 @@ impl RowStore for MemoryRows {
 
     fn make_current(&self) -> io::Result<()> {
         *self.current.lock() = Arc::clone(&self.content);
-        (self.watcher)(&self.lock());
+        (self.watcher)(&self.content.lock());
         Ok(())
     }
 
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let applied = self.lock();
+        let applied = self.content.lock();
         let page = applied.refs.range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
         Ok(page.take(most).collect())

@@ -27,7 +27,7 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 pub use image::Keep;
 use image::{Image, Inode, Operation, parent};
@@ -110,19 +110,19 @@ impl SimDisk {
     /// Number of changes and syncs since the disk was made.
     #[must_use]
     pub fn operations(&self) -> usize {
-        self.lock().operations.len()
+        self.state.lock().operations.len()
     }
 
     /// Bytes read from files since the disk was made.
     #[must_use]
     pub fn bytes_read(&self) -> u64 {
-        self.lock().bytes_read
+        self.state.lock().bytes_read
     }
 
     /// The operations, one a line, to print when a test fails.
     #[must_use]
     pub fn describe_operations(&self) -> Vec<String> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.operations.iter().map(ToString::to_string).collect()
     }
 
@@ -131,7 +131,7 @@ impl SimDisk {
     /// has been counted, and no fault is planned.
     #[must_use]
     pub fn after_power_cut(&self, operations: usize, keep: Keep) -> Self {
-        let state = self.lock();
+        let state = self.state.lock();
         let done = &state.operations[..operations.min(state.operations.len())];
         Self::with_image(
             image::after_power_cut(&state.base, done, keep),
@@ -142,18 +142,18 @@ impl SimDisk {
     /// Makes the `nth` write from now (1 is the next) fail with an I/O error
     /// after part of it; an allocation or a change of length counts as one.
     pub fn fail_write(&self, nth: u64) {
-        self.lock().write_fails_in = Some(nth);
+        self.state.lock().write_fails_in = Some(nth);
     }
 
     /// Makes the `nth` sync from now, of a file or a folder, fail with an I/O error.
     pub fn fail_sync(&self, nth: u64) {
-        self.lock().sync_fails_in = Some(nth);
+        self.state.lock().sync_fails_in = Some(nth);
     }
 
     /// Makes reads of a file that go past `offset` fail with an I/O error, until
     /// it is called with [`u64::MAX`]. Not taken over by a power cut.
     pub fn fail_reads(&self, path: &Path, offset: u64) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let file = state.now.lookup(path)?;
         state.unreadable.insert(file, offset);
         Ok(())
@@ -162,37 +162,37 @@ impl SimDisk {
     /// Gives the disk room for so many bytes of files; what needs more fails
     /// with [`io::ErrorKind::StorageFull`].
     pub fn set_capacity(&self, bytes: u64) {
-        self.lock().capacity = bytes;
+        self.state.lock().capacity = bytes;
     }
 
     /// Lets there be so many files; more fail with [`io::ErrorKind::StorageFull`].
     pub fn set_files_max(&self, files: usize) {
-        self.lock().files_max = files;
+        self.state.lock().files_max = files;
     }
 
     /// Lets so many folders be opened, to be synced, from now on; more fail as in
     /// a process that may open no more files.
     pub fn set_handles(&self, handles: u64) {
-        self.lock().handles = handles;
+        self.state.lock().handles = handles;
     }
 
     /// Has every write fail for want of room, also where it was allocated, or lets
     /// them succeed again: a full disk on a file system that cannot reserve room.
     pub fn set_full(&self, full: bool) {
-        self.lock().full = full;
+        self.state.lock().full = full;
     }
 
     /// Refuses every change from now on, as a file system that found an error
     /// in itself does.
     pub fn make_read_only(&self) {
-        self.lock().read_only = true;
+        self.state.lock().read_only = true;
     }
 
     /// Flips bits of one byte of a file at rest, unseen by any sync. Bytes that
     /// were written since the disk was made are flipped for reads only; take the
     /// disk after a power cut to damage them for good.
     pub fn flip_bits(&self, path: &Path, offset: u64, bits: u8) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let file = state.now.lookup(path)?;
         let State { base, now, .. } = &mut *state;
         for image in [now, base] {
@@ -202,11 +202,6 @@ impl SimDisk {
             }
         }
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each operation leaves the state whole, whoever panicked.
-        self.state.lock()
     }
 }
 
@@ -303,13 +298,13 @@ fn count_down(left: &mut Option<u64>) -> io::Result<()> {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.lock().now.lookup(path)?;
+        let file = self.state.lock().now.lookup(path)?;
         let disk = self.clone();
         Ok(Arc::new(SimFile { disk, file }))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.need_writable()?;
         state.need_dir(parent(path))?;
         if state.now.names.contains_key(path) || state.now.has_dir(path) {
@@ -327,7 +322,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.need_writable()?;
         state.now.lookup(from)?;
         state.need_dir(parent(to))?;
@@ -337,7 +332,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.need_writable()?;
         state.now.lookup(path)?;
         let path = path.to_owned();
@@ -346,7 +341,7 @@ impl Disk for SimDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let missing: Vec<PathBuf> = path
             .ancestors()
             .filter(|dir| !state.now.has_dir(dir))
@@ -362,7 +357,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.need_dir(dir)?;
         let within = state
             .now
@@ -379,7 +374,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.need_dir(dir)?;
         if state.handles == 0 {
             return Err(rustix::io::Errno::MFILE.into());
@@ -392,15 +387,15 @@ impl Disk for SimDisk {
     }
 
     fn total_bytes(&self) -> io::Result<u64> {
-        Ok(self.lock().capacity)
+        Ok(self.state.lock().capacity)
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.lock().free())
+        Ok(self.state.lock().free())
     }
 
     fn free_files(&self) -> io::Result<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         Ok(state.files_max.saturating_sub(state.now.names.len()) as u64)
     }
 }
@@ -412,30 +407,33 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut state = self.disk.lock();
+        let mut state = self.disk.state.lock();
         state.bytes_read += buffer.len() as u64;
         state.read(self.file, buffer, offset)
     }
 
     /// Every other read finds its bytes in memory, so that tests go both ways.
     fn read_cached(&self, buffer: &mut [u8], offset: u64) -> bool {
-        let mut state = self.disk.lock();
+        let mut state = self.disk.state.lock();
         state.is_cached = !state.is_cached;
         let read = state.read(self.file, buffer, offset);
         state.is_cached && read.is_ok_and(|read| read == buffer.len())
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.lock().write(self.file, offset, data.to_vec())
+        self.disk
+            .state
+            .lock()
+            .write(self.file, offset, data.to_vec())
     }
 
     fn write_parts_at(&self, parts: &[io::IoSlice<'_>], offset: u64) -> io::Result<()> {
         let data = parts.iter().flat_map(|part| part.iter().copied()).collect();
-        self.disk.lock().write(self.file, offset, data)
+        self.disk.state.lock().write(self.file, offset, data)
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.disk.lock();
+        let mut state = self.disk.state.lock();
         let fault = count_down(&mut state.sync_fails_in);
         let (file, failed) = (self.file, fault.is_err());
         state.perform(Operation::Sync { file, failed });
@@ -443,17 +441,17 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.lock();
+        let mut state = self.disk.state.lock();
         let len = len.max(state.file_len(self.file));
         state.set_len(self.file, len)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.disk.lock().set_len(self.file, len)
+        self.disk.state.lock().set_len(self.file, len)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.disk.lock().file_len(self.file))
+        Ok(self.disk.state.lock().file_len(self.file))
     }
 
     fn id(&self) -> io::Result<(u64, u64)> {

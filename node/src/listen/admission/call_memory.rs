@@ -1,6 +1,6 @@
 //! Memory permit of one call's request.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{COPIES, memory_budget::MemoryPermit};
 
@@ -31,7 +31,7 @@ impl CallMemory {
     /// half-way for memory that other waiting uploads hold, none would go on. Only a
     /// message that is many times as long takes a larger one.
     pub(crate) fn cover(&self, bytes: u64) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         // The next message may have begun in the frame of the first.
         let bytes = bytes.max(held.begun / COPIES);
         if let Some(permit) = &mut held.permit {
@@ -42,25 +42,21 @@ impl CallMemory {
 
     /// Returns the permit, as the bytes were sent. The next message takes a new one.
     pub(crate) fn release(&self) {
-        *self.lock() = Held::default();
+        *self.0.lock() = Held::default();
     }
 
     pub(super) fn covers(&self, bytes: u64) -> bool {
-        bytes <= self.lock().covered
+        bytes <= self.0.lock().covered
     }
 
     /// Returns the permit, before one is taken for messages of `bytes` that it does not cover.
     pub(super) fn begin(&self, bytes: u64) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         held.permit = None;
         held.begun = bytes;
     }
 
     pub(super) fn set(&self, permit: MemoryPermit) {
-        self.lock().permit = Some(permit);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.0.lock()
+        self.0.lock().permit = Some(permit);
     }
 }

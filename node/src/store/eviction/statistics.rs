@@ -1,6 +1,6 @@
 //! Write and eviction statistics of a store, in all and in the last hour.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use weir_cluster::peer::Usage;
 
 const MINUTES: usize = 60;
@@ -52,12 +52,12 @@ impl Statistics {
     }
 
     pub(crate) fn add_written(&self, now: u32, bytes: u64) {
-        self.lock().written.add(now, bytes);
+        self.counters.lock().written.add(now, bytes);
     }
 
     /// Counts an evicted blob that was last used `idle` seconds ago.
     pub(crate) fn evicted(&self, now: u32, bytes: u64, idle: u32) {
-        let mut counters = self.lock();
+        let mut counters = self.counters.lock();
         counters.evicted.add(now, bytes);
         counters.evicted_day.add(now, bytes);
         counters.evicted_bytes += bytes;
@@ -68,7 +68,7 @@ impl Statistics {
     /// Usage report of a store that uses so many bytes, and evicts above
     /// `high_water`.
     pub(crate) fn usage(&self, now: u32, used: u64, high_water: u64) -> Usage {
-        let mut counters = self.lock();
+        let mut counters = self.counters.lock();
         let written = counters.written.sum(now);
         let evicted = counters.evicted.sum(now);
         let evicted_day = counters.evicted_day.sum(now);
@@ -92,10 +92,6 @@ impl Statistics {
             evicted_idle_seconds: counters.evicted_idle.map(Into::into),
             full_in_seconds: full_in.map(|seconds| seconds.try_into().unwrap_or(u64::MAX)),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Counters> {
-        self.counters.lock()
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use weir_cluster::{
     Digest,
     blob::{Summaries, Summary, Version, inventory::fingerprint},
@@ -96,13 +96,13 @@ impl Counts {
 
     /// Number of small blobs in a segment.
     pub(crate) fn blobs_in(&self, segment: u32) -> u64 {
-        self.lock().get(&segment).map_or(0, |live| live.blobs)
+        self.live.lock().get(&segment).map_or(0, |live| live.blobs)
     }
 
     /// Last use of the blobs in a segment that have no second chance, and the store
     /// time until which all blobs in it are leased.
     pub(crate) fn eviction_rank(&self, segment: u32) -> (u32, u32) {
-        let live = self.lock();
+        let live = self.live.lock();
         let live = live.get(&segment);
         live.map_or((0, 0), |live| (live.last_use, live.leased_until))
     }
@@ -139,24 +139,20 @@ impl Counts {
 
     /// Counts a small blob into a segment.
     pub(crate) fn added_to(&self, segment: u32, retention: Retention) {
-        enter(&mut self.lock(), segment, retention);
+        enter(&mut self.live.lock(), segment, retention);
     }
 
     /// Counts a small blob out of a segment.
     pub(crate) fn removed_from(&self, segment: u32) {
-        leave(&mut self.lock(), segment);
+        leave(&mut self.live.lock(), segment);
     }
 
     /// Counts a small blob that moved to another segment, which is no change of
     /// content.
     pub(crate) fn moved(&self, from: u32, to: u32, retention: Retention) {
-        let mut live = self.lock();
+        let mut live = self.live.lock();
         leave(&mut live, from);
         enter(&mut live, to, retention);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u32, Live>> {
-        self.live.lock()
     }
 }
 

@@ -189,7 +189,7 @@ impl Leases {
             replay(payload);
             Ok(())
         })?;
-        *self.lock() = Some(opened);
+        *self.journal.lock() = Some(opened);
         Ok(())
     }
 
@@ -213,12 +213,8 @@ impl Leases {
 
     /// Closes the journal; leases that are extended from here on are forgotten.
     pub(super) fn close(&self) {
-        let journal = self.lock().take();
+        let journal = self.journal.lock().take();
         drop(journal);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Journal>> {
-        self.journal.lock()
     }
 
     fn marked(&self) -> MutexGuard<'_, bool> {

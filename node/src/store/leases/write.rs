@@ -67,7 +67,7 @@ impl Core {
         let (now, written) = (self.clock.now(), self.leases.time.load(Relaxed));
         let leased = self.leases.last_end.load(Relaxed) > written;
         let due = leased && now >= written.saturating_add(CLOCK_STEP);
-        let journal = self.leases.lock().clone();
+        let journal = self.leases.journal.lock().clone();
         if let Some(error) = journal.as_ref().and_then(Journal::fenced) {
             // Nobody waits for an answer; a failure has fenced the volume.
             let _ = self.leases_not_written(error);
@@ -85,7 +85,7 @@ impl Core {
     /// Appends records; returns the position of the first, or `None` if there is none or no
     /// space for a journal.
     async fn write_leases(&self, records: Vec<Record>) -> Result<Option<Position>, Error> {
-        let journal = self.leases.lock().clone();
+        let journal = self.leases.journal.lock().clone();
         let Some(journal) = journal.filter(|_| !records.is_empty()) else {
             return Ok(None);
         };
@@ -163,7 +163,7 @@ impl Core {
     /// the journal, from the returned file on.
     pub(crate) fn begin_checkpoint(&self) -> Result<Checkpointed, Error> {
         let volume = &self.volume;
-        if self.leases.lock().is_none() {
+        if self.leases.journal.lock().is_none() {
             clear(&*volume.disk)
                 .map_err(|error| volume.failed("cannot clear the journal of leases", &error))?;
             if let Err(error) = self.leases.begin(volume, &self.config, &mut |_| {}) {
@@ -185,7 +185,7 @@ impl Core {
     pub(crate) fn end_checkpoint(&self, checkpointed: &Checkpointed) -> Result<(), Error> {
         let mut marked = self.leases.marked();
         // The journal may have run out of space meanwhile.
-        let journal = self.leases.lock().clone();
+        let journal = self.leases.journal.lock().clone();
         let (Some(file), Some(journal)) = (checkpointed.file, journal) else {
             return Ok(());
         };

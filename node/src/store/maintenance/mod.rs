@@ -7,7 +7,7 @@ mod tests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 use weir_cluster::Error;
 
@@ -71,7 +71,7 @@ impl Maintenance {
     pub(super) async fn free_space(&self, bytes: u64, room: Room) -> Result<(), Error> {
         let (answer, answered) = oneshot::channel();
         {
-            let mut requests = self.lock();
+            let mut requests = self.requests.lock();
             if requests.stopped {
                 return Err(queue::stopped());
             }
@@ -87,7 +87,7 @@ impl Maintenance {
 
     /// Reports a new segment.
     pub(super) fn segment_began(&self) {
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         requests.segments_begun += 1;
         requests.due = true;
         self.changed.notify_one();
@@ -95,7 +95,7 @@ impl Maintenance {
 
     /// Reports a new file.
     pub(super) fn file_added(&self) {
-        self.lock().due = true;
+        self.requests.lock().due = true;
         self.changed.notify_one();
     }
 
@@ -104,14 +104,14 @@ impl Maintenance {
         if segments.is_empty() {
             return;
         }
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         requests.dropped.extend(segments);
         requests.due = true;
         self.changed.notify_one();
     }
 
     pub(super) fn stop(&self) {
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         requests.stopped = true;
         requests.waiting.clear();
         self.changed.notify_one();
@@ -119,7 +119,7 @@ impl Maintenance {
 
     /// Waits for work, at most [`CHECK_EVERY`]; `None` at the end.
     fn take(&self) -> Option<Vec<SpaceRequest>> {
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         loop {
             if requests.stopped {
                 return None;
@@ -137,20 +137,16 @@ impl Maintenance {
         let size = checkpoint::size(&core.index);
         let leases = size.max(LEASE_BYTES);
         if core.leases.checkpoint_due(core.clock.now(), leases) {
-            self.lock().segments_begun = 0;
+            self.requests.lock().segments_begun = 0;
             return true;
         }
         let every = CHECKPOINT_SEGMENTS.max(size * CHECKPOINT_SHARE / core.config.segment_bytes);
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         let due = requests.segments_begun >= every;
         if due {
             requests.segments_begun = 0;
         }
         due
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock()
     }
 }
 
@@ -179,7 +175,7 @@ pub(super) fn run(core: &Arc<Core>) {
             });
         }
         if evictor.free_ahead() {
-            core.maintenance.lock().due = true;
+            core.maintenance.requests.lock().due = true;
         }
         if core.volume.fenced().is_none() {
             // At most one write a second.
@@ -195,13 +191,13 @@ pub(super) fn run(core: &Arc<Core>) {
 }
 
 fn remove_emptied(core: &Arc<Core>) {
-    let dropped = std::mem::take(&mut core.maintenance.lock().dropped);
+    let dropped = std::mem::take(&mut core.maintenance.requests.lock().dropped);
     if dropped.is_empty() {
         return;
     }
     // A failure has fenced the volume and was logged there.
     if let Ok(growing) = eviction::remove_emptied(core, &dropped) {
-        core.maintenance.lock().dropped.extend(growing);
+        core.maintenance.requests.lock().dropped.extend(growing);
     }
 }
 

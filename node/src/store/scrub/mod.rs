@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 use weir_cluster::peer::ScrubReport;
 
@@ -71,7 +71,7 @@ impl LocalStore {
     pub fn set_scrub_interval(&self, interval: Duration) {
         let interval = (!interval.is_zero()).then_some(interval);
         let scrub = &self.core.scrub;
-        let mut requests = scrub.lock();
+        let mut requests = scrub.requests.lock();
         requests.changed |= requests.interval != interval;
         requests.interval = interval;
         scrub.changed.notify_one();
@@ -80,7 +80,7 @@ impl LocalStore {
     /// Begins to verify all replicas now, as fast as the throttle allows.
     pub fn scrub_now(&self) {
         let scrub = &self.core.scrub;
-        let mut requests = scrub.lock();
+        let mut requests = scrub.requests.lock();
         requests.begin = true;
         requests.changed = true;
         scrub.changed.notify_one();
@@ -119,14 +119,14 @@ impl Scrub {
 
     /// Stops the thread; with `save` it saves its progress.
     pub(super) fn stop(&self, save: bool) {
-        self.lock().stopped = Some(save);
+        self.requests.lock().stopped = Some(save);
         self.changed.notify_one();
     }
 
     /// Waits for so long, or until a request comes.
     fn take(&self, rest: Duration) -> Wake {
         let until = Instant::now() + rest;
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         loop {
             if let Some(save) = requests.stopped {
                 return Wake::Stop { save };
@@ -141,10 +141,6 @@ impl Scrub {
             }
             self.changed.wait_for(&mut requests, left);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use weir_cluster::Error;
 
@@ -86,7 +86,7 @@ impl Queue {
 
     /// Queues a job. If the appender has ended, the answer's sender is dropped.
     pub(crate) fn push(&self, job: Job) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         if !waiting.stopped {
             waiting.jobs.push_back(job);
             self.arrived.notify_one();
@@ -95,7 +95,7 @@ impl Queue {
 
     /// Stops the appender; with `drain` after all waiting jobs are done.
     pub(crate) fn stop(&self, drain: bool) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         waiting.stopped = true;
         if !drain {
             waiting.jobs.clear();
@@ -106,7 +106,7 @@ impl Queue {
 
     /// The next group, in order of arrival; `None` at the end.
     pub(crate) fn take(&self) -> Option<Vec<Job>> {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         while waiting.jobs.is_empty() {
             if waiting.stopped {
                 return None;
@@ -123,10 +123,6 @@ impl Queue {
             group.extend(waiting.jobs.pop_front());
         }
         Some(group)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock()
     }
 }
 
