@@ -2,8 +2,8 @@
 //! to move, and latency of clients meanwhile.
 //!
 //! ```text
-//! cargo run --profile dist -p weir-chaos-tests --example heal -- loss 3 1024 10000
-//! cargo run --profile dist -p weir-chaos-tests --example heal -- join 3 1024 10000
+//! cargo run --release -p weir-chaos-tests --example heal -- loss 3 1024 10000
+//! cargo run --release -p weir-chaos-tests --example heal -- join 3 1024 10000
 //!                                                  what, nodes, MiB, blobs
 //! ```
 //!

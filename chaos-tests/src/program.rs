@@ -26,7 +26,7 @@ const BUILD_LIMIT: Duration = Duration::from_secs(900);
 /// of the dependencies again with other features. So cargo is called only when
 /// the program's own list of sources (the `.d` file beside it) does not say that
 /// it is fresh, once in a process. `cargo test` writes no such list: tests have
-/// cargo build all that it builds, which is nothing then, and the list.
+/// cargo build the programs together with a test, which gives them the same features.
 pub fn weir(trial: &Trial) -> Result<PathBuf> {
     static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
     FOUND
@@ -111,7 +111,7 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
         None => bail!("{} names no profile", profile_dir.display()),
     };
     let what: &[&str] = match is_test()? {
-        true => &["--workspace", "--bins", "--tests"],
+        true => &["--workspace", "--bins", "--test", "chaos"],
         false => &["--package", "weir-node", "--bin", "weir"],
     };
     let mut cargo = cargo();

@@ -8,7 +8,7 @@ ARG BUILDER=rust:1.95-bookworm
 FROM ${BUILDER} AS build
 COPY . /src
 RUN [ -d /image ] || { \
-        cd /src && cargo install --locked --path node --profile dist --root /usr/local && \
+        cd /src && cargo install --locked --path node --root /usr/local && \
         sh deploy/docker/image-files /usr/local/bin/weir /image; \
     }
 

@@ -52,7 +52,7 @@ done
 /// `cargo`: the program is built already.
 const CARGO: &str = r#"#!/bin/sh
 case "$*" in
-"run --release --bin weir -- "*) shift 5; exec weir "$@" ;;
+"run --profile quick --bin weir -- "*) shift 6; exec weir "$@" ;;
 esac
 echo "only weir can be run here, not: cargo $*" >&2
 exit 1
@@ -66,7 +66,7 @@ until { $weir node list; $weir status; $weir status --json; } | grep -q -e "$1";
 done
 "#;
 
-/// How `await` reaches a node on [`DOCKER`].
+/// Command by which `await` reaches a node on [`DOCKER`].
 const WEIR_BY: &str = "docker compose --file three-zones.yaml exec -T b weir";
 
 /// `docker`, with the older program for `docker compose`.

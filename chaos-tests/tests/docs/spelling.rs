@@ -26,7 +26,7 @@ const PARTS: [&str; 6] = [
 pub(crate) struct Programs {
     weir: PathBuf,
     root: PathBuf,
-    /// What the options of [`PARTS`] may name: `--bench store`.
+    /// Names that the options of [`PARTS`] may have: `--bench store`.
     parts: BTreeSet<String>,
 }
 
@@ -157,7 +157,7 @@ fn words_that_no_program_knows_are_found() {
     }
     assert!(
         programs
-            .check("cargo build --profile dist -p weir-node --bin weir")
+            .check("cargo build --release -p weir-node --bin weir")
             .unwrap()
     );
     assert!(!programs.check("bst build hello.bst").unwrap());
