@@ -211,25 +211,28 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<Digest>, DigestError> {
 }
 
 pub(super) fn parse_hash(text: &str) -> Result<[u8; 32], DigestError> {
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else {
-        return Err(DigestError::HashLength(text.len()));
-    };
-    if pairs.len() != 32 {
-        return Err(DigestError::HashLength(text.len()));
-    }
-    let mut hash = [0; 32];
-    for (byte, pair) in hash.iter_mut().zip(pairs) {
-        *byte = nibble(pair[0])? << 4 | nibble(pair[1])?;
-    }
-    Ok(hash)
+    let digits = text.as_bytes().try_into();
+    let digits = digits.map_err(|_| DigestError::HashLength(text.len()))?;
+    hash_of_hex(digits).ok_or(DigestError::HashCharacter)
 }
 
-fn nibble(character: u8) -> Result<u8, DigestError> {
-    match character {
-        b'0'..=b'9' => Ok(character - b'0'),
-        b'a'..=b'f' => Ok(character - b'a' + 10),
-        _ => Err(DigestError::HashCharacter),
+/// The hash that these lower-case hexadecimal digits spell; none if one is no such digit.
+///
+/// It looks at all of them before it decides, so that the compiler takes 16 at a time.
+#[must_use]
+pub fn hash_of_hex(digits: &[u8; 64]) -> Option<[u8; 32]> {
+    let mut nibbles = [0; 64];
+    let mut is_valid = true;
+    for (nibble, digit) in nibbles.iter_mut().zip(digits) {
+        is_valid &= (digit.wrapping_sub(b'0') < 10) | (digit.wrapping_sub(b'a') < 6);
+        // Letters have bit 6, and begin at 1.
+        *nibble = (digit & 15) + 9 * (digit >> 6);
     }
+    let mut hash = [0; 32];
+    for (byte, [high, low]) in hash.iter_mut().zip(nibbles.as_chunks().0) {
+        *byte = high << 4 | low;
+    }
+    is_valid.then_some(hash)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -275,6 +278,17 @@ impl fmt::Debug for Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_lower_case_hexadecimal_digits_spell_a_hash() {
+        for (place, character) in (0..64).flat_map(|place| (0..=u8::MAX).map(move |c| (place, c))) {
+            let mut digits = [b'0'; 64];
+            digits[place] = character;
+            let is_digit = matches!(character, b'0'..=b'9' | b'a'..=b'f');
+            let spelled = hash_of_hex(&digits).map(|hash| hex(&hash).into_bytes());
+            assert_eq!(spelled, is_digit.then(|| digits.to_vec()), "{digits:?}");
+        }
+    }
 
     #[test]
     fn the_empty_blob_is_what_sha256_says() {

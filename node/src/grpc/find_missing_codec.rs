@@ -11,7 +11,7 @@ use tonic::{
     Status,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
-use weir_cluster::Digest;
+use weir_cluster::{Digest, words::digest::hash_of_hex};
 
 use crate::service::reapi_digest;
 
@@ -124,7 +124,7 @@ fn digest(message: &[u8]) -> Result<Digest, Status> {
     // The usual encoding: hash, then size if it is not 0.
     if let Some((&[0x0a, 0x40], rest)) = message.split_first_chunk::<2>()
         && let Some((hex, rest)) = rest.split_first_chunk::<64>()
-        && let Some(hash) = hash(hex)
+        && let Some(hash) = hash_of_hex(hex)
         && let Some((0x10, mut rest)) = rest.split_first().map(|(key, rest)| (*key, rest))
         && let Ok(size) = decode_varint(&mut rest)
         && rest.is_empty()
@@ -153,29 +153,6 @@ fn slow_digest(message: &[u8]) -> Result<Digest, Status> {
         }
     }
     Ok(reapi_digest::parse(&wire)?)
-}
-
-/// Values of the lower-case hexadecimal digits; 0xff for any other byte.
-const NIBBLES: [u8; 256] = {
-    let mut table = [0xff; 256];
-    let mut value = 0;
-    while value < 16 {
-        table[b"0123456789abcdef"[value] as usize] = value as u8;
-        value += 1;
-    }
-    table
-};
-
-fn hash(hex: &[u8; 64]) -> Option<[u8; 32]> {
-    let mut hash = [0; 32];
-    let mut faults = 0;
-    let (pairs, _) = hex.as_chunks::<2>();
-    for (byte, [high, low]) in hash.iter_mut().zip(pairs) {
-        let (high, low) = (NIBBLES[usize::from(*high)], NIBBLES[usize::from(*low)]);
-        faults |= high | low;
-        *byte = high << 4 | low & 15;
-    }
-    (faults & 0xf0 == 0).then_some(hash)
 }
 
 fn put_entry(digest: &Digest, target: &mut impl BufMut) {
