@@ -20,10 +20,7 @@ use super::{
         upload::LargeUpload,
         writer::{NewFile, STEP_BYTES},
     },
-    index::{
-        Touch,
-        retention::{LeaseGrant, Source},
-    },
+    index::{Touch, retention::Source},
     segments::{queue, read, record::record_len, upload::SmallUpload},
 };
 
@@ -34,21 +31,7 @@ const READ_IN_PLACE_BYTES: u64 = 1 << 20;
 impl BlobStore for LocalStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let now = self.core.clock.now();
-        let grant = LeaseGrant::of(now, lease.seconds);
-        let index = &self.core.index;
-        let (mut missing, mut renewed) = (Vec::new(), Vec::new());
-        for (number, digest) in (0..).zip(digests) {
-            if digest.is_empty_blob() {
-                continue;
-            }
-            let used = lease.is_use().then(|| index.touch(digest, now, grant));
-            let kept = (lease.pass > 0).then(|| index.keep(digest, lease.pass));
-            let here = [used, kept].into_iter().flatten();
-            match here.clone().all(Touch::is_present) {
-                true => renewed.extend(here.filter_map(Touch::renewal)),
-                false => missing.push(number),
-            }
-        }
+        let (missing, renewed) = self.core.index.lease_all(digests, lease, now);
         self.core.persist_leases(&renewed).await?;
         if !lease.is_use() {
             // A fenced volume has written no mark. If the pass counted as having reached it, the

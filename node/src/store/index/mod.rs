@@ -356,7 +356,7 @@ impl Index {
         (product as u64) ^ ((product >> 64) as u64)
     }
 
-    // Std locks: held for table operations only, never across an await.
+    // Blocking locks: held for table operations only, never across an await.
     fn read(&self, shard: usize) -> RwLockReadGuard<'_, Shard> {
         self.shards[shard].read()
     }

@@ -203,7 +203,10 @@ impl AtomicRetention {
 
     /// Notes a use of the blob.
     pub(crate) fn touch(&self, now: u32) {
-        self.access.store(now | TOUCHED, Relaxed);
+        // Even a store of the same value would take the entry out of the other cores' caches.
+        if self.access.load(Relaxed) != now | TOUCHED {
+            self.access.store(now | TOUCHED, Relaxed);
+        }
     }
 
     /// Extends the lease; counts as no use. Returns the end of the lease if that is

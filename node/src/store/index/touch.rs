@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use weir_cluster::{Digest, blob::Lease};
 
 use super::{
-    Index,
+    Index, SHARDS, Shard,
     retention::{AtomicRetention, LeaseGrant, Moment, Retention, Source, Unsaved},
     shard_of,
 };
@@ -134,20 +134,47 @@ impl Index {
 
     /// Marks the blob as used, if it is stored, and extends its lease.
     pub(crate) fn touch(&self, digest: &Digest, now: u32, grant: LeaseGrant) -> Touch {
-        self.change(digest, |retention| {
-            retention.touch(now);
-            let lease_end = retention.extend_lease(grant);
-            Unsaved { lease_end, pass: 0 }
+        self.change(digest, |retention| Unsaved {
+            lease_end: use_blob(retention, now, grant),
+            pass: 0,
         })
     }
 
-    /// Has a retention pass keep the blob, if it is stored. Counts as no use.
-    pub(crate) fn keep(&self, digest: &Digest, pass: u32) -> Touch {
-        self.note_mark(pass);
-        self.change(digest, |retention| Unsaved {
-            lease_end: 0,
-            pass: retention.keep(pass),
-        })
+    /// Grants a lease to those of the blobs that are stored: as a use, as the mark of a retention
+    /// pass, or as both. Returns the indices of the others, ascending, and the renewals.
+    ///
+    /// It locks each shard once, since cores that take a lock for each blob spend their time
+    /// passing it between their caches.
+    pub(crate) fn lease_all(
+        &self,
+        digests: &[Digest],
+        lease: Lease,
+        now: u32,
+    ) -> (Vec<u32>, Vec<Renewal>) {
+        self.note_mark(lease.pass);
+        let grant = lease.is_use().then(|| LeaseGrant::of(now, lease.seconds));
+        let change = |retention: &AtomicRetention| Unsaved {
+            lease_end: grant.map_or(0, |grant| use_blob(retention, now, grant)),
+            pass: match lease.pass {
+                0 => 0,
+                pass => retention.keep(pass),
+            },
+        };
+        let (mut missing, mut renewed) = (Vec::new(), Vec::new());
+        let by_shard = in_shard_order(digests);
+        let shard_at = |index: &u32| shard_of(&digests[*index as usize].hash);
+        for indices in by_shard.chunk_by(|one, other| shard_at(one) == shard_at(other)) {
+            let shard = self.read(shard_at(&indices[0]));
+            for index in indices {
+                let digest = &digests[*index as usize];
+                match self.change_in(&shard, digest, change) {
+                    Touch::Absent if !digest.is_empty_blob() => missing.push(*index),
+                    here => renewed.extend(here.renewal()),
+                }
+            }
+        }
+        missing.sort_unstable();
+        (missing, renewed)
     }
 
     /// Renews a blob that was sent again, if it is stored.
@@ -167,8 +194,16 @@ impl Index {
     }
 
     fn change(&self, digest: &Digest, change: impl FnOnce(&AtomicRetention) -> Unsaved) -> Touch {
-        let shard = self.read(shard_of(&digest.hash));
-        match self.find_retention(&shard, digest).map(change) {
+        self.change_in(&self.read(shard_of(&digest.hash)), digest, change)
+    }
+
+    fn change_in(
+        &self,
+        shard: &Shard,
+        digest: &Digest,
+        change: impl FnOnce(&AtomicRetention) -> Unsaved,
+    ) -> Touch {
+        match self.find_retention(shard, digest).map(change) {
             None => Touch::Absent,
             Some(unsaved) if unsaved.is_any() => Touch::Renewed(Renewal {
                 digest: *digest,
@@ -194,4 +229,29 @@ impl Index {
         self.find_retention(&shard, digest)
             .map(AtomicRetention::load)
     }
+}
+
+/// Notes a use of a blob. Returns the end of its lease if that is not on disk yet, else 0.
+fn use_blob(retention: &AtomicRetention, now: u32, grant: LeaseGrant) -> u32 {
+    retention.touch(now);
+    retention.extend_lease(grant)
+}
+
+/// Indices of `digests` in the order of their shards, by counting sort.
+fn in_shard_order(digests: &[Digest]) -> Vec<u32> {
+    let mut next = [0; SHARDS];
+    for digest in digests {
+        next[shard_of(&digest.hash)] += 1;
+    }
+    let mut start = 0;
+    for place in &mut next {
+        start += std::mem::replace(place, start);
+    }
+    let mut order = vec![0; digests.len()];
+    for (index, digest) in (0..).zip(digests) {
+        let place = &mut next[shard_of(&digest.hash)];
+        order[*place] = index;
+        *place += 1;
+    }
+    order
 }
