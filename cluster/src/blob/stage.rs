@@ -4,7 +4,9 @@
 //! for one before it commits, so verification can be neither forgotten nor
 //! done at the wrong place.
 
-use bytes::Bytes;
+use std::mem::take;
+
+use bytes::{Bytes, BytesMut};
 
 use crate::{
     Digest, Error, Keyspace,
@@ -18,6 +20,16 @@ pub struct Stage {
     received: u64,
     /// The first bytes, which are in the hash of a record of the action cache.
     head: [u8; RECORD_HEAD_BYTES],
+}
+
+/// A [`Stage`] that keeps the bytes, for a small blob. It hashes them as they come, so that
+/// little is left to do when the client waits for its answer.
+pub struct BufferedStage {
+    stage: Stage,
+    /// The first piece as it came, which is all of most blobs.
+    first: Bytes,
+    /// All pieces, once there are several.
+    gathered: BytesMut,
 }
 
 /// Proof that all bytes of a stage hashed to its digest.
@@ -92,6 +104,43 @@ impl Stage {
     }
 }
 
+impl BufferedStage {
+    #[must_use]
+    pub fn new(digest: Digest) -> Self {
+        Self {
+            stage: Stage::new(digest),
+            first: Bytes::new(),
+            gathered: BytesMut::new(),
+        }
+    }
+
+    /// As [`Stage::update`]. The second piece takes memory for the whole blob.
+    pub fn update(&mut self, piece: Bytes) -> Result<(), Error> {
+        let is_first = self.stage.received == 0;
+        self.stage.update(&piece)?;
+        if is_first {
+            self.first = piece;
+        } else if !piece.is_empty() {
+            if self.gathered.is_empty() {
+                self.gathered.reserve(self.stage.digest.size as usize);
+                self.gathered.extend_from_slice(&take(&mut self.first));
+            }
+            self.gathered.extend_from_slice(&piece);
+        }
+        Ok(())
+    }
+
+    /// Ends the blob, and proves that its bytes match the digest.
+    pub fn finish(self) -> Result<Verified, Error> {
+        let Staged { digest } = self.stage.finish()?;
+        let bytes = match self.gathered.is_empty() {
+            true => self.first,
+            false => self.gathered.freeze(),
+        };
+        Ok(Verified { digest, bytes })
+    }
+}
+
 impl Staged {
     #[must_use]
     pub fn digest(&self) -> Digest {
@@ -142,6 +191,22 @@ impl Verified {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn buffered_pieces_are_proven_as_a_whole() {
+        let buffer = |pieces: &[&'static str]| {
+            let mut stage = BufferedStage::new(Digest::of(b"weir"));
+            let mut pieces = pieces.iter();
+            pieces.try_for_each(|piece| stage.update(Bytes::from(*piece)))?;
+            stage.finish().map(Verified::into_bytes)
+        };
+        for pieces in [&["weir"][..], &["", "weir", ""], &["w", "", "ei", "r"]] {
+            assert_eq!(buffer(pieces).unwrap(), "weir");
+        }
+        for pieces in [&["we", "i"][..], &["weir", "s"], &["wi", "re"]] {
+            assert!(buffer(pieces).is_err(), "{pieces:?}");
+        }
+    }
 
     #[test]
     fn only_matching_bytes_are_proven() {

@@ -33,7 +33,7 @@ pub struct Report {
     pub newest_version: ClusterVersion,
     pub repair: RepairReport,
     pub scrub: ScrubReport,
-    /// Of clients, since the start.
+    /// Traffic of clients since the start.
     pub traffic: Traffic,
     /// None if clients connect without TLS.
     pub certificate: Option<CertificateReport>,

@@ -59,7 +59,7 @@ pub(super) struct Segment {
 
 /// All segments by number.
 pub(super) struct Segments {
-    // A std lock: held for map operations only, never across an await.
+    // A blocking lock: held for map operations only, never across an await.
     held: RwLock<BTreeMap<u32, Arc<Segment>>>,
     next: AtomicU32,
 }

@@ -4,11 +4,10 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use weir_cluster::{
     Digest, Error,
-    blob::{Upload, Verified},
-    words::error::Mismatch,
+    blob::{BufferedStage, Upload, Verified},
 };
 
 use super::record::NewRecord;
@@ -17,22 +16,16 @@ use crate::store::{core::Core, index::retention::Source};
 /// Upload of a small blob.
 pub(crate) struct SmallUpload {
     core: Arc<Core>,
-    digest: Digest,
     source: Source,
-    /// The first piece as it came, which is all of most blobs.
-    first: Bytes,
-    /// All pieces, once there are several.
-    gathered: BytesMut,
+    stage: BufferedStage,
 }
 
 impl SmallUpload {
     pub(crate) fn new(core: Arc<Core>, digest: Digest, source: Source) -> Self {
         Self {
             core,
-            digest,
             source,
-            first: Bytes::new(),
-            gathered: BytesMut::new(),
+            stage: BufferedStage::new(digest),
         }
     }
 }
@@ -40,32 +33,11 @@ impl SmallUpload {
 #[async_trait]
 impl Upload for SmallUpload {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        let len = self.first.len() + self.gathered.len() + chunk.len();
-        if len as u64 > self.digest.size {
-            return Err(Error::Mismatch {
-                digest: self.digest,
-                mismatch: Mismatch::TooLong,
-            });
-        }
-        if len == chunk.len() {
-            self.first = chunk;
-            return Ok(());
-        }
-        if self.gathered.is_empty() {
-            self.gathered.reserve(self.digest.size as usize);
-            self.gathered
-                .extend_from_slice(&std::mem::take(&mut self.first));
-        }
-        self.gathered.extend_from_slice(&chunk);
-        Ok(())
+        self.stage.update(chunk)
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
-        let bytes = match self.gathered.is_empty() {
-            true => self.first,
-            false => self.gathered.freeze(),
-        };
-        let blob = Verified::check(self.digest, bytes)?;
+        let blob = self.stage.finish()?;
         match self.source {
             Source::Put => self.core.append(vec![blob]).await,
             source => self.core.adopt(blob, source).await,
