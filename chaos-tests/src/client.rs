@@ -97,6 +97,16 @@ impl BlockingClient {
         }
     }
 
+    /// The value of a key in the key-value cache. A miss is NOT_FOUND.
+    pub fn get_value(&self, key: &str) -> Answer<Bytes> {
+        self.runtime.block_on(self.node.get_value(key))
+    }
+
+    /// Writes the value of a key in the key-value cache.
+    pub fn put_value(&self, key: &str, value: Bytes) -> Answer<()> {
+        self.runtime.block_on(self.node.put_value(key, value))
+    }
+
     /// Stores the result of an action.
     pub fn store_result(&self, action: Digest, result: ActionResult) -> Answer<()> {
         let request = UpdateActionResultRequest {

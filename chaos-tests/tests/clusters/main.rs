@@ -16,6 +16,7 @@ mod dashboard;
 mod dev;
 mod export;
 mod fleet;
+mod formats;
 mod identity;
 mod import;
 mod joining;
