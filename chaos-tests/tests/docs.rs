@@ -101,9 +101,9 @@ fn commands_in_the_documents_work() {
     });
 }
 
-/// `true` if a block calls BuildStream, or has the cache that it fills.
+/// `true` if a block calls BuildStream, or has an element that it builds or the cache that it fills.
 fn needs_bst(block: &Block) -> bool {
-    ["bst ", ".cache/buildstream"]
+    ["bst ", ".bst", ".cache/buildstream"]
         .iter()
         .any(|text| block.text.contains(text))
 }
