@@ -21,16 +21,14 @@ use weir_proto::{
     },
 };
 
-use crate::{support::sample, tls::one_node};
+use crate::{
+    support::{ask, sample},
+    tls::one_node,
+};
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(120);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-
-fn weir(fleet: &Fleet, words: &[&str]) -> Result<String> {
-    let words = [words, &["--node", &fleet.node(0).admin]].concat();
-    fleet.weir(0, &words, COMMAND_LIMIT)
-}
 
 fn import(fleet: &Fleet, archive: &str) -> Result<String> {
     fleet.weir(
@@ -92,7 +90,7 @@ fn an_export_that_was_cut_off_can_be_used_and_continued() {
         // With this in its way, no export comes to its end.
         fs::create_dir_all(dir.join("refs.part"))?;
         for _ in 0..2 {
-            ensure!(weir(&fleet, &["ref", "export", &archive, "urn:*"]).is_err());
+            ensure!(ask(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
             let list = dir.join("refs.jsonl");
             ensure!(list.exists(), "no refs are listed");
             fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
@@ -109,13 +107,13 @@ fn blobs_of_an_isolated_instance_are_imported_there_alone() {
         let far = Fleet::on_loopback(trial, elsewhere())?;
         let rules = trial.dir().join("access.toml");
         fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
-        weir(&far, &["access", "set", &rules.display().to_string()])?;
+        ask(&far, 0, &["access", "set", &rules.display().to_string()])?;
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         push(&fleet, "", DigestFunction::Sha256, 100)?;
         push(&fleet, "secret", DigestFunction::Sha256, 200)?;
-        weir(&fleet, &["ref", "pin", "urn:100"])?;
+        ask(&fleet, 0, &["ref", "pin", "urn:100"])?;
         let archive = trial.dir().join("archive").display().to_string();
-        weir(&fleet, &["ref", "export", &archive, "urn:*"])?;
+        ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
 
         let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
         fs::rename(&blobs, &away)?;
@@ -142,7 +140,7 @@ fn refs_of_both_digest_functions_are_copied() {
             push(&fleet, "", function, len + (1 << 20))?;
         }
         let archive = trial.dir().join("archive").display().to_string();
-        weir(&fleet, &["ref", "export", &archive, "urn:*"])?;
+        ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
         let far = Fleet::on_loopback(trial, elsewhere())?;
         let said = import(&far, &archive)?;
         ensure!(said.contains("4 of 4 refs are set"), "{said}");

@@ -25,7 +25,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
 
-use crate::tls::one_node;
+use crate::{support::ask, tls::one_node};
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -102,7 +102,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     let mut fleet = Fleet::on_loopback(trial, options)?;
     let rules = trial.dir().join("access.toml");
     fs::write(&rules, ACCESS)?;
-    weir(&fleet, 0, &["access", "set", &rules.to_string_lossy()])?;
+    ask(&fleet, 0, &["access", "set", &rules.to_string_lossy()])?;
     fleet.set("lease=7h")?;
     fleet.set_retention(RETENTION)?;
     let [stopped, killed] = LIVES;
@@ -129,7 +129,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
     client.store_result(action, result)?;
     client.put_value(life, content(life, 100_000))?;
     let uri = format!("urn:formats:{life}:0");
-    weir(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
+    ask(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
 }
 
 /// Starts a node on an archive, and checks all that [`archive`] has written.
@@ -167,17 +167,12 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         (&["ref", "show", "urn:formats:stopped:0"], "a release"),
         (&["ref", "show", "urn:formats:killed:0"], "a release"),
     ] {
-        let said = weir(fleet, node, words)?;
+        let said = ask(fleet, node, words)?;
         ensure!(said.contains(expected), "weir {words:?}: {said}");
     }
     // A stop would wait for its connection.
     drop(client);
     fleet.stop(node)
-}
-
-fn weir(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
-    let words = [words, &["--node", &fleet.node(node).admin]].concat();
-    fleet.weir(node, &words, COMMAND_LIMIT)
 }
 
 fn tar(trial: &Trial, folder: &Path, archive: &Path, words: &[&str]) -> Result<()> {

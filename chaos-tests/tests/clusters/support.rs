@@ -10,6 +10,9 @@ use weir_chaos_tests::{
     rng,
 };
 
+/// A bound for a hang.
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
 /// Runs a test with a fleet in a testbed. It is skipped where there can be none.
 pub(crate) fn in_a_testbed(
     name: &'static str,
@@ -20,6 +23,12 @@ pub(crate) fn in_a_testbed(
     Trial::run(name, limit, move |trial| {
         body(&mut Fleet::in_testbed(trial, options)?)
     });
+}
+
+/// Runs a command of `weir` that asks the admin port of a node; returns what it printed.
+pub(crate) fn ask(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
+    let words = [words, &["--node", &fleet.node(node).admin]].concat();
+    fleet.weir(node, &words, COMMAND_LIMIT)
 }
 
 /// Incompressible bytes that follow from a seed.

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_are_those_whom_nobody_has_chosen() {
+    fn callers_without_rights_and_anonymous_readers_are_guests() {
         let known = || Identity::Token("ci".into());
         let (public, closed) = (
             "{ who = 'anyone', may = 'pull' }",

@@ -13,6 +13,10 @@ use super::{
 /// Marks are lost, and the last pass that has reached this node is not known yet.
 const UNKNOWN: u32 = u32::MAX;
 
+/// Most lookups under one lock of a shard: a writer waits for them, and a client may name only
+/// digests of one shard.
+const LOOKUPS_PER_LOCK: usize = 1_024;
+
 /// Lease or mark that was extended in memory and has to be written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Renewal {
@@ -143,8 +147,8 @@ impl Index {
     /// Grants a lease to those of the blobs that are stored: as a use, as the mark of a retention
     /// pass, or as both. Returns the indices of the others, ascending, and the renewals.
     ///
-    /// It locks each shard once, since cores that take a lock for each blob spend their time
-    /// passing it between their caches.
+    /// It locks a shard for many blobs at once, since cores that take a lock for each blob spend
+    /// their time passing it between their caches.
     pub(crate) fn lease_all(
         &self,
         digests: &[Digest],
@@ -163,7 +167,8 @@ impl Index {
         let (mut missing, mut renewed) = (Vec::new(), Vec::new());
         let by_shard = in_shard_order(digests);
         let shard_at = |index: &u32| shard_of(&digests[*index as usize].hash);
-        for indices in by_shard.chunk_by(|one, other| shard_at(one) == shard_at(other)) {
+        let shards = by_shard.chunk_by(|one, other| shard_at(one) == shard_at(other));
+        for indices in shards.flat_map(|indices| indices.chunks(LOOKUPS_PER_LOCK)) {
             let shard = self.read(shard_at(&indices[0]));
             for index in indices {
                 let digest = &digests[*index as usize];
