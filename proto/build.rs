@@ -28,6 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_server(true)
         .build_client(true)
         .bytes(".")
+        .codec_path("crate::codec::ReservingCodec")
         .compile_fds(files)?;
     Ok(())
 }

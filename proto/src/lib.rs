@@ -7,6 +7,8 @@
 
 #![allow(clippy::all, missing_docs)]
 
+pub mod codec;
+
 pub mod google {
     pub mod bytestream {
         tonic::include_proto!("google.bytestream");

@@ -3,7 +3,7 @@
 //! The generated servers have one fixed codec. Services that encode or decode a message
 //! by hand dispatch their methods with these functions instead.
 
-use std::{convert::Infallible, future::Future, pin::Pin};
+use std::{convert::Infallible, future::Future, marker::PhantomData, pin::Pin};
 
 use bytes::Buf;
 use http::{Request, Response};
@@ -17,7 +17,7 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder},
     server::Grpc,
 };
-use tonic_prost::{ProstCodec, ProstEncoder};
+use weir_proto::codec::ReservingEncoder;
 
 use super::arguments::connection;
 use crate::listen::caller::Connection;
@@ -72,14 +72,14 @@ pub(crate) fn unknown(request: &Request<Body>) -> ResponseFuture {
 /// a message within the size limit could use up the node's memory.
 pub(crate) struct FieldLimitCodec<T, U> {
     entries: usize,
-    inner: ProstCodec<T, U>,
+    messages: PhantomData<fn(T) -> U>,
 }
 
 impl<T, U> FieldLimitCodec<T, U> {
     pub(crate) fn new(entries: usize) -> Self {
         Self {
             entries,
-            inner: ProstCodec::default(),
+            messages: PhantomData,
         }
     }
 }
@@ -91,17 +91,17 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ProstEncoder<T>;
+    type Encoder = ReservingEncoder<T>;
     type Decoder = FieldLimitDecoder<U>;
 
-    fn encoder(&mut self) -> ProstEncoder<T> {
-        self.inner.encoder()
+    fn encoder(&mut self) -> ReservingEncoder<T> {
+        ReservingEncoder::default()
     }
 
     fn decoder(&mut self) -> FieldLimitDecoder<U> {
         FieldLimitDecoder {
             entries: self.entries,
-            message: std::marker::PhantomData,
+            message: PhantomData,
         }
     }
 }
@@ -109,7 +109,7 @@ where
 /// The decoder of [`FieldLimitCodec`].
 pub(crate) struct FieldLimitDecoder<U> {
     entries: usize,
-    message: std::marker::PhantomData<fn() -> U>,
+    message: PhantomData<fn() -> U>,
 }
 
 impl<U: Message + Default> Decoder for FieldLimitDecoder<U> {
