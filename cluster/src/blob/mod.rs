@@ -28,7 +28,7 @@ pub mod stage;
 pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
-pub use stage::{BufferedStage, Stage, Staged, Verified};
+pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};
 
 /// Largest blob that travels in batches and lives in segments. Above it a blob
 /// is streamed and lives in a file of its own.

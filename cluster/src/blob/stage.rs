@@ -1,13 +1,11 @@
 //! Hash verification of uploads, and types that prove it.
 //!
-//! [`Staged`] and [`Verified`] can only be made here, by hashing. A store asks
-//! for one before it commits, so verification can be neither forgotten nor
-//! done at the wrong place.
+//! [`Staged`], [`Verified`] and [`VerifiedPieces`] can only be made here, by hashing. A store asks
+//! for one before it commits, so verification can be neither forgotten nor done at the wrong place.
 
-use std::mem::take;
+use bytes::Bytes;
 
-use bytes::{Bytes, BytesMut};
-
+use super::Gathered;
 use crate::{
     Digest, Error, Keyspace,
     words::{error::Mismatch, hasher::Hasher, key::RECORD_HEAD_BYTES},
@@ -26,10 +24,8 @@ pub struct Stage {
 /// little is left to do when the client waits for its answer.
 pub struct BufferedStage {
     stage: Stage,
-    /// The first piece as it came, which is all of most blobs.
-    first: Bytes,
-    /// All pieces, once there are several.
-    gathered: BytesMut,
+    gathered: Gathered,
+    pieces: Vec<Bytes>,
 }
 
 /// Proof that all bytes of a stage hashed to its digest.
@@ -43,6 +39,13 @@ pub struct Staged {
 pub struct Verified {
     digest: Digest,
     bytes: Bytes,
+}
+
+/// A whole blob in memory, in the pieces in which it came, proven to match its digest.
+#[derive(Debug)]
+pub struct VerifiedPieces {
+    digest: Digest,
+    pieces: Vec<Bytes>,
 }
 
 impl Stage {
@@ -109,35 +112,23 @@ impl BufferedStage {
     pub fn new(digest: Digest) -> Self {
         Self {
             stage: Stage::new(digest),
-            first: Bytes::new(),
-            gathered: BytesMut::new(),
+            gathered: Gathered::new(digest.size),
+            pieces: Vec::new(),
         }
     }
 
-    /// As [`Stage::update`]. The second piece takes memory for the whole blob.
+    /// As [`Stage::update`].
     pub fn update(&mut self, piece: Bytes) -> Result<(), Error> {
-        let is_first = self.stage.received == 0;
         self.stage.update(&piece)?;
-        if is_first {
-            self.first = piece;
-        } else if !piece.is_empty() {
-            if self.gathered.is_empty() {
-                self.gathered.reserve(self.stage.digest.size as usize);
-                self.gathered.extend_from_slice(&take(&mut self.first));
-            }
-            self.gathered.extend_from_slice(&piece);
-        }
+        self.pieces.extend(self.gathered.add(piece));
         Ok(())
     }
 
     /// Ends the blob, and proves that its bytes match the digest.
-    pub fn finish(self) -> Result<Verified, Error> {
+    pub fn finish(self) -> Result<VerifiedPieces, Error> {
         let Staged { digest } = self.stage.finish()?;
-        let bytes = match self.gathered.is_empty() {
-            true => self.first,
-            false => self.gathered.freeze(),
-        };
-        Ok(Verified { digest, bytes })
+        let pieces = self.pieces;
+        Ok(VerifiedPieces { digest, pieces })
     }
 }
 
@@ -188,6 +179,25 @@ impl Verified {
     }
 }
 
+impl VerifiedPieces {
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        self.digest
+    }
+
+    #[must_use]
+    pub fn into_pieces(self) -> Vec<Bytes> {
+        self.pieces
+    }
+}
+
+impl From<Verified> for VerifiedPieces {
+    fn from(Verified { digest, bytes }: Verified) -> Self {
+        let pieces = vec![bytes];
+        Self { digest, pieces }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,10 +208,10 @@ mod tests {
             let mut stage = BufferedStage::new(Digest::of(b"weir"));
             let mut pieces = pieces.iter();
             pieces.try_for_each(|piece| stage.update(Bytes::from(*piece)))?;
-            stage.finish().map(Verified::into_bytes)
+            stage.finish().map(|blob| blob.into_pieces().concat())
         };
         for pieces in [&["weir"][..], &["", "weir", ""], &["w", "", "ei", "r"]] {
-            assert_eq!(buffer(pieces).unwrap(), "weir");
+            assert_eq!(buffer(pieces).unwrap(), b"weir");
         }
         for pieces in [&["we", "i"][..], &["weir", "s"], &["wi", "re"]] {
             assert!(buffer(pieces).is_err(), "{pieces:?}");

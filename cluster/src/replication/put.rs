@@ -143,7 +143,7 @@ impl Tee {
             digest,
             quorum_size,
             received: 0,
-            gathered: Gathered::default(),
+            gathered: Gathered::new(digest.size),
             queues,
             tasks,
             behind_patience: BEHIND_PATIENCE,
@@ -292,7 +292,7 @@ impl Upload for Tee {
             return Ok(());
         }
         self.shared.foreground.bump();
-        for piece in self.gathered.add(chunk, received == self.digest.size) {
+        for piece in self.gathered.add(chunk) {
             self.wait_for_room().await?;
             self.drop_stragglers().await?;
             self.send(&piece);

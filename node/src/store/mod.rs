@@ -33,6 +33,7 @@
 
 mod blob_store;
 mod capacity;
+mod checksums;
 mod config;
 mod core;
 mod eviction;

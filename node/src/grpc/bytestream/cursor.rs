@@ -2,7 +2,8 @@
 
 use tonic::Status;
 use weir_cluster::Digest;
-use weir_proto::bytestream::WriteRequest;
+
+use super::messages::Head;
 
 /// The position of an upload.
 pub(super) struct Cursor {
@@ -17,11 +18,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     /// Starts at the offset of the first message, as a resumed upload has one.
-    pub(super) fn begin(
-        digest: Digest,
-        is_compressed: bool,
-        first: &WriteRequest,
-    ) -> Result<Self, Status> {
+    pub(super) fn begin(digest: Digest, is_compressed: bool, first: &Head) -> Result<Self, Status> {
         let offset = u64::try_from(first.write_offset).map_err(|_| {
             Status::invalid_argument(format!("write_offset {} is negative", first.write_offset))
         })?;
@@ -43,7 +40,7 @@ impl Cursor {
     }
 
     /// Checks a message and advances past its data. Call it before the data are used.
-    pub(super) fn accept(&mut self, message: &WriteRequest) -> Result<(), Status> {
+    pub(super) fn accept(&mut self, message: &Head) -> Result<(), Status> {
         if !message.resource_name.is_empty() && message.resource_name != self.name {
             return Err(Status::invalid_argument(
                 "resource_name changed in the middle of an upload; begin another call",
@@ -55,7 +52,7 @@ impl Cursor {
                 message.write_offset, self.offset
             )));
         }
-        let end = self.offset + message.data.len() as u64;
+        let end = self.offset + message.data_bytes as u64;
         if !self.is_compressed {
             self.check_end(end, message.finish_write)?;
         }
@@ -82,22 +79,20 @@ impl Cursor {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
-    fn message(name: &str, offset: i64, data: usize, finish: bool) -> WriteRequest {
-        WriteRequest {
+    fn message(name: &str, offset: i64, data: usize, finish: bool) -> Head {
+        Head {
             resource_name: name.into(),
             write_offset: offset,
             finish_write: finish,
-            data: Bytes::from(vec![0; data]),
+            data_bytes: data,
         }
     }
 
     /// Feeds the messages of an upload of ten bytes; the index of the first refused one as
     /// an error.
-    fn check(is_compressed: bool, messages: &[WriteRequest]) -> Result<(), usize> {
+    fn check(is_compressed: bool, messages: &[Head]) -> Result<(), usize> {
         let digest = Digest::of(&[0; 10]);
         let cursor = Cursor::begin(digest, is_compressed, &messages[0]);
         let mut cursor = cursor.map_err(|_| 0usize)?;

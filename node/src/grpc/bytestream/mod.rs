@@ -1,6 +1,7 @@
 //! ByteStream service (`google.bytestream.ByteStream`): one blob a call, of any size.
 //!
-//! [`write`] and [`read`] are the calls, [`cursor`] checks the messages of an upload.
+//! [`write`] and [`read`] are the calls; [`messages`] reads the messages of an upload, and
+//! [`cursor`] checks them.
 
 use std::{
     convert::Infallible,
@@ -26,6 +27,7 @@ use crate::{
 };
 
 mod cursor;
+mod messages;
 mod read;
 mod write;
 

@@ -4,16 +4,19 @@
 //! sends them: the size of the blob, or its compressed bytes. Of a compressed blob that is
 //! present already nobody knows the latter; then it is -1.
 
-use std::{future::poll_fn, pin::pin, sync::Arc};
+use std::{mem::take, sync::Arc};
 
-use futures::Stream;
 use http::Request;
 use tonic::{Status, Streaming, body::Body, server::Grpc};
 use tonic_prost::ProstCodec;
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 use weir_proto::bytestream::{WriteRequest, WriteResponse};
 
-use super::{ByteStream, MESSAGE_BYTES, cursor::Cursor};
+use super::{
+    ByteStream,
+    cursor::Cursor,
+    messages::{Head, Messages},
+};
 use crate::{
     grpc::{
         arguments::connection,
@@ -33,25 +36,28 @@ pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> Respons
     let memory = request.extensions().get::<Arc<CallMemory>>().cloned();
     let memory = memory.unwrap_or_default();
     Box::pin(async move {
+        // tonic checks the headers and encodes the answer, but gets none of the messages.
+        let (head, mut body) = request.into_parts();
+        let request = Request::from_parts(head, Body::empty());
         let service = tower::service_fn(move |request: tonic::Request<Streaming<WriteRequest>>| {
             let (service, memory) = (service.clone(), memory.clone());
+            let request = request.map(|_| Messages::new(take(&mut body)));
             async move { service.write(request, &memory).await }
         });
         let codec = ProstCodec::<WriteResponse, WriteRequest>::default();
-        let mut grpc = Grpc::new(codec).max_decoding_message_size(MESSAGE_BYTES);
-        Ok(grpc.client_streaming(service, request).await)
+        Ok(Grpc::new(codec).client_streaming(service, request).await)
     })
 }
 
 impl ByteStream {
     async fn write(
         self: Arc<Self>,
-        request: tonic::Request<Streaming<WriteRequest>>,
+        request: tonic::Request<Messages>,
         memory: &CallMemory,
     ) -> Result<tonic::Response<WriteResponse>, Status> {
         let connection = connection(request.extensions())?;
         let mut messages = request.into_inner();
-        let Some(first) = messages.message().await? else {
+        let Some(first) = messages.next().await? else {
             return Err(Status::invalid_argument(
                 "upload ended before its first message",
             ));
@@ -75,8 +81,8 @@ impl ByteStream {
         &self,
         connection: &Connection,
         name: ResourceName,
-        first: WriteRequest,
-        mut messages: Streaming<WriteRequest>,
+        first: Head,
+        mut messages: Messages,
         memory: &CallMemory,
     ) -> Result<Option<u64>, Status> {
         let ResourceName {
@@ -90,7 +96,8 @@ impl ByteStream {
         let start = cursor.offset();
         cursor.accept(&first)?;
         if first.finish_write && start == 0 && !is_compressed && digest.size <= AT_ONCE_BYTES {
-            self.blobs.store_small(&caller, digest, first.data).await?;
+            let data = messages.data().await?;
+            self.blobs.store_small(&caller, digest, data).await?;
             return Ok(Some(digest.size));
         }
         let upload = match is_compressed {
@@ -106,7 +113,9 @@ impl ByteStream {
         };
         let mut message = first;
         loop {
-            upload.write(message.data).await?;
+            while let Some(piece) = messages.piece().await? {
+                upload.write(piece).await?;
+            }
             if message.finish_write {
                 upload.commit().await?;
                 return Ok(Some(cursor.offset()));
@@ -114,7 +123,7 @@ impl ByteStream {
             if !upload.is_buffered() {
                 memory.release();
             }
-            message = match messages.message().await? {
+            message = match messages.next().await? {
                 Some(message) => message,
                 None => {
                     return Err(Status::invalid_argument(format!(
@@ -133,14 +142,13 @@ impl ByteStream {
 
     /// Reads and discards more of the request, up to `api.drain_bytes`: some proxies
     /// turn an answer before the end of the request into an error.
-    async fn drain(&self, messages: &mut Streaming<WriteRequest>) {
+    async fn drain(&self, messages: &mut Messages) {
         let mut drained = 0;
-        let mut messages = pin!(messages);
-        while drained < self.drain_bytes {
-            match poll_fn(|context| messages.as_mut().poll_next(context)).await {
-                Some(Ok(message)) => drained += message.data.len() as u64,
-                Some(Err(_)) | None => return,
-            }
+        while drained < self.drain_bytes
+            && let Ok(Some(message)) = messages.next().await
+        {
+            drained += message.data_bytes as u64;
         }
+        while let Ok(Some(_)) = messages.piece().await {}
     }
 }

@@ -127,40 +127,10 @@ pub(crate) fn len(size: u64) -> u64 {
     size.div_ceil(CHUNK) * 4 + FOOTER as u64
 }
 
-/// Checksums of the chunks of a stream that comes in pieces of any length.
-#[derive(Default)]
-pub(super) struct Checksums {
-    done: Vec<u32>,
-    current: u32,
-    filled: u64,
-}
-
-impl Checksums {
-    pub(super) fn update(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() {
-            let space = usize::try_from(CHUNK - self.filled).unwrap_or(usize::MAX);
-            let (piece, rest) = bytes.split_at(bytes.len().min(space));
-            self.current = crc32c::crc32c_append(self.current, piece);
-            self.filled += piece.len() as u64;
-            if self.filled == CHUNK {
-                self.done.push(self.current);
-                (self.current, self.filled) = (0, 0);
-            }
-            bytes = rest;
-        }
-    }
-
-    pub(super) fn finish(mut self) -> Vec<u32> {
-        if self.filled > 0 {
-            self.done.push(self.current);
-        }
-        self.done
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::checksums::Checksums;
 
     #[test]
     fn a_trailer_comes_back_and_no_other_bytes_are_one() {
@@ -231,7 +201,7 @@ mod tests {
         let bytes = weir_cluster::testing::sample(1, 600_000);
         let expected: Vec<_> = bytes.chunks(CHUNK as usize).map(crc32c::crc32c).collect();
         for piece in [1000, 262_144, 300_000, 600_000] {
-            let mut checksums = Checksums::default();
+            let mut checksums = Checksums::new(CHUNK as usize);
             bytes
                 .chunks(piece)
                 .for_each(|piece| checksums.update(piece));

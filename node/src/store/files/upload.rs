@@ -9,7 +9,7 @@
 //! The file is synced while it grows, [`SYNC_BYTES`] at a time, so that little is left to be
 //! written to the disk when the client waits for the end.
 
-use std::sync::Arc;
+use std::{mem::take, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use tokio::{
 };
 use weir_cluster::{
     Digest, Error,
-    blob::{CHUNK_BYTES, Gathered, Upload},
+    blob::{Gathered, Upload},
 };
 
 use super::writer::{FileWriter, NewFile};
@@ -33,11 +33,17 @@ pub(crate) const WRITES_AT_ONCE: usize = 256;
 /// Bytes that are written before another sync begins beside the upload.
 const SYNC_BYTES: u64 = 8 << 20;
 
+/// Bytes that may wait for the write under way before the caller has to. The more one write takes,
+/// the fewer switches of threads a blob costs.
+const WAITING_BYTES: usize = 512 << 10;
+
 /// Upload of a large blob.
 pub(crate) struct LargeUpload {
     core: Arc<Core>,
     digest: Digest,
     gathered: Gathered,
+    /// Pieces for the next write.
+    waiting: Vec<Bytes>,
     /// The write under way or the last one, which gives the file back. None after
     /// the end.
     written: Option<JoinHandle<Result<FileWriter, Error>>>,
@@ -59,31 +65,30 @@ impl LargeUpload {
         Ok(Self {
             core,
             digest,
-            gathered: Gathered::default(),
+            gathered: Gathered::new(digest.size),
+            waiting: Vec::new(),
             written: Some(begun),
             synced: None,
             synced_bytes: 0,
         })
     }
 
-    /// Hands bytes to a thread, as soon as those before them are written.
-    async fn begin_write(&mut self, mut chunk: Bytes) -> Result<(), Error> {
-        while !chunk.is_empty() {
-            let piece = chunk.split_to(chunk.len().min(CHUNK_BYTES));
-            // The turn first: from the moment in which the file is taken nothing
-            // is waited for, so that a caller who gives up drops no file here.
-            let turn = turn(&self.core).await?;
-            if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
-                self.end_sync().await?;
-            }
-            let mut writing = self.file().await?;
-            self.begin_sync(&writing);
-            self.written = Some(spawn_blocking(move || {
-                let _turn = turn;
-                writing.write(&piece)?;
-                Ok(writing)
-            }));
+    /// Hands the waiting pieces to a thread, as soon as those before them are written.
+    async fn begin_write(&mut self) -> Result<(), Error> {
+        // The turn first: from the moment in which the file is taken nothing
+        // is waited for, so that a caller who gives up drops no file here.
+        let turn = turn(&self.core).await?;
+        if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.end_sync().await?;
         }
+        let mut writing = self.file().await?;
+        self.begin_sync(&writing);
+        let pieces = take(&mut self.waiting);
+        self.written = Some(spawn_blocking(move || {
+            let _turn = turn;
+            pieces.iter().try_for_each(|piece| writing.write(piece))?;
+            Ok(writing)
+        }));
         Ok(())
     }
 
@@ -135,21 +140,24 @@ async fn turn(core: &Core) -> Result<OwnedSemaphorePermit, Error> {
 #[async_trait]
 impl Upload for LargeUpload {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        for piece in self.gathered.add(chunk, false) {
-            self.begin_write(piece).await?;
+        self.waiting.extend(self.gathered.add(chunk));
+        let is_idle = self.written.as_ref().is_none_or(JoinHandle::is_finished);
+        let bytes: usize = self.waiting.iter().map(Bytes::len).sum();
+        if bytes >= WAITING_BYTES || (is_idle && bytes > 0) {
+            self.begin_write().await?;
         }
         Ok(())
     }
 
     async fn commit(mut self: Box<Self>) -> Result<(), Error> {
-        for piece in self.gathered.add(Bytes::new(), true) {
-            self.begin_write(piece).await?;
-        }
+        self.waiting.push(self.gathered.take());
         let turn = turn(&self.core).await?;
         self.end_sync().await?;
-        let writing = self.file().await?;
+        let mut writing = self.file().await?;
+        let pieces = take(&mut self.waiting);
         let committed = spawn_blocking(move || {
             let _turn = turn;
+            pieces.iter().try_for_each(|piece| writing.write(piece))?;
             writing.commit()
         });
         committed.await.map_err(|error| self.broken(&error))?

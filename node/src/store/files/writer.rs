@@ -9,9 +9,10 @@ use weir_cluster::{
     journal::disk::DiskFile,
 };
 
-use super::trailer::{self, Checksums};
+use super::trailer;
 use crate::store::{
     Durability,
+    checksums::Checksums,
     core::Core,
     index::{
         Renewal,
@@ -90,7 +91,7 @@ impl FileWriter {
         Ok(Self {
             file,
             stage: Stage::new(digest),
-            checksums: Checksums::default(),
+            checksums: Checksums::new(trailer::CHUNK as usize),
             temporary,
         })
     }

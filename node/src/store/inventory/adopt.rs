@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use weir_cluster::{
     Digest, Error,
-    blob::{Held, Put, SMALL_BLOB_BYTES, Verified},
+    blob::{Held, Put, SMALL_BLOB_BYTES, VerifiedPieces},
 };
 
 use crate::store::{
@@ -24,13 +24,16 @@ use crate::store::{
 
 impl Core {
     /// Stores one small replica; returns when it is durable.
-    pub(crate) async fn adopt(&self, blob: Verified, source: Source) -> Result<(), Error> {
+    pub(crate) async fn adopt(&self, blob: VerifiedPieces, source: Source) -> Result<(), Error> {
         let answers = self.adopt_all(vec![(blob, source)]).await;
         answers.into_iter().next().unwrap_or(Ok(()))
     }
 
     /// Stores small replicas; one answer for each, in order, when all are durable.
-    pub(crate) async fn adopt_all(&self, blobs: Vec<(Verified, Source)>) -> Vec<Result<(), Error>> {
+    pub(crate) async fn adopt_all(
+        &self,
+        blobs: Vec<(impl Into<VerifiedPieces>, Source)>,
+    ) -> Vec<Result<(), Error>> {
         let permit = match self.volume.check_writable() {
             Ok(()) => self.queue.permit().await,
             Err(error) => Err(error),
@@ -45,6 +48,7 @@ impl Core {
         let (mut records, mut renewed) = (Vec::new(), Vec::new());
         let mut reservation: Option<Reservation> = None;
         for (blob, source) in blobs {
+            let blob = blob.into();
             let digest = blob.digest();
             let here = match digest.is_empty_blob() {
                 true => Touch::Present,

@@ -161,7 +161,7 @@ impl Appender {
         let mut parts = Vec::with_capacity(items.len() * 3);
         for PendingRecord { record, .. } in items {
             parts.push(IoSlice::new(&record.header));
-            parts.push(IoSlice::new(&record.body));
+            parts.extend(record.body.iter().map(|piece| IoSlice::new(piece)));
             if !record.padding().is_empty() {
                 parts.push(IoSlice::new(record.padding()));
             }

@@ -14,11 +14,12 @@
 use bytes::Bytes;
 use weir_cluster::{
     Digest, Keyspace,
-    blob::{SMALL_BLOB_BYTES, Verified},
+    blob::{SMALL_BLOB_BYTES, VerifiedPieces},
 };
 
 use crate::store::{
     UnknownFormat,
+    checksums::Checksums,
     index::{
         Renewal,
         retention::{LeaseGrant, Retention, Source},
@@ -55,7 +56,8 @@ pub(crate) struct Header {
 pub(crate) struct NewRecord {
     pub(crate) digest: Digest,
     pub(crate) header: Vec<u8>,
-    pub(crate) body: Bytes,
+    /// The bytes of the blob, in pieces.
+    pub(crate) body: Vec<Bytes>,
     pub(crate) source: Source,
     pub(crate) retention: Retention,
 }
@@ -79,11 +81,11 @@ impl NewRecord {
 
     /// Encodes a record, written at `time`, of a blob that is neither empty nor
     /// above [`SMALL_BLOB_BYTES`].
-    pub(crate) fn new(blob: Verified, time: u32, retention: Retention) -> Self {
-        let digest = blob.digest();
-        let body = blob.into_bytes();
-        debug_assert!(!body.is_empty() && body.len() as u64 <= SMALL_BLOB_BYTES);
-        let size = body.len() as u32;
+    pub(crate) fn new(blob: impl Into<VerifiedPieces>, time: u32, retention: Retention) -> Self {
+        let blob = blob.into();
+        let (digest, body) = (blob.digest(), blob.into_pieces());
+        debug_assert!((1..=SMALL_BLOB_BYTES).contains(&digest.size));
+        let size = digest.size as u32;
         let mut header = vec![0; header_len(size)];
         header[..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4] = VERSION;
@@ -93,8 +95,10 @@ impl NewRecord {
         header[24..56].copy_from_slice(&digest.hash);
         header[56..60].copy_from_slice(&retention.access.to_le_bytes());
         header[60..64].copy_from_slice(&retention.lease_end.to_le_bytes());
-        for (chunk, crc) in body.chunks(CHUNK).zip(header[FIXED..].chunks_mut(4)) {
-            crc.copy_from_slice(&crc32c::crc32c(chunk).to_le_bytes());
+        let mut checksums = Checksums::new(CHUNK);
+        body.iter().for_each(|piece| checksums.update(piece));
+        for (place, crc) in header[FIXED..].chunks_mut(4).zip(checksums.finish()) {
+            place.copy_from_slice(&crc.to_le_bytes());
         }
         let crc = header_crc(&header);
         header[20..24].copy_from_slice(&crc.to_le_bytes());
@@ -108,7 +112,7 @@ impl NewRecord {
     }
 
     /// Encodes the record of a blob that is stored now, where a use grants `grant`.
-    pub(crate) fn of(blob: Verified, source: Source, now: u32, grant: LeaseGrant) -> Self {
+    pub(crate) fn of(blob: VerifiedPieces, source: Source, now: u32, grant: LeaseGrant) -> Self {
         Self {
             source,
             ..Self::new(blob, now, source.retention(now, grant))
@@ -118,12 +122,13 @@ impl NewRecord {
     /// Zeros that follow the body.
     pub(crate) fn padding(&self) -> &'static [u8] {
         const ZEROS: [u8; ALIGN as usize] = [0; ALIGN as usize];
-        &ZEROS[..self.body.len().next_multiple_of(ALIGN as usize) - self.body.len()]
+        let size = self.digest.size;
+        &ZEROS[..(size.next_multiple_of(ALIGN) - size) as usize]
     }
 
     /// Length of the whole record.
     pub(crate) fn len(&self) -> u64 {
-        record_len(self.body.len() as u32)
+        record_len(self.digest.size as u32)
     }
 }
 
@@ -201,7 +206,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::testing::sample;
+    use weir_cluster::{blob::Verified, testing::sample};
 
     use super::*;
 
@@ -213,7 +218,7 @@ mod tests {
             let header = Header::parse(&record.header).unwrap().unwrap();
             assert_eq!((header.digest, header.time), (record.digest, 77));
             assert_eq!(header.retention, retention);
-            assert!(header.matches(&record.body));
+            assert!(header.matches(&record.body[0]));
             assert_eq!(record.len() % ALIGN, 0);
             for bit in 0..record.header.len() * 8 {
                 let mut bytes = record.header.clone();
@@ -221,11 +226,11 @@ mod tests {
                 assert_eq!(Header::parse(&bytes), Ok(None), "bit {bit} of {len}");
             }
             for at in [0, len / 2, len - 1] {
-                let mut body = record.body.to_vec();
+                let mut body = record.body.concat();
                 body[at] ^= 0x10;
                 assert!(!header.matches(&body));
             }
-            assert!(!header.matches(&record.body[..len - 1]));
+            assert!(!header.matches(&record.body[0][..len - 1]));
         }
     }
 

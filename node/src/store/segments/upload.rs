@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_cluster::{
     Digest, Error,
-    blob::{BufferedStage, Upload, Verified},
+    blob::{BufferedStage, Upload, VerifiedPieces},
 };
 
 use super::record::NewRecord;
@@ -47,13 +47,14 @@ impl Upload for SmallUpload {
 
 impl Core {
     /// Stores small blobs through the appender; returns when they are durable.
-    pub(crate) async fn append(&self, blobs: Vec<Verified>) -> Result<(), Error> {
+    pub(crate) async fn append(&self, blobs: Vec<impl Into<VerifiedPieces>>) -> Result<(), Error> {
         self.volume.check_writable()?;
         let permit = self.queue.permit().await?;
         let now = self.clock.now();
         let grant = self.index.grant(now);
         let records: Vec<_> = blobs
             .into_iter()
+            .map(Into::<VerifiedPieces>::into)
             .filter(|blob| !blob.digest().is_empty_blob())
             .map(|blob| NewRecord::of(blob, Source::Put, now, grant))
             .collect();

@@ -126,7 +126,7 @@ async fn records_inside_a_blob_plant_no_result_and_no_time() {
     for blob in [result, Verified::of(sample(2, 64))] {
         let record = NewRecord::new(blob, TIME_MAX, Retention::default());
         body.extend_from_slice(&record.header);
-        body.extend_from_slice(&record.body);
+        body.extend(record.body.concat());
     }
     for is_sealed in [false, true] {
         let disk = SimDisk::new();
