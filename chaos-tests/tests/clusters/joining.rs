@@ -94,6 +94,31 @@ fn machines_that_start_by_themselves_join_by_a_secret() {
     });
 }
 
+/// The first node proposes the token of its secret at every start.
+#[test]
+fn a_revoked_secret_admits_nobody_after_a_restart() {
+    Trial::run("join-revoked", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
+        let (first, second) = (fleet.make()?, fleet.make()?);
+        let secret = trial.dir().join("secret");
+        fs::write(&secret, "5ec2e7".repeat(8))?;
+        let secret = secret.display().to_string();
+        fleet.init_with(first, &["--join-secret", &secret])?;
+        fleet.start_node(first)?;
+        fleet.wait_members()?;
+        let admin = fleet.node(first).admin.clone();
+        fleet.weir(first, &["token", "revoke", "--node", &admin], COMMAND_LIMIT)?;
+        fleet.kill(first);
+        fleet.start_node(first)?;
+        fleet.wait_members()?;
+        let founder = fleet.node(first).peer().to_owned();
+        let by_secret = ["--secret", &secret, "--peer", &founder];
+        refuses(&fleet, second, &by_secret, "was revoked")?;
+        let token = fleet.weir(first, &["token", "create", "--node", &admin], COMMAND_LIMIT)?;
+        fleet.join_with(second, &[token.trim()]).map(drop)
+    });
+}
+
 #[test]
 fn tls_between_nodes_comes_and_goes_without_a_stop() {
     Trial::run("peer-tls", LIMIT, |trial| {

@@ -159,7 +159,10 @@ fn commands(change: &Change, newcomer: Option<NodeId>) -> Vec<Command> {
             host,
             weight,
         }],
-        (Change::Settle(settings), _) => vec![Command::ChangeSettings { settings }],
+        (Change::Settle(settings), _) => vec![Command::ChangeSettings {
+            settings,
+            replaces: None,
+        }],
     }
 }
 

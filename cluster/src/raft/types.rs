@@ -37,6 +37,7 @@ impl fmt::Display for Proposal {
             Command::SetAccess { .. } => "set access rules",
             Command::CreateJoinToken { .. } => "create join token",
             Command::SpendJoinToken { .. } => "spend join token",
+            Command::RevokeJoinTokens => "revoke join tokens",
             Command::RaiseVersion { .. } => "raise cluster version",
             Command::SetRetention { .. } => "set retention rules",
             Command::PinRefs { .. } => "pin refs",

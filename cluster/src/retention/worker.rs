@@ -217,7 +217,7 @@ impl Worker {
             let outcome = taken.await?;
             over.extend(outcome.over);
             for (parts, refs) in outcome.trimmed {
-                self.trim(refs, ArtifactParts::from_bits_truncate(parts))
+                self.trim(refs, ArtifactParts::from_bits_truncate(parts), now)
                     .await?;
             }
             let incomplete = outcome.incomplete.into_iter();
@@ -229,7 +229,7 @@ impl Worker {
             self.check(suspects.collect()).await;
         }
         self.withdraw_lost(lost).await;
-        self.withdraw(over, OVER).await;
+        self.withdraw(over, OVER, Some(now)).await;
         self.reached = last;
         Ok(self.reached.is_some())
     }
@@ -262,13 +262,16 @@ impl Worker {
     async fn withdraw_lost(&self, refs: Vec<(RefKey, u64)>) {
         let rules = self.rules.rules();
         let (lost, evicted) = refs.into_iter().partition(|(key, _)| rules.keep_new(key));
-        self.withdraw(lost, LOST).await;
-        self.withdraw(evicted, EVICTED).await;
+        self.withdraw(lost, LOST, None).await;
+        self.withdraw(evicted, EVICTED, None).await;
     }
 
-    async fn withdraw(&self, refs: Vec<(RefKey, u64)>, why: &str) {
+    async fn withdraw(&self, refs: Vec<(RefKey, u64)>, why: &str, unless_pinned_at: Option<u64>) {
         for refs in refs.chunks(REFS_AT_ONCE) {
-            let command = self.state.borrow().removal(refs.to_vec(), why);
+            let command = self
+                .state
+                .borrow()
+                .removal(refs.to_vec(), why, unless_pinned_at);
             match self.consensus.propose(command).await {
                 Ok(Response::Done { .. }) => {
                     let count = refs.len() as u64;
@@ -282,11 +285,21 @@ impl Worker {
     }
 
     /// Has refs go without parts of their artifacts, before the blobs of these may go.
-    async fn trim(&self, refs: Vec<(RefKey, u64)>, parts: ArtifactParts) -> Result<(), Error> {
+    async fn trim(
+        &self,
+        refs: Vec<(RefKey, u64)>,
+        parts: ArtifactParts,
+        now: u64,
+    ) -> Result<(), Error> {
+        let unless_pinned_at = self.state.borrow().precondition(now);
         for refs in refs.chunks(REFS_AT_ONCE) {
             let refs = refs.to_vec();
             self.consensus
-                .propose(Command::TrimRefs { refs, parts })
+                .propose(Command::TrimRefs {
+                    refs,
+                    parts,
+                    unless_pinned_at,
+                })
                 .await?;
         }
         Ok(())

@@ -52,7 +52,12 @@ pub(crate) fn death_in_a_handoff(seed: u64) -> Outcome {
             auto_remove_seconds: AUTO_REMOVE.as_secs() as u32,
             ..cluster.state().settings.clone()
         };
-        cluster.agree(Command::ChangeSettings { settings }).await;
+        cluster
+            .agree(Command::ChangeSettings {
+                settings,
+                replaces: None,
+            })
+            .await;
         push_for_a_while(&cluster).await;
         let never_started = cluster.add(None);
         cluster.agree(cluster.joining(never_started)).await;

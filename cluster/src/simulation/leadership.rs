@@ -82,6 +82,7 @@ pub(crate) fn leader_in_the_way(seed: u64) -> Outcome {
         let nothing = Command::RemoveRefs {
             refs: Vec::new(),
             why: String::new(),
+            unless_pinned_at: None,
         };
         let answer = proposer.consensus.propose(nothing).await;
         if !matches!(answer, Ok(Response::Done { .. })) {

@@ -169,7 +169,10 @@ async fn settle(cluster: &Cluster) {
     };
     let replicas = settings.replicas;
     let answer = cluster
-        .try_agree(Command::ChangeSettings { settings })
+        .try_agree(Command::ChangeSettings {
+            settings,
+            replaces: None,
+        })
         .await;
     cluster
         .recorder()

@@ -75,7 +75,11 @@ pub fn apply(
             init_cluster(state, cluster, version, settings, access)
         }
         Command::SetRefs { keys, value } => set_refs(rows, keys, &value, revision)?,
-        Command::RemoveRefs { refs, .. } => remove_refs(rows, refs)?,
+        Command::RemoveRefs {
+            refs,
+            unless_pinned_at,
+            ..
+        } => remove_refs(rows, refs, unless_pinned_at)?,
         Command::AddMember { id, member } => members::add(state, id, member),
         Command::Announce {
             id,
@@ -99,7 +103,9 @@ pub fn apply(
             weight,
         } => members::relabel(state, id, zone, host, weight),
         Command::HandedOff { id, epoch } => members::handed_off(state, id, epoch),
-        Command::ChangeSettings { settings } => change_settings(state, settings),
+        Command::ChangeSettings { settings, replaces } => {
+            change_settings(state, settings, replaces)
+        }
         Command::SetAccess { text, replaces } => {
             let limit = MAX_ACCESS_BYTES;
             replace(&mut state.access, text, replaces, revision, limit)
@@ -108,6 +114,7 @@ pub fn apply(
             join_tokens::create(state, name, token, now)
         }
         Command::SpendJoinToken { name, id } => join_tokens::spend(state, name, id),
+        Command::RevokeJoinTokens => Ok(join_tokens::revoke(state)),
         Command::RaiseVersion { version } => raise_version(state, version),
         Command::SetRetention { text, replaces } => {
             let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
@@ -116,7 +123,11 @@ pub fn apply(
             })
         }
         Command::PinRefs { refs, pin } => retention::pin(rows, refs, pin)?,
-        Command::TrimRefs { refs, parts } => retention::trim(rows, refs, parts)?,
+        Command::TrimRefs {
+            refs,
+            parts,
+            unless_pinned_at,
+        } => retention::trim(rows, refs, parts, unless_pinned_at)?,
         Command::RequestPass => {
             state.retention.changed = revision;
             Ok(CHANGED)
@@ -246,13 +257,14 @@ fn check_keys(keys: &[RefKey]) -> Result<(), Refusal> {
 fn remove_refs(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
+    unless_pinned_at: Option<u64>,
 ) -> Result<Result<Change, Refusal>, Error> {
     if let Err(reason) = check_count(refs.len()) {
         return Ok(Err(reason));
     }
     let mut removed = BTreeSet::new();
     for (key, revision) in refs {
-        let as_seen = |row: Ref| row.revision == revision;
+        let as_seen = |row: Ref| row.revision == revision && !is_spared(&row, unless_pinned_at);
         if rows.get(&key)?.is_some_and(as_seen) {
             removed.insert(key);
         }
@@ -261,6 +273,11 @@ fn remove_refs(
         changed: false,
         rows: removed.into_iter().map(|key| (key, None)).collect(),
     }))
+}
+
+/// `true` if a command leaves a ref alone for its pin.
+fn is_spared(row: &Ref, unless_pinned_at: Option<u64>) -> bool {
+    unless_pinned_at.is_some_and(|now| row.is_pinned_at(now))
 }
 
 fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Refusal> {
@@ -290,10 +307,17 @@ fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Refusa
     Ok(CHANGED)
 }
 
-fn change_settings(state: &mut ClusterState, settings: Settings) -> Result<Change, Refusal> {
+fn change_settings(
+    state: &mut ClusterState,
+    settings: Settings,
+    replaces: Option<Box<Settings>>,
+) -> Result<Change, Refusal> {
     settings.check()?;
     if settings == state.settings {
         return Ok(UNCHANGED);
+    }
+    if replaces.is_some_and(|old| *old != state.settings) {
+        return Err("the settings were changed meanwhile; look at them, and try again".into());
     }
     // Before the first epoch there is no placement to replace.
     let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();

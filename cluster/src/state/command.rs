@@ -33,6 +33,9 @@ pub enum Command {
         /// The reason, for people; empty if an older version wrote it.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         why: String,
+        /// Refs stay that are pinned at this Unix second: a pin does not change the revision.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unless_pinned_at: Option<u64>,
     },
     /// Enters a node in the node table as joining. Refused if its name is taken.
     AddMember { id: NodeId, member: Member },
@@ -75,7 +78,12 @@ pub enum Command {
     /// owner has set it, older epochs are retired.
     HandedOff { id: NodeId, epoch: Epoch },
     /// Replaces the settings; begins a new epoch if placement depends on the change.
-    ChangeSettings { settings: Settings },
+    ChangeSettings {
+        settings: Settings,
+        /// Refused if the settings are no longer these: somebody else has changed them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replaces: Option<Box<Settings>>,
+    },
     /// Replaces the access rules. Refused if they are no longer of the revision `replaces`:
     /// somebody else has changed them.
     SetAccess { text: String, replaces: u64 },
@@ -89,6 +97,8 @@ pub enum Command {
     /// Spends a join token for a node that is about to be added. Refused if it is used up,
     /// or the node has started already.
     SpendJoinToken { name: u64, id: NodeId },
+    /// Makes all join tokens useless. They stay known, so that none is created again.
+    RevokeJoinTokens,
     /// Raises the cluster version, which all members support.
     RaiseVersion { version: ClusterVersion },
     /// Replaces the retention rules, as [`Self::SetAccess`] does the access rules.
@@ -103,6 +113,9 @@ pub enum Command {
     TrimRefs {
         refs: Vec<(RefKey, u64)>,
         parts: ArtifactParts,
+        /// As for [`Self::RemoveRefs`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unless_pinned_at: Option<u64>,
     },
     /// Makes a retention pass due at once.
     RequestPass,
@@ -137,6 +150,17 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::RemoveRefs {
+                unless_pinned_at: Some(_),
+                ..
+            }
+            | Self::TrimRefs {
+                unless_pinned_at: Some(_),
+                ..
+            }
+            | Self::ChangeSettings {
+                replaces: Some(_), ..
+            } => ClusterVersion::PRECONDITIONS,
             Self::RemoveRefs { why, .. } if !why.is_empty() => ClusterVersion::RETENTION,
             Self::InitCluster { .. }
             | Self::SetRefs { .. }
@@ -160,6 +184,7 @@ impl Command {
             | Self::RequestPass
             | Self::EndPass { .. } => ClusterVersion::RETENTION,
             Self::PurgeResults { .. } => ClusterVersion::ACTION_CACHE,
+            Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
         }
     }
 
@@ -186,6 +211,7 @@ impl Command {
             | Self::ChangeSettings { .. }
             | Self::CreateJoinToken { .. }
             | Self::SpendJoinToken { .. }
+            | Self::RevokeJoinTokens
             | Self::RaiseVersion { .. }
             | Self::RequestPass
             | Self::EndPass { .. }

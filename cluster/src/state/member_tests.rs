@@ -271,6 +271,27 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
 }
 
 #[test]
+fn a_revoked_join_token_admits_nobody_and_does_not_come_back() {
+    let mut machine = cluster(1);
+    let create = |name| Command::CreateJoinToken {
+        name,
+        token: join_token(2, 100),
+        now: 1,
+    };
+    let spend = |name, node| Command::SpendJoinToken { name, id: id(node) };
+    machine.done(create(5));
+    machine.done(spend(5, 2));
+    machine.done(Command::RevokeJoinTokens);
+    machine.done(create(5));
+    for node in [2, 3] {
+        let reason = machine.refused(spend(5, node));
+        assert!(reason.contains("was revoked"), "{reason}");
+    }
+    machine.done(create(6));
+    machine.done(spend(6, 3));
+}
+
+#[test]
 fn expired_join_tokens_make_room_for_others() {
     let mut machine = cluster(1);
     let create = |name, now| Command::CreateJoinToken {

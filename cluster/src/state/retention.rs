@@ -90,13 +90,20 @@ impl ClusterState {
         self.version >= ClusterVersion::RETENTION
     }
 
-    /// The command that removes refs, with the reason where this version has a place for it.
+    /// The command that removes refs, apart from those that are pinned at a Unix second. It has
+    /// that and the reason where this version has a place for them.
     #[must_use]
-    pub fn removal(&self, refs: Vec<(RefKey, u64)>, why: &str) -> Command {
+    pub fn removal(
+        &self,
+        refs: Vec<(RefKey, u64)>,
+        why: &str,
+        unless_pinned_at: Option<u64>,
+    ) -> Command {
         let why = if self.has_retention() { why } else { "" };
         Command::RemoveRefs {
             refs,
             why: why.into(),
+            unless_pinned_at: unless_pinned_at.and_then(|now| self.precondition(now)),
         }
     }
 

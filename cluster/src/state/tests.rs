@@ -265,12 +265,18 @@ fn a_ninth_epoch_waits_for_the_oldest() {
         replicas: 4,
         ..Settings::default()
     };
-    machine.refused(Command::ChangeSettings { settings });
+    machine.refused(Command::ChangeSettings {
+        settings,
+        replaces: None,
+    });
     let lease = Settings {
         lease_seconds: 9,
         ..Settings::default()
     };
-    machine.done(Command::ChangeSettings { settings: lease });
+    machine.done(Command::ChangeSettings {
+        settings: lease,
+        replaces: None,
+    });
 }
 
 #[test]
@@ -312,6 +318,7 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
     ] {
         Machine::founded().refused(Command::ChangeSettings {
             settings: bad.clone(),
+            replaces: None,
         });
         Machine::default().refused(init_cluster(ClusterId(1), bad));
     }
@@ -321,6 +328,7 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
     machine.done(command);
     let same = Command::ChangeSettings {
         settings: good.clone(),
+        replaces: None,
     };
     assert!(!machine.done(same).changed);
     machine.done(Command::ChangeSettings {
@@ -328,6 +336,7 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
             lease_seconds: 60,
             ..good.clone()
         },
+        replaces: None,
     });
     assert_eq!(machine.state.epochs.len(), 1, "a lease moves no blob");
     machine.done(Command::ChangeSettings {
@@ -335,6 +344,7 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
             replicas: 2,
             ..good
         },
+        replaces: None,
     });
     assert_eq!(machine.state.epochs.len(), 2);
     assert_eq!(machine.state.epochs[1].replicas, 2);
@@ -361,9 +371,65 @@ fn all_keys_of_a_push_get_one_revision_and_a_removal_needs_it() {
             (key("b"), revision),
             (key("c"), revision),
         ],
+        unless_pinned_at: None,
     });
     assert_eq!(effects.rows, [(key("b"), None)]);
     assert_eq!(machine.rows[&key("a")].value, value("2"));
+}
+
+/// Retention has found both refs expired, and one is pinned before its command is applied.
+#[test]
+fn a_pin_that_comes_first_holds_against_removal_and_trimming() {
+    let mut machine = Machine::founded();
+    machine.done(Command::SetRefs {
+        keys: vec![key("a"), key("b")],
+        value: value("1"),
+    });
+    let refs = vec![(key("a"), machine.revision), (key("b"), machine.revision)];
+    let (until, note) = (Some(10), String::new());
+    machine.done(Command::PinRefs {
+        refs: refs[..1].to_vec(),
+        pin: Some(Pin { until, note }),
+    });
+    let parts = refs::manifest::ArtifactParts::BUILD_TREE;
+    machine.done(Command::TrimRefs {
+        refs: refs.clone(),
+        parts,
+        unless_pinned_at: Some(9),
+    });
+    assert!(machine.rows[&key("a")].without.is_empty());
+    assert_eq!(machine.rows[&key("b")].without, parts);
+    for (now, removed) in [(9, "b"), (10, "a")] {
+        let removal = machine.state.removal(refs.clone(), "over", Some(now));
+        assert_eq!(machine.done(removal).rows, [(key(removed), None)]);
+    }
+}
+
+#[test]
+fn of_two_changes_of_the_same_settings_the_second_is_refused() {
+    let mut machine = Machine::founded();
+    let old = machine.state.settings.clone();
+    let change = |lease_seconds| Command::ChangeSettings {
+        settings: Settings {
+            lease_seconds,
+            ..old.clone()
+        },
+        replaces: Some(Box::new(old.clone())),
+    };
+    machine.done(change(7_000));
+    let reason = machine.refused(change(8_000));
+    assert!(reason.contains("changed meanwhile"), "{reason}");
+}
+
+#[test]
+fn commands_go_without_preconditions_until_an_upgrade_is_finalized() {
+    let mut state = Machine::founded().state;
+    let guarded = state.removal(vec![], "over", Some(9));
+    state.version = ClusterVersion(2);
+    assert!(state.check_version(&guarded).is_err());
+    assert!(state.check_version(&Command::RevokeJoinTokens).is_err());
+    let removal = state.removal(vec![], "over", Some(9));
+    assert_eq!(state.check_version(&removal), Ok(()));
 }
 
 #[test]
@@ -382,6 +448,7 @@ fn refs_past_a_limit_are_refused() {
     machine.refused(Command::RemoveRefs {
         why: String::new(),
         refs: vec![(key("a"), 1); MAX_REFS_PER_COMMAND + 1],
+        unless_pinned_at: None,
     });
 }
 
@@ -398,6 +465,7 @@ fn rows_that_cannot_be_read_change_nothing() {
     let command = Command::RemoveRefs {
         why: String::new(),
         refs: vec![(key("a"), 1)],
+        unless_pinned_at: None,
     };
     apply(&mut machine.state, &Broken, 9, command).unwrap_err();
     assert_eq!(machine.state, before);
@@ -416,7 +484,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     let key = || (0..6u8).prop_map(|n| key(&format!("uri-{n}")));
     prop_oneof![
         1 => any_settings().prop_map(|settings| init_cluster(ClusterId(3), settings)),
-        3 => any_settings().prop_map(|settings| Command::ChangeSettings { settings }),
+        3 => any_settings().prop_map(|settings| Command::ChangeSettings { settings, replaces: None }),
         5 => (id(), 0..10u8, 0..3u8).prop_map(|(id, name, zone)| Command::AddMember {
             id,
             member: member(&format!("name-{name}"), &format!("zone-{zone}")),
@@ -457,8 +525,9 @@ fn any_command() -> impl Strategy<Value = Command> {
             now,
         }),
         2 => (0..3u64, id()).prop_map(|(name, id)| Command::SpendJoinToken { name, id }),
+        1 => Just(Command::RevokeJoinTokens),
         5 => proptest::collection::vec((key(), 0..60u64), 0..4)
-            .prop_map(|refs| Command::RemoveRefs { refs, why: String::new() }),
+            .prop_map(|refs| Command::RemoveRefs { refs, why: String::new(), unless_pinned_at: None }),
     ]
 }
 

@@ -34,15 +34,18 @@ pub struct UnsupportedVersion {
 impl ClusterVersion {
     /// That of a cluster which is not founded, or not known yet: what every version has.
     pub(super) const ANY: Self = Self(0);
-    /// The oldest that this program supports: one less than [`Self::NEWEST`], so that a
-    /// cluster is upgraded from each version to the next.
+    /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self(3);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
     pub(super) const ACTION_CACHE: Self = Self(2);
+    /// Preconditions of commands: no pin on a ref that is removed or trimmed, unchanged settings.
+    pub(super) const PRECONDITIONS: Self = Self(3);
+    /// Revocation of join tokens.
+    pub(super) const REVOCATION: Self = Self(3);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {
@@ -69,6 +72,11 @@ impl ClusterVersion {
 }
 
 impl ClusterState {
+    /// The precondition of a command, if the cluster version has a place for it.
+    pub fn precondition<T>(&self, value: T) -> Option<T> {
+        (self.version >= ClusterVersion::PRECONDITIONS).then_some(value)
+    }
+
     /// Fails with the reason if a command needs a newer cluster version.
     pub(crate) fn check_version(&self, command: &Command) -> Result<(), String> {
         let needed = command.needs();

@@ -20,7 +20,9 @@ impl Admin {
         }
         let said = differences(&state.settings, &settings);
         let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
-        self.propose(Command::ChangeSettings { settings }).await?;
+        let replaces = state.precondition(Box::new(state.settings.clone()));
+        self.propose(Command::ChangeSettings { settings, replaces })
+            .await?;
         Ok(if moves {
             format!("{said}; a new epoch begins and blobs move, see `weir status`")
         } else {

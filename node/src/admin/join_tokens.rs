@@ -1,4 +1,4 @@
-//! Join tokens: create one, and look one up.
+//! Join tokens: create one, look one up, revoke all.
 
 use std::time::Duration;
 
@@ -46,6 +46,12 @@ impl Admin {
         let all = own.chain(others.map(|(_, member)| member)).take(ADDRESSES);
         let addresses = all.map(|member| member.peer_address.clone()).collect();
         Ok(Invitation { secret, addresses }.to_string())
+    }
+
+    /// Revokes all join tokens, the secret of `weir init` included.
+    pub(super) async fn revoke_join_tokens(&self) -> Result<String, Status> {
+        self.propose(Command::RevokeJoinTokens).await?;
+        Ok("all join tokens are revoked; nodes that have joined stay, see `weir node list`".into())
     }
 
     /// Finds a join token by its name; none if there is none.

@@ -227,7 +227,7 @@ impl Admin {
             let refs = refs.to_vec();
             self.propose(match action {
                 Action::List => break,
-                Action::Remove { why } => state.removal(refs, why),
+                Action::Remove { why } => state.removal(refs, why, Some(unix_now())),
                 Action::Pin(pin) => Command::PinRefs {
                     refs,
                     pin: Some(pin.clone()),

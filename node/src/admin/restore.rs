@@ -69,7 +69,12 @@ impl Admin {
             let parts = parts.filter_map(|name| ArtifactParts::of_name(name));
             let parts = parts.collect();
             let refs = refs.clone();
-            self.propose(Command::TrimRefs { refs, parts }).await?;
+            self.propose(Command::TrimRefs {
+                refs,
+                parts,
+                unless_pinned_at: None,
+            })
+            .await?;
         }
         if let Some(pin) = pin {
             let pin = Some(Pin {

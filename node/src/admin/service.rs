@@ -14,8 +14,9 @@ use weir_proto::cluster::{
     FinalizeRequest, GetAccessRequest, GetRetentionRequest, PinRefsRequest, PlanRequest,
     PlanResponse, PlanRetentionRequest, PlanRetentionResponse, ReadBlobsRequest, ReadBlobsResponse,
     RefFilter, RefRow, RelabelRequest, RemoveRequest, RemovedRef, RequestFilter, RequestRow,
-    RestoreRefsResponse, ResultFilter, ResultRow, Rules, ScrubNodesRequest, SettleRequest,
-    StatusRequest, StatusResponse, admin_server::Admin as AdminApi,
+    RestoreRefsResponse, ResultFilter, ResultRow, RevokeJoinTokensRequest, Rules,
+    ScrubNodesRequest, SettleRequest, StatusRequest, StatusResponse,
+    admin_server::Admin as AdminApi,
 };
 
 use super::{Admin, refs::Action};
@@ -114,6 +115,14 @@ impl AdminApi for AdminService {
         let token = self.admin.create_join_token(uses, seconds).await?;
         tracing::info!(%operator, uses, seconds, "an operator created a join token");
         Ok(Response::new(CreateJoinTokenResponse { token }))
+    }
+
+    async fn revoke_join_tokens(
+        &self,
+        request: Request<RevokeJoinTokensRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Right::Admin)?;
+        self.admin.revoke_join_tokens().await.map(done(operator))
     }
 
     async fn drain(

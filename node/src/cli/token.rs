@@ -1,10 +1,10 @@
-//! `weir token`: creates join tokens, and writes a client's token to a file.
+//! `weir token`: creates and revokes join tokens, and writes a client's token to a file.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use weir_proto::cluster::CreateJoinTokenRequest;
+use weir_proto::cluster::{CreateJoinTokenRequest, RevokeJoinTokensRequest};
 
 use super::{NodeArgs, admin_client, block_on, duration, say};
 use crate::tls::authority::{self, PRIVATE};
@@ -30,6 +30,10 @@ pub(super) struct Token {
 enum TokenCommand {
     /// Print a new join token, for `weir join` on the new machine
     Create(Create),
+    /// Revoke all join tokens, and the secret of `weir init --join-secret`
+    ///
+    /// Nodes that have joined stay. Tokens that are created afterwards work.
+    Revoke,
 }
 
 #[derive(Args)]
@@ -48,15 +52,22 @@ impl Token {
             (Some(TokenCommand::Create(Create { uses, valid })), None) => {
                 say(block_on(create(&self.node, uses, valid))??);
             }
+            (Some(TokenCommand::Revoke), None) => say(block_on(revoke(&self.node))??),
             (None, Some(file)) => {
                 let token = self.node.token.filter(|token| !token.trim().is_empty());
                 let token = token.context("there is no token to write: set WEIR_TOKEN")?;
                 authority::write(&file, token.trim(), PRIVATE)?;
             }
-            _ => anyhow::bail!("expected either `weir token create` or `weir token --write FILE`"),
+            _ => anyhow::bail!("expected one of `create`, `revoke` and `--write FILE`"),
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+async fn revoke(node: &NodeArgs) -> anyhow::Result<String> {
+    let mut admin = admin_client::connect(node).await?;
+    let revoked = admin.revoke_join_tokens(RevokeJoinTokensRequest {}).await;
+    Ok(revoked.map_err(admin_client::explain)?.into_inner().message)
 }
 
 /// Has a node create a join token.

@@ -133,6 +133,7 @@ const OTHER_SERVICES: &[Service] = &[
         &[
             "Status",
             "CreateJoinToken",
+            "RevokeJoinTokens",
             "Drain",
             "Remove",
             "Relabel",

@@ -209,6 +209,7 @@ async fn a_trimmed_key_does_not_vouch_for_another_of_its_push() {
     let trim = Command::TrimRefs {
         refs: vec![(key("trimmed"), pushed.unwrap().revision)],
         parts: ArtifactParts::OTHER,
+        unless_pinned_at: None,
     };
     server.consensus.propose(trim).await.unwrap();
     server.store.inner.remove(part);

@@ -77,7 +77,10 @@ async fn refs_of_an_index_are_hidden_where_it_is_none_any_more() {
     let settings = Settings::default();
     let settled = server
         .consensus
-        .propose(Command::ChangeSettings { settings })
+        .propose(Command::ChangeSettings {
+            settings,
+            replaces: None,
+        })
         .await;
     settled.unwrap();
     assert_eq!(code(fetch_from(&server, "").await), Code::NotFound);

@@ -170,10 +170,12 @@ fn commands_stay_as_they_are() {
         Command::RemoveRefs {
             refs: refs.clone(),
             why: String::new(),
+            unless_pinned_at: None,
         },
         Command::RemoveRefs {
             refs,
             why: "w".into(),
+            unless_pinned_at: None,
         },
         Command::AddMember {
             id,
@@ -207,6 +209,7 @@ fn commands_stay_as_they_are() {
         },
         Command::ChangeSettings {
             settings: settings(),
+            replaces: None,
         },
         Command::SetAccess {
             text: "r".into(),
@@ -230,6 +233,7 @@ fn commands_stay_as_they_are() {
         Command::TrimRefs {
             refs: vec![(key(), 4)],
             parts: ArtifactParts::BUILD_TREE | ArtifactParts::SOURCES,
+            unless_pinned_at: None,
         },
         Command::RequestPass,
         Command::EndPass {
@@ -239,6 +243,21 @@ fn commands_stay_as_they_are() {
             usage: retention().usage,
         },
         Command::PurgeResults { results: results() },
+        Command::RemoveRefs {
+            refs: vec![(key(), 4)],
+            why: "w".into(),
+            unless_pinned_at: Some(6),
+        },
+        Command::TrimRefs {
+            refs: vec![(key(), 4)],
+            parts: ArtifactParts::BUILD_TREE | ArtifactParts::SOURCES,
+            unless_pinned_at: Some(6),
+        },
+        Command::ChangeSettings {
+            settings: settings(),
+            replaces: Some(Box::new(settings())),
+        },
+        Command::RevokeJoinTokens,
     ];
     for command in commands {
         check("command", &command);

@@ -135,6 +135,7 @@ mod tests {
             command: Command::RemoveRefs {
                 refs: Vec::new(),
                 why: String::new(),
+                unless_pinned_at: None,
             },
         }
     }

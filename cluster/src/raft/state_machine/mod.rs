@@ -249,7 +249,7 @@ fn removal(entry: &Entry) -> Option<Removal> {
         return None;
     };
     match &proposal.command {
-        Command::RemoveRefs { refs, why } if !why.is_empty() => Some(Removal {
+        Command::RemoveRefs { refs, why, .. } if !why.is_empty() => Some(Removal {
             keys: refs.iter().map(|(key, _)| key.clone()).collect(),
             why: why.clone(),
             index: entry.log_id.index,

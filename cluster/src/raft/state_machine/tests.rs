@@ -192,6 +192,7 @@ async fn a_snapshot_holds_what_was_applied_when_it_began() {
     let remove = Command::RemoveRefs {
         why: String::new(),
         refs: vec![(key(2), 3)],
+        unless_pinned_at: None,
     };
     node.apply(6, 6, remove).await;
     let snapshot = builder.build_snapshot().await.unwrap();

@@ -280,7 +280,11 @@ impl Cluster {
             repair_bytes_per_second,
             ..self.state().settings.clone()
         };
-        self.propose(Command::ChangeSettings { settings }).await;
+        self.propose(Command::ChangeSettings {
+            settings,
+            replaces: None,
+        })
+        .await;
     }
 
     pub(super) async fn set_replicas(&self, replicas: u32) {
@@ -288,7 +292,11 @@ impl Cluster {
             replicas,
             ..self.state().settings.clone()
         };
-        self.propose(Command::ChangeSettings { settings }).await;
+        self.propose(Command::ChangeSettings {
+            settings,
+            replaces: None,
+        })
+        .await;
     }
 
     /// Uploads blobs through a gateway; all are acknowledged.

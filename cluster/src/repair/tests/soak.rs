@@ -96,7 +96,10 @@ impl Run {
                     ..self.cluster.state().settings.clone()
                 };
                 self.cluster
-                    .try_propose(Command::ChangeSettings { settings })
+                    .try_propose(Command::ChangeSettings {
+                        settings,
+                        replaces: None,
+                    })
                     .await;
             }
             9 | 10 => self.cluster.peers.set(id(member), faults(&mut self.rng)),

@@ -217,9 +217,12 @@ fn a_cluster_without_patience_still_agrees() {
         let node = raft_of(&cluster, 1 - leader(&cluster));
         let mut settings = cluster.state().settings.clone();
         settings.set("refs.patience", "0s").unwrap();
-        node.propose(Command::ChangeSettings { settings })
-            .await
-            .unwrap();
+        node.propose(Command::ChangeSettings {
+            settings,
+            replaces: None,
+        })
+        .await
+        .unwrap();
         node.barrier().await.unwrap();
         node.propose(set_ref("after", 1).1).await.unwrap();
     });

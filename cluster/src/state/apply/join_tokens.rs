@@ -1,4 +1,4 @@
-//! Commands on join tokens: create one, spend it for a new node.
+//! Commands on join tokens: create one, spend it for a new node, revoke all.
 //!
 //! A token is spent for the id that the new node has chosen. So a node that has lost the
 //! answer may ask again, until it starts: from then on the token is of no use.
@@ -32,6 +32,9 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
     let Some(token) = state.join_tokens.get_mut(&name) else {
         return Err("this join token is not known, or has expired".into());
     };
+    if token.uses == 0 {
+        return Err("this join token was revoked; create another one: weir token create".into());
+    }
     if token.nodes.contains(&id) && !is_over {
         return Ok(UNCHANGED);
     }
@@ -40,4 +43,19 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
     }
     token.nodes.insert(id);
     Ok(CHANGED)
+}
+
+/// Revokes all tokens, also for nodes that have spent one and may still ask again.
+pub(super) fn revoke(state: &mut ClusterState) -> Change {
+    let mut change = UNCHANGED;
+    for token in state
+        .join_tokens
+        .values_mut()
+        .filter(|token| token.uses > 0)
+    {
+        token.uses = 0;
+        token.nodes.clear();
+        change = CHANGED;
+    }
+    change
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Refusal, check_count};
+use super::{CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Refusal, check_count, is_spared};
 use crate::{
     Error, NodeId,
     state::{
@@ -64,8 +64,13 @@ pub(super) fn trim(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     parts: ArtifactParts,
+    unless_pinned_at: Option<u64>,
 ) -> Result<Result<Change, Refusal>, Error> {
-    change(rows, refs, |row| row.without |= parts)
+    change(rows, refs, |row| {
+        if !is_spared(row, unless_pinned_at) {
+            row.without |= parts;
+        }
+    })
 }
 
 fn change(

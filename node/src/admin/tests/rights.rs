@@ -25,11 +25,12 @@ const SERVICE: &str = "weir.cluster.v1.Admin";
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
 /// Every method and page, with the right that it needs.
-const NEEDED: [(&str, &str); 31] = [
+const NEEDED: [(&str, &str); 32] = [
     ("Status", "pull"),
     ("ListRefs", "pull"),
     ("Plan", "pull"),
     ("CreateJoinToken", "admin"),
+    ("RevokeJoinTokens", "admin"),
     ("Drain", "admin"),
     ("Remove", "admin"),
     ("Relabel", "admin"),
