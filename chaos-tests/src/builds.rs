@@ -212,6 +212,8 @@ impl Developers {
         } else {
             self.shared.done().missed += 1;
         }
+        // A long run has thousands. Read-only folders stay where the user is not root.
+        let _ = reader.remove();
         Ok(true)
     }
 

@@ -69,6 +69,11 @@ impl Machine {
         Ok(machine)
     }
 
+    /// Removes the machine with its caches.
+    pub fn remove(self) -> Result<()> {
+        Ok(fs::remove_dir_all(&self.home)?)
+    }
+
     /// The machine, from now on with the build tree of each artifact that it builds or pulls.
     #[must_use]
     pub fn with_build_trees(self) -> Machine {

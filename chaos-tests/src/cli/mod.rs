@@ -48,6 +48,7 @@ const LISTED: usize = 5;
 ///   chaos list
 ///   chaos run --scenario kill-leader
 ///   chaos run --scenario mixed-two --seed 7
+///   chaos run --scenario endurance --minutes 60
 ///   chaos smoke
 ///   chaos soak --minutes 60
 ///   chaos failover --kills 200
@@ -130,6 +131,10 @@ struct RunArgs {
     /// commands in it; see docs/operations/chaos.md.
     #[arg(long, value_name = "FILE")]
     target: Option<PathBuf>,
+    /// Repeat the faults for so long on the same cluster, and judge whether memory, open
+    /// files and disk space level off. Made for the scenario `endurance`.
+    #[arg(long, conflicts_with = "target", default_value_t = 0)]
+    minutes: u32,
     /// Folder for the histories of a run on a target.
     #[arg(long, value_name = "DIR", requires = "target")]
     keep: Option<PathBuf>,
@@ -291,6 +296,7 @@ fn run_one(args: &RunArgs) -> Result<bool> {
             scenario,
             seed,
             fetches_times: args.fetches.fetches_times,
+            minutes: args.minutes,
             loopback: args.loopback,
             keep: args.keep_always,
         })?,

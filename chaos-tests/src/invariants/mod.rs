@@ -9,6 +9,7 @@
 //!  availability   P4, P8       longest outage, and share of answered calls
 //!  pace           P1, P3       throughput while one node is slow
 //!  bounds         P11          memory, files and threads of the nodes
+//!  levels         P11          files, threads and disk space stop growing in a long run
 //!  convergence    P2, P9       the cluster is whole again, and says so
 //!  honesty        P12          the status named whatever was broken
 //!  logs           P10, P12     no panic, no error that nothing explains
@@ -23,6 +24,7 @@ pub mod complete;
 pub mod convergence;
 pub mod durable;
 pub mod honesty;
+pub mod levels;
 pub mod logs;
 pub mod pace;
 pub mod promises;

@@ -3,7 +3,10 @@
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::{history::Clock, load::Nodes, oracle::doubt::Cut, rig::namespace::NetworkGuard};
+use crate::{
+    history::Clock, invariants::levels::Usage, load::Nodes, oracle::doubt::Cut,
+    rig::namespace::NetworkGuard,
+};
 
 /// The cluster that a run works on, and its faults.
 pub trait ClusterUnderTest {
@@ -24,6 +27,11 @@ pub trait ClusterUnderTest {
     /// nobody yet.
     fn is_rotten(&self) -> bool {
         false
+    }
+
+    /// Resource usage of the nodes now, where it is known.
+    fn usage(&self) -> Option<Usage> {
+        None
     }
 
     /// Power cuts so far, by the clock of the run.

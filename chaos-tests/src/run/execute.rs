@@ -17,7 +17,11 @@ use super::{
 use crate::{
     builds::Builders,
     history::{Clock, Operation, Outcome},
-    invariants::{availability, convergence, pace},
+    invariants::{
+        availability, convergence,
+        levels::{self, Usage},
+        pace,
+    },
     load::{
         content::Digest,
         ledger,
@@ -39,6 +43,9 @@ const CROWDED: f64 = 4.0;
 const WARM_UP: f64 = 1.5;
 const AFTERWARDS: f64 = 1.0;
 
+/// Work between two rounds of faults, in the same seconds.
+const BETWEEN_ROUNDS: f64 = 30.0;
+
 /// Specification of a run.
 pub(super) struct RunSpec<'a> {
     pub(super) name: &'a str,
@@ -53,6 +60,8 @@ pub(super) struct RunSpec<'a> {
     pub(super) builders: Option<Builders>,
     /// Lease of blobs and refs, where it is shorter than a run.
     pub(super) lease: Option<Duration>,
+    /// Time after which no further round of faults begins.
+    pub(super) lasting: Duration,
 }
 
 /// Input of the judges when the work has ended.
@@ -66,6 +75,8 @@ struct Judged {
     /// faults lasted.
     course: Range<u64>,
     faults: Range<u64>,
+    /// Resource usage between the rounds of faults, with its time.
+    usage: Vec<(u64, Usage)>,
     /// `true` if the cluster has come back.
     is_whole: bool,
     /// See [`busy`].
@@ -127,12 +138,12 @@ pub(super) fn execute(
 
     // Whatever goes wrong on the way, what clients were told is judged.
     let begin = clock.now();
-    let mut faults = 0..0;
+    let (mut faults, mut usage) = (0..0, Vec::new());
     let outcome = running
         .go_on(spec.work, WARM_UP)
         .and_then(|()| {
             faults.start = clock.now();
-            let trouble = cluster.inject_faults();
+            let trouble = inject_rounds(cluster, spec, &running, &mut usage);
             faults.end = clock.now();
             trouble
         })
@@ -165,6 +176,7 @@ pub(super) fn execute(
         clock,
         course,
         faults,
+        usage,
         is_whole,
         slack,
     };
@@ -173,6 +185,22 @@ pub(super) fn execute(
         is_settled,
         ..executed
     })
+}
+
+/// Injects the faults once, and again for as long as the run is to last.
+fn inject_rounds(
+    cluster: &mut dyn ClusterUnderTest,
+    spec: &RunSpec<'_>,
+    running: &RunningWorkloads,
+    usage: &mut Vec<(u64, Usage)>,
+) -> Result<()> {
+    cluster.inject_faults()?;
+    while Duration::from_micros(running.clock.now()) < spec.lasting {
+        running.go_on(spec.work, BETWEEN_ROUNDS)?;
+        usage.extend(cluster.usage().map(|now| (running.clock.now(), now)));
+        cluster.inject_faults()?;
+    }
+    Ok(())
 }
 
 /// Fails if a build failed, or cannot be pulled afterwards.
@@ -225,10 +253,11 @@ fn judge_all(
         clock,
         course,
         faults,
+        usage,
         is_whole,
         slack,
     } = judged;
-    let mut ends = Vec::new();
+    let mut times = Vec::new();
     let doubt = Doubt::of(&cluster.cuts(clock));
     let terms = Terms::new(spec.work.reads, spec.is_calm, doubt, spec.lease);
     note(report, "reading", reading);
@@ -261,7 +290,7 @@ fn judge_all(
         calls.merge(&done.report);
         let mut history = done.history;
         let answered = history.iter().filter(|op| op.outcome == Outcome::Ok);
-        ends.extend(answered.map(|op| op.end));
+        times.extend(answered.map(|op| (op.start, op.end)));
         // A cluster that is not whole has promised none of this.
         if is_whole {
             for read in [
@@ -283,10 +312,13 @@ fn judge_all(
             executed.pushes.extend(history);
         }
     }
+    report.levels = levels::by_quarter(&usage, &times);
+    note(report, "levels", levels::check(&report.levels));
     let limits = spec.limits.times(slack);
     let insists = spec.is_calm && slack <= CROWDED;
     note(report, "availability", available(&calls, limits, insists));
     if let Some(least) = limits.pace.filter(|_| is_whole) {
+        let ends: Vec<_> = times.iter().map(|(_, end)| *end).collect();
         let kept = pace::check(&ends, &course, &faults, least);
         note(report, "pace", kept);
     }

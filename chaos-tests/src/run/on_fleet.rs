@@ -25,23 +25,28 @@ use crate::{
     buildstream::{BuildStream, Release},
     fleet::{Fleet, clock},
     history,
-    invariants::{bounds, convergence, logs},
+    invariants::{
+        bounds, convergence,
+        levels::{self, Usage},
+        logs,
+    },
     load::Nodes,
-    nemesis::{self, Hit, Needs, Script},
+    nemesis::{self, Hit, Needs},
     oracle::doubt::Cut,
     rig::{self, Backing, namespace::NetworkGuard},
-    scenario::{Limits, Scenario},
+    scenario::Scenario,
 };
 
-/// Limit of a run.
+/// Limit of a run, beside twice the time for which it repeats its faults.
 const LIMIT: Duration = Duration::from_secs(900);
 
 /// Interval of the samples of resource usage.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
 /// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside
-/// what is evicted.
-const SOME_KEPT: &str = "[[rule]]\nname = 'some'\nuri = '*1'\nkeep = '9d'\n";
+/// what is evicted, and those of real builds.
+const SOME_KEPT: &str = "[[rule]]\nname = 'some'\nuri = '*1'\nkeep = '9d'\n\
+                         [[rule]]\nname = 'builds'\nuri = '*:sample/*'\nkeep = '9d'\n";
 
 /// Resource limits of a node.
 const BOUNDS: bounds::Limits = bounds::Limits {
@@ -58,10 +63,18 @@ pub struct RunOptions {
     pub seed: u64,
     /// See [`Work::fetches_times`](crate::scenario::Work::fetches_times).
     pub fetches_times: u32,
+    /// Minutes for which the faults are repeated, each time with another seed.
+    pub minutes: u32,
     /// Plain processes, whatever this machine has.
     pub loopback: bool,
     /// The folder stays, also when nothing was found.
     pub keep: bool,
+}
+
+impl RunOptions {
+    fn lasting(&self) -> Duration {
+        Duration::from_secs(60 * u64::from(self.minutes))
+    }
 }
 
 /// Runs a scenario. What it found is in the report; an error means that there
@@ -75,11 +88,13 @@ pub fn run(orders: RunOptions) -> Result<Report> {
         scenario: scenario.name.into(),
         seed,
         fetches_times: orders.fetches_times,
+        minutes: orders.minutes,
         ..Report::default()
     }));
     let shared = report.clone();
     let start = Instant::now();
-    let outcome = Trial::attempt(scenario.name, LIMIT, move |trial| {
+    let limit = LIMIT + 2 * orders.lasting();
+    let outcome = Trial::attempt(scenario.name, limit, move |trial| {
         if orders.keep {
             trial.keep();
             lock(&shared).kept = Some(trial.dir().to_owned());
@@ -144,13 +159,10 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         fleet.set_retention(SOME_KEPT)?;
     }
     let has_testbed = fleet.has_testbed();
-    let script = scenario.script(seed, |name| can_be_had(name, &fleet))?;
-    let text = serde_json::to_string_pretty(&script)?;
-    fs::write(trial.dir().join("script.json"), text)?;
     let mut cluster = OwnFleet {
         fleet,
-        script,
-        limits: scenario.limits,
+        scenario,
+        seed,
     };
     let watch = bounds::Watch::start(WATCH_EVERY, cluster.fleet.pids())?;
     let spec = RunSpec {
@@ -161,6 +173,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         limits: scenario.limits,
         is_calm: scenario.is_calm(),
         lease: scenario.lease(),
+        lasting: orders.lasting(),
         builders,
     };
     let executed = execute(&mut cluster, &spec, trial.dir(), report)?;
@@ -227,8 +240,9 @@ fn can_be_had(name: &str, fleet: &Fleet) -> bool {
 /// A fleet with its faults.
 struct OwnFleet {
     fleet: Fleet,
-    script: Script,
-    limits: Limits,
+    scenario: &'static Scenario,
+    /// Seed of the next round of faults.
+    seed: u64,
 }
 
 impl ClusterUnderTest for OwnFleet {
@@ -255,6 +269,20 @@ impl ClusterUnderTest for OwnFleet {
         self.fleet.is_rotten()
     }
 
+    fn usage(&self) -> Option<Usage> {
+        let mut most = Usage::default();
+        for number in self.fleet.members() {
+            let node = self.fleet.node(number);
+            let now = bounds::sample(node.pid()?)?;
+            most.rss_bytes = most.rss_bytes.max(now.rss_bytes);
+            most.files = most.files.max(now.files);
+            most.threads = most.threads.max(now.threads);
+            let disk_bytes = levels::disk_bytes(&node.data_outside());
+            most.disk_bytes = most.disk_bytes.max(disk_bytes);
+        }
+        Some(most)
+    }
+
     fn cuts(&self, clock: history::Clock) -> Vec<Cut> {
         let cuts = self.fleet.cuts().iter();
         cuts.map(|cut| Cut {
@@ -270,7 +298,12 @@ impl ClusterUnderTest for OwnFleet {
     }
 
     fn inject_faults(&mut self) -> Result<()> {
-        let limits = self.limits.times(busy());
+        let has = |name: &str| can_be_had(name, &self.fleet);
+        let script = self.scenario.script(self.seed, has)?;
+        self.seed = self.seed.wrapping_add(1);
+        let text = serde_json::to_string_pretty(&script)?;
+        fs::write(self.fleet.trial().dir().join("script.json"), text)?;
+        let limits = self.scenario.limits.times(busy());
         let mut last = Snapshot::take(&self.fleet)?;
         // What was not said once is not waited for again.
         let mut all_said = true;
@@ -280,10 +313,9 @@ impl ClusterUnderTest for OwnFleet {
             }
             Ok(())
         };
-        self.script
-            .run_watched(&mut self.fleet, watch, |fleet, step| {
-                last = step_checks::judge(fleet, step, &last, limits)?;
-                Ok(())
-            })
+        script.run_watched(&mut self.fleet, watch, |fleet, step| {
+            last = step_checks::judge(fleet, step, &last, limits)?;
+            Ok(())
+        })
     }
 }

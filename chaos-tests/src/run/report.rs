@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, fmt, fs, path::Path, path::PathBuf};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::invariants::levels::Level;
+
 /// Lines of one problem that are shown.
 const LINES: usize = 14;
 
@@ -15,6 +17,9 @@ pub struct Report {
     pub seed: u64,
     /// Factor by which the scenario's own fetches of refs were multiplied.
     pub fetches_times: u32,
+    /// Minutes for which the faults were repeated; 0 if they were not.
+    #[serde(default)]
+    pub minutes: u32,
     pub seconds: f64,
     /// Faults that were injected, by name.
     pub faults: BTreeMap<String, u64>,
@@ -29,6 +34,9 @@ pub struct Report {
     pub reads: u64,
     #[serde(flatten)]
     pub figures: Figures,
+    /// The quarters of a run that was long enough.
+    #[serde(default)]
+    pub levels: Vec<Level>,
     /// Violations; empty if the run passed.
     pub problems: Vec<String>,
     /// The folder of a run that did not pass, or that was ordered to be kept.
@@ -71,7 +79,11 @@ impl Report {
             0 | 1 => String::new(),
             times => format!(" --fetches-times {times}"),
         };
-        format!("chaos run --scenario {scenario} --seed {seed}{times}")
+        let minutes = match self.minutes {
+            0 => String::new(),
+            minutes => format!(" --minutes {minutes}"),
+        };
+        format!("chaos run --scenario {scenario} --seed {seed}{times}{minutes}")
     }
 
     /// Writes it as JSON.
@@ -142,6 +154,9 @@ impl fmt::Display for Report {
             if !times.is_empty() {
                 write!(out, ", {what} {times:?} ms")?;
             }
+        }
+        for (quarter, level) in (1..).zip(&self.levels) {
+            write!(out, "\n  quarter {quarter}: {level}")?;
         }
         Ok(())
     }

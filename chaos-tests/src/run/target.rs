@@ -156,6 +156,7 @@ impl Target {
             limits,
             is_calm: self.faults.is_empty(),
             lease: None,
+            lasting: Duration::ZERO,
             builders: None,
         };
         let executed = execute(&mut cluster, &spec, dir, &mut report);

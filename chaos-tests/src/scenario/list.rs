@@ -61,6 +61,13 @@ const SMALL: Shape = Shape {
     ..FIVE
 };
 
+/// Stores that a long run fills within minutes, beside the builds that it keeps.
+const LASTING: Shape = Shape {
+    volume_bytes: 1 << 30,
+    settings: &["store.capacity=134217728"],
+    ..SMALL
+};
+
 const ALL: Work = Work {
     refs: 40.0,
     fetches: 0.6,
@@ -151,6 +158,14 @@ const FILLING: Work = Work {
     artifacts: 25.0,
     presence: 0.0,
     ..ALL
+};
+
+/// The same with real builds, and with blobs that have files of their own.
+const EVERYDAY: Work = Work {
+    blobs: 1.0,
+    blob_bytes: 2 << 20,
+    builds: true,
+    ..FILLING
 };
 
 const fn limits(reads: u64, pushes: u64) -> Limits {
@@ -248,6 +263,12 @@ const PASSING: &[&str] = &[
     "names",
     "disk-full",
     "read-only",
+];
+
+/// Faults that every process outlives, so that a leak would show.
+#[rustfmt::skip]
+const SURVIVED: &[&str] = &[
+    "pause", "pause-leader", "isolate", "leader-alone", "deaf", "mute", "delay", "loss", "rate",
 ];
 
 /// Every scenario there is.
@@ -419,6 +440,8 @@ pub static SCENARIOS: &[Scenario] = &[
         "up to three faults at a time, drawn"),
     scenario("mixed-linearizable", &[39], (FIVE, REFS, ANY), Drawn { faults: PASSING, steps: 4, at_once: 2, hold_ms: 3000 },
         "up to two faults at a time, drawn; refs are read as of one machine"),
+    scenario("endurance", &[37, 39], (LASTING, EVERYDAY, ANY), Drawn { faults: SURVIVED, steps: 3, at_once: 1, hold_ms: 5000 },
+        "real builds and other work on full stores, through drawn faults; for --minutes"),
 ];
 
 /// Short scenarios of every kind, for every change of the code; the first are

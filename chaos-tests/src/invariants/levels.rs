@@ -1,0 +1,137 @@
+//! Levels of a long run: open files, threads and disk space must stop growing.
+//!
+//! Source: P11 (bounded). A run is cut into quarters. The first is for warming up and filling the
+//! stores, and the last is compared with the second. Growth of memory is judged by
+//! [`super::bounds`]. Latency is only reported, as it depends on what else the machine does.
+
+use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path};
+
+use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
+
+/// Least number of samples in a quarter.
+const LEAST_SAMPLES: usize = 3;
+
+/// Most that the last quarter may have, as a multiple of the second.
+const MOST_GROWTH: f64 = 1.25;
+
+/// Resource usage: of each resource the most that a node has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Usage {
+    pub rss_bytes: u64,
+    pub files: u64,
+    pub threads: u64,
+    pub disk_bytes: u64,
+}
+
+/// Medians of one quarter of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Level {
+    pub usage: Usage,
+    /// Microseconds of an operation that was answered.
+    pub latency: u64,
+}
+
+/// Space that the files below a path take on disk. Those that vanish meanwhile take none.
+#[must_use]
+pub fn disk_bytes(path: &Path) -> u64 {
+    let own = fs::symlink_metadata(path).map_or(0, |it| it.blocks() * 512);
+    let below = fs::read_dir(path).into_iter().flatten().flatten();
+    own + below.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
+}
+
+/// The levels of the four quarters; none of a run that is too short. Samples are in the order of
+/// their times, operations are given by their start and end.
+#[must_use]
+pub fn by_quarter(samples: &[(u64, Usage)], operations: &[(u64, u64)]) -> Vec<Level> {
+    let len = samples.len() / 4;
+    if len < LEAST_SAMPLES {
+        return Vec::new();
+    }
+    let level = |quarter: &[(u64, Usage)]| {
+        let of = |part: fn(&Usage) -> u64| median(quarter.iter().map(|(_, usage)| part(usage)));
+        let time = quarter[0].0..quarter[len - 1].0;
+        let within = operations.iter().filter(|(_, end)| time.contains(end));
+        Level {
+            usage: Usage {
+                rss_bytes: of(|usage| usage.rss_bytes),
+                files: of(|usage| usage.files),
+                threads: of(|usage| usage.threads),
+                disk_bytes: of(|usage| usage.disk_bytes),
+            },
+            latency: median(within.map(|(start, end)| end - start)),
+        }
+    };
+    samples[samples.len() % 4..]
+        .chunks(len)
+        .map(level)
+        .collect()
+}
+
+/// Fails if the last quarter needs much more of something than the second.
+pub fn check(levels: &[Level]) -> Result<()> {
+    let [_, Level { usage: early, .. }, _, Level { usage: late, .. }] = levels else {
+        return Ok(());
+    };
+    for (what, early, late) in [
+        ("open files", early.files, late.files),
+        ("threads", early.threads, late.threads),
+        ("bytes on disk", early.disk_bytes, late.disk_bytes),
+    ] {
+        ensure!(
+            late as f64 <= early as f64 * MOST_GROWTH,
+            "{what} grew from {early} in the second quarter to {late} in the last"
+        );
+    }
+    Ok(())
+}
+
+fn median(values: impl Iterator<Item = u64>) -> u64 {
+    let mut values: Vec<_> = values.collect();
+    values.sort_unstable();
+    values.get(values.len() / 2).copied().unwrap_or(0)
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Usage { files, threads, .. } = self.usage;
+        let (memory, disk) = (self.usage.rss_bytes >> 20, self.usage.disk_bytes >> 20);
+        let latency = self.latency as f64 / 1e3;
+        write!(
+            out,
+            "{memory} MiB of memory, {files} open files, {threads} threads, {disk} MiB on disk, \
+             median latency {latency:.1} ms"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn levels(samples: u64, files: fn(u64) -> u64) -> Vec<Level> {
+        let sample = |at| {
+            let files = files(at);
+            (
+                at,
+                Usage {
+                    files,
+                    ..Usage::default()
+                },
+            )
+        };
+        let samples: Vec<_> = (0..samples).map(sample).collect();
+        by_quarter(&samples, &[(0, 2), (30, 35)])
+    }
+
+    #[test]
+    fn a_leak_is_noticed_and_warming_up_is_not() {
+        let warming = levels(41, |at| 50 + at.min(10) * 9);
+        check(&warming).unwrap();
+        let latencies: Vec<_> = warming.iter().map(|level| level.latency).collect();
+        assert_eq!(latencies, [2, 0, 0, 5]);
+        let error = check(&levels(41, |at| 50 + at * 2)).unwrap_err();
+        assert!(error.to_string().contains("open files grew"), "{error}");
+        assert_eq!(levels(11, |at| at), []);
+    }
+}
