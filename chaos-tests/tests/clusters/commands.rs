@@ -112,7 +112,7 @@ fn a_wrong_start_is_refused_with_what_to_do() {
         for (words, why) in [
             (nowhere.to_vec(), "name the file with --config"),
             (serve.clone(), "run `weir init`"),
-            (with("serve", &["--set", "node.weight=0"]), "from 1 to 100"),
+            (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
             (
                 with("init", &["--setting", "write_quorum=4"]),
                 "write_quorum is 4",

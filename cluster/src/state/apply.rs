@@ -30,8 +30,7 @@ pub const MAX_MEMBERS: usize = 1_024;
 /// Longest name, zone, host or address of a member, in bytes.
 pub const MAX_LABEL_BYTES: usize = 255;
 
-/// Largest share of the ring, relative to a node of weight 1. A ring point is
-/// kept per unit, so this bounds the ring.
+/// Largest weight in the node table. The ring counts at most [`crate::ring::WEIGHT_LIMIT`].
 pub const MAX_WEIGHT: u32 = 1_000;
 
 /// Most refs that one command writes or removes: they are applied in one step,

@@ -19,7 +19,7 @@ use super::{
     Admin,
     member_reports::{MemberReports, fetch_report},
 };
-use crate::{grpc, status::bytes_text};
+use crate::{config, grpc, status::bytes_text};
 
 /// Attempts to reach a member before it counts as dead: a restart, or one lost
 /// message, must not cost a node its membership.
@@ -299,12 +299,20 @@ pub(super) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
             "name what to change: --zone, --host or --weight",
         ));
     }
+    if let Some(weight) = weight {
+        check_weight(*weight)?;
+    }
     Ok(Member {
         zone: zone.clone().unwrap_or_else(|| old.zone.clone()),
         host: host.clone().unwrap_or_else(|| old.host.clone()),
         weight: weight.unwrap_or(old.weight),
         ..old.clone()
     })
+}
+
+/// Refuses a weight that `weir.toml` may not have.
+pub(super) fn check_weight(weight: u32) -> Result<(), Status> {
+    config::check_weight(weight).map_err(|why| Status::invalid_argument(format!("weight {why}")))
 }
 
 /// Number of active members apart from this one.

@@ -71,6 +71,7 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     let name = |id| &state.members[&id].name;
     if !add_zone.is_empty() {
         let (zone, weight) = (add_zone.clone(), (*add_weight).max(1));
+        members::check_weight(weight)?;
         let words = format!("a node joins in zone {zone} with weight {weight}");
         return Ok((Change::Join { zone, weight }, words));
     }

@@ -371,8 +371,10 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
     };
     let nothing = cluster.admin.relabel(labels(None)).await;
     refused(nothing, Code::InvalidArgument, "--zone, --host or --weight");
-    let absurd = cluster.admin.relabel(labels(Some(0))).await;
-    refused(absurd, NOT_NOW, "weight is 0");
+    for weight in [0, 65] {
+        let absurd = cluster.admin.relabel(labels(Some(weight))).await;
+        refused(absurd, Code::InvalidArgument, "from 1 to 64");
+    }
     cluster.admin.relabel(labels(Some(2))).await.unwrap();
     let row = &cluster.state().members[&NodeId(2)];
     assert_eq!((row.weight, &*row.zone), (2, "zone-2"));
@@ -403,6 +405,12 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
     // n1 is full: the estimate is from its account, and it says no capacity.
     assert!(plan.moved_bytes > 0, "{plan:?}");
     assert!(plan.notes.iter().any(|note| note.contains("n1 would hold")));
+    let heavy = PlanRequest {
+        add_weight: 65,
+        ..join.clone()
+    };
+    let outcome = cluster.admin.plan(&heavy).await;
+    refused(outcome, Code::InvalidArgument, "from 1 to 64");
     let both = PlanRequest {
         drain: "n1".into(),
         ..join

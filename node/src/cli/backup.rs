@@ -16,6 +16,7 @@ use clap::Args;
 use futures::stream;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
+use weir_cluster::ring::WEIGHT_LIMIT;
 use weir_proto::cluster::{
     GetAccessRequest, GetRetentionRequest, Pin, RefFilter, RefRow, RelabelRequest, Rules,
     SettleRequest,
@@ -237,7 +238,8 @@ impl Restore {
                         node: id,
                         zone: Some(zone),
                         host: Some(host),
-                        weight: Some(weight),
+                        // An old backup may have a larger one, which counted as this.
+                        weight: Some(weight.min(WEIGHT_LIMIT)),
                     });
                     relabelled.await.map_err(admin_client::explain)?;
                 }

@@ -40,7 +40,7 @@ enum Change {
         /// Its zone
         #[arg(long)]
         zone: String,
-        /// Its share of the blobs relative to other nodes
+        /// Its share of the blobs relative to other nodes, 1 to 64
         #[arg(long, value_name = "N", default_value_t = 1)]
         weight: u32,
     },

@@ -20,7 +20,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use weir_cluster::raft::RaftConfig;
+use weir_cluster::{raft::RaftConfig, ring::WEIGHT_LIMIT};
 
 pub use advertise::{Addresses, AdvertiseConfig};
 pub use api::ApiConfig;
@@ -58,7 +58,7 @@ pub struct NodeConfig {
     /// Copies avoid sharing a host, too. Not an address. Default: the host's name.
     pub host: String,
     /// Share of the blobs relative to other nodes: 2 holds twice as many as 1.
-    /// From 1 to 100. Set it in proportion to `store.capacity`.
+    /// From 1 to 64. Set it in proportion to `store.capacity`.
     pub weight: u32,
     /// The data directory: everything that this node stores is below it. Moving it to
     /// another machine moves the node.
@@ -205,9 +205,9 @@ impl Config {
             let message = format!("{text:?}: expected 1 to 64 letters, digits, '-', '_' or '.'");
             expect(label(text), key, message);
         }
-        let weight = self.node.weight;
-        let message = format!("{weight}: expected a number from 1 to 100");
-        expect((1..=100).contains(&weight), "node.weight", message);
+        if let Err(message) = check_weight(self.node.weight) {
+            expect(false, "node.weight", message);
+        }
         let message = "empty: expected the path of a folder".into();
         expect(!self.node.data.as_os_str().is_empty(), "node.data", message);
         for (key, address) in [
@@ -255,6 +255,16 @@ impl Config {
         }
         faults
     }
+}
+
+/// Checks the weight of a node: the ring would count a larger one as [`WEIGHT_LIMIT`].
+pub(crate) fn check_weight(weight: u32) -> Result<(), String> {
+    if (1..=WEIGHT_LIMIT).contains(&weight) {
+        return Ok(());
+    }
+    Err(format!(
+        "{weight}: expected a number from 1 to {WEIGHT_LIMIT}"
+    ))
 }
 
 fn is_host_and_port(text: &str) -> bool {

@@ -73,7 +73,14 @@ fn every_fault_is_reported_with_its_line_and_key() {
         "{found:?}"
     );
     assert!(found[1].1.contains("expected one of"), "{found:?}");
-    assert!(found[6].1.contains("from 1 to 100"), "{found:?}");
+    assert!(found[6].1.contains("from 1 to 64"), "{found:?}");
+}
+
+#[test]
+fn no_weight_is_larger_than_the_ring_counts() {
+    let faults_of = |weight: u32| faults("", &[&format!("node.weight={weight}")]).len();
+    assert_eq!(faults_of(WEIGHT_LIMIT), 0);
+    assert_eq!(faults_of(WEIGHT_LIMIT + 1), 1);
 }
 
 #[test]

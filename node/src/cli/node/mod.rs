@@ -105,7 +105,7 @@ pub(super) struct Labels {
     /// The machine: copies are on different hosts where there are too few zones
     #[arg(long)]
     host: Option<String>,
-    /// Share of the blobs relative to other nodes
+    /// Share of the blobs relative to other nodes, 1 to 64
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
 }
