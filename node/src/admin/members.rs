@@ -289,7 +289,7 @@ pub(super) fn find(state: &ClusterState, named: &str) -> Result<NodeId, Status> 
     }
 }
 
-/// A member's row with its labels changed.
+/// A member's row with its labels changed. Refuses those with which the node would not start.
 pub(super) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Member, Status> {
     let RelabelRequest {
         zone, host, weight, ..
@@ -298,6 +298,11 @@ pub(super) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
         return Err(Status::invalid_argument(
             "name what to change: --zone, --host or --weight",
         ));
+    }
+    for (name, label) in [("zone", zone), ("host", host)] {
+        if let Some(Err(why)) = label.as_deref().map(config::check_label) {
+            return Err(Status::invalid_argument(format!("{name} {why}")));
+        }
     }
     if let Some(weight) = weight {
         check_weight(*weight)?;

@@ -381,6 +381,26 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
 }
 
 #[tokio::test]
+async fn a_label_with_which_the_node_would_not_start_is_refused() {
+    let cluster = Cluster::of(3, 3, 2);
+    let before = cluster.state();
+    for (zone, host, advice) in [
+        (Some("building b"), None, "zone \"building b\": expected"),
+        (Some("west"), Some("eu/1"), "host \"eu/1\": expected"),
+    ] {
+        let request = RelabelRequest {
+            node: "n2".into(),
+            zone: zone.map(String::from),
+            host: host.map(String::from),
+            weight: None,
+        };
+        let outcome = cluster.admin.relabel(request).await;
+        refused(outcome, Code::InvalidArgument, advice);
+    }
+    assert_eq!(cluster.state(), before);
+}
+
+#[tokio::test]
 async fn without_a_quorum_changes_wait_and_looking_goes_on() {
     let cluster = Cluster::of(3, 3, 2);
     cluster.consensus.set_quorum(false);

@@ -23,6 +23,7 @@ use weir_proto::cluster::{
 };
 
 use super::{NodeArgs, admin_client, block_on, say, terminal::ProgressLine};
+use crate::config::check_label;
 
 const VERSION: u32 = 1;
 
@@ -233,6 +234,12 @@ impl Restore {
                     "{name} in zone {zone} is not there: the blobs that it had alone are missing"
                 )),
                 Some(node) if is_as_before(node) => {}
+                // An old backup may have such labels, and its refs must still come back.
+                Some(_) if check_label(&zone).and(check_label(&host)).is_err() => {
+                    say(format_args!(
+                        "{name} stays as it is: zone {zone:?} or host {host:?} is not valid"
+                    ))
+                }
                 Some(_) => {
                     let relabelled = admin.relabel(RelabelRequest {
                         node: id,

@@ -191,19 +191,14 @@ impl Config {
                 });
             }
         };
-        let label = |text: &str| {
-            (1..=64).contains(&text.len())
-                && text
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-        };
         for (key, text) in [
             ("node.name", &self.node.name),
             ("node.zone", &self.node.zone),
             ("node.host", &self.node.host),
         ] {
-            let message = format!("{text:?}: expected 1 to 64 letters, digits, '-', '_' or '.'");
-            expect(label(text), key, message);
+            if let Err(message) = check_label(text) {
+                expect(false, key, message);
+            }
         }
         if let Err(message) = check_weight(self.node.weight) {
             expect(false, "node.weight", message);
@@ -255,6 +250,17 @@ impl Config {
         }
         faults
     }
+}
+
+/// Checks the name, zone or host of a node.
+pub(crate) fn check_label(text: &str) -> Result<(), String> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=64).contains(&text.len()) && text.bytes().all(is_plain) {
+        return Ok(());
+    }
+    Err(format!(
+        "{text:?}: expected 1 to 64 letters, digits, '-', '_' or '.'"
+    ))
 }
 
 /// Checks the weight of a node: the ring would count a larger one as [`WEIGHT_LIMIT`].
