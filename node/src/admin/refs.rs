@@ -56,6 +56,8 @@ struct Filter {
     element: Option<Glob>,
     keys: HashSet<String>,
     pinned: Option<bool>,
+    /// Unix second of the question: a pin that has ended by then counts as none.
+    now: u64,
     judged: bool,
 }
 
@@ -71,6 +73,7 @@ impl Filter {
             element: glob(normal_element(&filter.element)),
             keys: filter.keys.into_iter().collect(),
             pinned: filter.pinned,
+            now: unix_now(),
             judged: filter.judged,
         }
     }
@@ -80,7 +83,9 @@ impl Filter {
         let pushed_by = self.pushed_by.as_ref();
         value.pushed_at >= self.pushed_since
             && pushed_by.is_none_or(|glob| glob.fits(&value.pushed_by))
-            && self.pinned.is_none_or(|is| is == found.pin.is_some())
+            && self
+                .pinned
+                .is_none_or(|is| is == found.is_pinned_at(self.now))
             && self.fits_key(key)
     }
 
@@ -211,6 +216,15 @@ impl Admin {
                     .collect()
             }
         };
+        if matches!(action, Action::Remove { .. }) {
+            // A pin that has ended protects nothing, and a pin in the answer says that a ref stays.
+            let now = unix_now();
+            for (_, found, _) in &mut rows {
+                if !found.is_pinned_at(now) {
+                    found.pin = None;
+                }
+            }
+        }
         let is_meant = |found: &Ref, lacks: &str| match action {
             Action::List => false,
             Action::Remove { .. } => found.pin.is_none(),

@@ -13,7 +13,7 @@ use weir_cluster::{
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
 
 use super::{Admin, refs};
-use crate::{grpc::status::from_error, listen::caller::Connection};
+use crate::{grpc::status::from_error, listen::caller::Connection, tls::unix_now};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MOST_REFS: usize = 50;
@@ -95,9 +95,10 @@ impl Admin {
         found: &mut Findings,
     ) -> Result<(), Status> {
         let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
+        let now = unix_now();
         let fits = |(key, row): &&(RefKey, Ref)| {
             (names(key) || hash.is_some_and(|blob| blob.hash == row.value.digest.hash))
-                && (row.pin.is_some() || !search.pinned)
+                && (row.is_pinned_at(now) || !search.pinned)
                 && operator.may_see(&key.instance)
         };
         let mut after = None;

@@ -142,6 +142,35 @@ async fn only_whole_refs_are_pinned_and_pinned_ones_stay() {
 }
 
 #[tokio::test]
+async fn a_pin_that_has_ended_protects_nothing() {
+    let cluster = Cluster::of(3, 3, 2);
+    push(&cluster, "token:ci", 100, "", "urn:old").await;
+    for store in cluster.stores.values() {
+        put_bytes(store, "built".into()).await.unwrap();
+    }
+    let pins_after = async |action: Action| -> Vec<bool> {
+        let rows = cluster.admin.refs(RefFilter::default(), action).await;
+        let pins = rows.unwrap().map_ok(|row| row.pin.is_some());
+        pins.try_collect().await.unwrap()
+    };
+    let ended = Pin {
+        until: Some(1),
+        note: "release".into(),
+    };
+    assert_eq!(pins_after(Action::Pin(ended)).await, [true]);
+    let pinned = RefFilter {
+        pinned: Some(true),
+        ..RefFilter::default()
+    };
+    assert!(uris(&cluster, pinned, false).await.is_empty());
+
+    // With a pin in the answer, `weir ref rm` would say that the ref stays.
+    let why = "a test".into();
+    assert_eq!(pins_after(Action::Remove { why }).await, [false]);
+    assert!(pins_after(Action::List).await.is_empty());
+}
+
+#[tokio::test]
 async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
     let cluster = Cluster::of(1, 1, 1);
     let list = async || -> Vec<_> {
