@@ -255,7 +255,7 @@ impl Tee {
     }
 
     /// Lets the owners that are not done finish in the background, if there is room
-    /// for that.
+    /// for that. Repair is told of the copies that are given up.
     fn finish_behind(&mut self) {
         let tasks: Vec<_> = self
             .tasks
@@ -266,16 +266,21 @@ impl Tee {
             return;
         }
         let aborts: Vec<AbortHandle> = tasks.iter().map(|task| task.abort_handle()).collect();
+        let replicas = Arc::clone(&self.replicas);
+        let leave_to_repair = move || {
+            aborts.iter().for_each(AbortHandle::abort);
+            replicas.note_unfinished();
+        };
         let held = self.digest.size.min((BEHIND_LIMIT + REPLAY_BYTES) as u64) as u32;
         let Ok(permit) = Arc::clone(&self.shared.finishing).try_acquire_many_owned(held) else {
             tracing::debug!(digest = ?self.digest, "too many uploads finish: left to repair");
-            aborts.iter().for_each(AbortHandle::abort);
+            leave_to_repair();
             return;
         };
         tokio::spawn(async move {
             let _permit = permit;
             if timeout(FINISHING_DEADLINE, join_all(tasks)).await.is_err() {
-                aborts.iter().for_each(AbortHandle::abort);
+                leave_to_repair();
             }
         });
     }

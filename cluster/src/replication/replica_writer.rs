@@ -179,6 +179,14 @@ impl Replicas {
         next
     }
 
+    /// Reports to repair every copy that is still under way.
+    pub(super) fn note_unfinished(&self) {
+        let state = self.lock();
+        for replica in state.copies.iter().filter(|replica| replica.is_under_way()) {
+            self.shared.note_lacking(replica.node, self.digest);
+        }
+    }
+
     /// Takes over a newer view.
     fn update_view(&self, newer: Arc<View>) {
         let mut state = self.lock();

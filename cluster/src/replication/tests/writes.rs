@@ -7,7 +7,7 @@ use crate::{
     Digest, Error, NodeId,
     blob::{BlobStore, ByteRange, CHUNK_BYTES, Lease, Put, Verified, collect},
     placement::view::View,
-    replication::Replicated,
+    replication::{FINISHING_BYTES, Lacking, Replicated},
     state::ClusterState,
     testing::{
         Faults, sample,
@@ -300,6 +300,31 @@ async fn a_straggler_within_bounds_finishes_behind_the_answer() {
     upload(network.gateway(1), &bytes).await.unwrap();
     assert!(since.elapsed() < Duration::from_secs(1));
     network.held_by(Digest::of(&bytes), 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_straggler_that_is_given_up_behind_the_answer_is_reported_to_repair() {
+    // Other uploads take all the room, or else its three chunks take too long.
+    for (taken_bytes, wait_seconds) in [(FINISHING_BYTES, 0), (0, 61)] {
+        let network = Network::new(&["a", "b", "c"]);
+        let chunk_delay = Duration::from_secs(25);
+        network.fault(
+            node(2),
+            Faults {
+                chunk_delay,
+                ..Faults::default()
+            },
+        );
+        let gateway = network.gateway(1);
+        gateway.shared.finishing.forget_permits(taken_bytes);
+        let bytes = sample(6, 3 << 20);
+        upload(gateway, &bytes).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(wait_seconds)).await;
+        let (owner, digest) = (node(2), Digest::of(&bytes));
+        let mut notes = gateway.take_lacking().unwrap();
+        assert_eq!(notes.try_recv(), Ok(Lacking { owner, digest }));
+        assert!(notes.try_recv().is_err(), "the others have it");
+    }
 }
 
 #[tokio::test(start_paused = true)]
