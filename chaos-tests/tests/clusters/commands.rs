@@ -177,6 +177,28 @@ fn a_wrong_start_is_refused_with_what_to_do() {
 }
 
 #[test]
+fn a_token_that_cannot_be_read_leaves_a_node_in_its_cluster() {
+    Trial::run("join-unread", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
+        let node = fleet.make()?;
+        fleet.init(node)?;
+        let identity = fleet.node(node).data().join("node.json");
+        let no_file = ["--secret", "/nowhere", "--peer", "127.0.0.1:1"];
+        for (more, why) in [
+            (&["nonsense"][..], "this is no join token"),
+            (&no_file[..], "cannot read /nowhere"),
+        ] {
+            let mut words = fleet.with_config("join", node);
+            words.push("--keep-blobs".into());
+            words.extend(more.iter().copied().map(String::from));
+            fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
+            ensure!(identity.exists(), "{why}, and the node has left");
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn check_config_reports_every_fault_and_prints_every_default() {
     Trial::run("check-config", LIMIT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, no_nodes())?;

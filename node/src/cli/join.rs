@@ -102,16 +102,21 @@ impl Join {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
+        // First: with --keep-blobs, `id_for` takes the node out of its cluster.
+        let given = match (&self.invitation, &self.secret) {
+            (Some(text), _) => Some(parse_token(text)?),
+            (None, Some(file)) => Some(Invitation {
+                secret: read_secret(file)?,
+                addresses: self.peer.clone(),
+            }),
+            (None, None) => None,
+        };
         let id = id_for(&config, self.keep_blobs)?;
         // Before a token is created for nothing.
         DataDir::prepare(&config.node.data)?;
-        let invitation = match (&self.invitation, &self.secret) {
-            (Some(text), _) => parse_token(text)?,
-            (None, Some(file)) => Invitation {
-                secret: read_secret(file)?,
-                addresses: self.peer.clone(),
-            },
-            (None, None) => block_on(invite(&self.node))??,
+        let invitation = match given {
+            Some(invitation) => invitation,
+            None => block_on(invite(&self.node))??,
         };
         let node = block_on(join(&config, &invitation, id, Patience::Short))??;
         say(format_args!(
