@@ -84,11 +84,12 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
     }
     let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
     for Qualifier { name, value } in qualifiers {
-        let printable = !name.chars().any(is_unprintable);
-        if name.is_empty() || !printable || name.len().max(value.len()) > QUALIFIER_BYTES {
+        // Backups and exports write `name=value`, and split it at the first '='.
+        let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');
+        if name.is_empty() || !is_plain || name.len().max(value.len()) > QUALIFIER_BYTES {
             return Err(Status::invalid_argument(format!(
-                "qualifiers must have a printable name, and at most {QUALIFIER_BYTES} bytes \
-                 in name and value each"
+                "qualifiers must have a printable name without '=', and at most \
+                 {QUALIFIER_BYTES} bytes in name and value each"
             )));
         }
         if checked.iter().any(|(other, _)| other == name) {
@@ -136,6 +137,8 @@ mod tests {
             ("..", vec!["urn:x"], vec![], false),
             ("", vec!["urn:x"], vec![good.clone(), good.clone()], false),
             ("", vec!["urn:x"], vec![qualifier("", "b")], false),
+            ("", vec!["urn:x"], vec![qualifier("a=b", "c")], false),
+            ("", vec!["urn:x"], vec![qualifier("a", "b=c")], true),
             ("", vec!["urn:x"], vec![qualifier("a", &long)], false),
         ] {
             let uris: Vec<_> = uris.into_iter().map(String::from).collect();
