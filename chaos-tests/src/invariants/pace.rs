@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use anyhow::{Result, ensure};
 
-/// Least number of answers on either side; fewer show nothing.
+/// Least number of answers without the faults; fewer are no measure.
 const LEAST_ANSWERS: usize = 30;
 
 /// Insists that while the faults lasted at least a share of the answers came
@@ -19,7 +19,7 @@ pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, least: f64) -
     let is_calm = |end: &&u64| work.contains(end) && !faults.contains(end);
     let calm = ends.iter().filter(is_calm).count();
     ensure!(
-        during.max(calm) >= LEAST_ANSWERS,
+        calm >= LEAST_ANSWERS,
         "{calm} answers without the faults and {during} with them show nothing"
     );
     let long = |range: &Range<u64>| range.end.saturating_sub(range.start) as f64 / 1e6;
@@ -55,5 +55,7 @@ mod tests {
         assert!(check(&ends(1), &work, &faults, 0.8).is_err());
         check(&ends(10), &work, &faults, 0.2).unwrap();
         assert!(check(&[], &work, &faults, 0.0).is_err());
+        let only_during = [faults.start; 2 * LEAST_ANSWERS];
+        assert!(check(&only_during, &work, &faults, 0.8).is_err());
     }
 }
