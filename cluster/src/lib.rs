@@ -2,7 +2,7 @@
 //!
 //! Modules build on each other in one order, which `tests/floors.rs` checks. From the
 //! bottom up: [`words`] (basic types), `entropy` and `blocking`, [`journal`],
-//! [`blob`], [`ring`], [`state`], [`placement`], [`membership`], [`peer`],
+//! [`blob`], [`ring`], [`state`], [`results`], [`placement`], [`membership`], [`peer`],
 //! [`replication`], [`action_cache`], [`raft`], [`repair`], [`retention`].
 //!
 //! There are three kinds of code:

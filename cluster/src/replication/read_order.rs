@@ -22,8 +22,8 @@ pub struct Distance {
 /// each nearest first, then stand-ins in the order in which writers chose them.
 ///
 /// Former owners come before stand-ins: a handoff is under way far more often
-/// than all owners were down at a write. This node comes first even where it
-/// owns nothing: asking it costs no message.
+/// than all owners were down at a write. This node comes first if it is among
+/// the holders given: asking it costs no message. `get` gives the owners alone at first.
 #[must_use]
 pub fn read_order(
     me: NodeId,
