@@ -1,6 +1,6 @@
 //! Layering rules, checked by reading the sources: the order in which crates and
 //! the folders of `cluster/src` build on each other, and the names that only some
-//! files may use.
+//! files may use. The documents have to name the same folders, and files that exist.
 //!
 //! A text scan and no compiler: it can be fooled by whoever wants to; it is for
 //! whoever forgot. `disallowed-methods` in a `clippy.toml` cannot replace it: those
@@ -34,6 +34,9 @@ const FOLDERS: &[&str] = &[
     "simulation",
     "lib",
 ];
+
+/// The page that lists the folders and the decisions.
+const ARCHITECTURE: &str = "docs/architecture.md";
 
 /// Code that decides: synchronous and pure.
 const POLICY: &[&str] = &[
@@ -277,6 +280,44 @@ fn policy_files_are_where_the_rules_look_for_them() {
     assert!(gone.is_empty(), "no such files: {gone:?}");
 }
 
+#[test]
+fn the_architecture_lists_the_folders_in_their_order() {
+    let page = read(ARCHITECTURE);
+    let (_, list) = page.split_once("from the bottom up:").unwrap();
+    let (list, _) = list.split_once('.').unwrap();
+    let listed: Vec<_> = list.split('`').skip(1).step_by(2).collect();
+    let mut folders = FOLDERS.to_vec();
+    folders.retain(|folder| !["testing", "fuzzing", "lib"].contains(folder));
+    assert_eq!(listed, folders);
+}
+
+#[test]
+fn the_architecture_lists_every_decision() {
+    let page = read(ARCHITECTURE);
+    let (_, list) = page.split_once("## Decisions").unwrap();
+    for path in files_in("docs/adr") {
+        let (number, _) = path["docs/adr/".len()..].split_once('-').unwrap();
+        assert!(has_name(list, number), "{ARCHITECTURE} lacks {path}");
+    }
+}
+
+#[test]
+fn source_files_that_documents_name_exist() {
+    let files: Vec<_> = CRATES.iter().copied().flat_map(files_in).collect();
+    // A page may leave out the first folders of a path.
+    let exists = |name: &str| files.iter().any(|file| Path::new(file).ends_with(name));
+    // NAME stands for a file that the reader adds.
+    let is_source = |text: &&str| text.ends_with(".rs") && !text.contains("NAME");
+    let mut pages = files_in("docs");
+    // Decisions are never rewritten.
+    pages.retain(|page| page.ends_with(".md") && !page.starts_with("docs/adr/"));
+    for page in pages {
+        for name in read(&page).split('`').filter(is_source).flat_map(expanded) {
+            assert!(exists(&name), "{page} names {name}, which is not there");
+        }
+    }
+}
+
 /// Files and a piece of code that breaks a rule there, one a line.
 const PLANTED: &str = r#"
 cluster/src/ring.rs use tokio::sync::watch;
@@ -470,28 +511,48 @@ fn upward_dependencies(name: &str, manifest: &str) -> Vec<String> {
         .collect()
 }
 
+/// The paths that a text stands for: `a/{b, c}.rs` is `a/b.rs` and `a/c.rs`.
+fn expanded(text: &str) -> Vec<String> {
+    let Some((before, rest)) = text.split_once('{') else {
+        return vec![text.to_owned()];
+    };
+    let (names, after) = rest.split_once('}').unwrap();
+    let paths = names
+        .split(',')
+        .map(|name| format!("{before}{}{after}", name.trim()));
+    paths.collect()
+}
+
 fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 
 fn sources() -> Vec<Source> {
-    let mut sources = Vec::new();
-    for name in CRATES {
-        read_folder(&format!("{name}/src"), &mut sources);
-    }
+    let sources: Vec<_> = CRATES
+        .iter()
+        .flat_map(|name| files_in(&format!("{name}/src")))
+        .filter(|path| path.ends_with(".rs"))
+        .map(|path| Source::new(&path, &read(&path)))
+        .collect();
     assert!(sources.len() > 20, "the sources were not found");
     sources
 }
 
-fn read_folder(folder: &str, sources: &mut Vec<Source>) {
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+/// Paths of all files below a folder, from the root of the repository. Skips what cargo builds.
+fn files_in(folder: &str) -> Vec<String> {
+    let mut files = Vec::new();
     for entry in fs::read_dir(root().join(folder)).unwrap() {
         let entry = entry.unwrap();
         let path = format!("{folder}/{}", entry.file_name().to_string_lossy());
-        if entry.file_type().unwrap().is_dir() {
-            read_folder(&path, sources);
-        } else if path.ends_with(".rs") {
-            let text = fs::read_to_string(entry.path()).unwrap();
-            sources.push(Source::new(&path, &text));
+        if !entry.file_type().unwrap().is_dir() {
+            files.push(path);
+        } else if !entry.path().join("CACHEDIR.TAG").exists() {
+            files.extend(files_in(&path));
         }
     }
+    files
 }
