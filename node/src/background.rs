@@ -16,8 +16,8 @@ use weir_cluster::{
 
 use crate::{access::Access, status::kept_text, store::LocalStore};
 
-/// Most offered blobs that wait to be fetched from other nodes; beyond it they are
-/// offered again.
+/// Most offered blobs whose slots wait for the next round of repair; later rounds find
+/// the others.
 const OFFERS_WAITING: usize = 64 << 10;
 
 /// Pause before a retention pass is requested again.

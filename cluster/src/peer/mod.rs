@@ -93,8 +93,8 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Fetches the summaries of some slots of a node, the others given as empty;
     /// `None` if nothing has changed since the version `known`. Answered only from
-    /// `epoch` on: after it, no write under an older epoch reaches that node (the
-    /// first fence of repair).
+    /// `epoch` on: after it, no write under an older epoch reaches that node
+    /// (`epoch_fence`).
     async fn summaries(
         &self,
         to: NodeId,

@@ -51,7 +51,7 @@ pub(super) struct Fetcher<'a> {
     pub(super) peers: &'a dyn Peers,
     pub(super) throttle: &'a Throttle,
     pub(super) progress: &'a Progress,
-    // Std mutexes: held for queue operations, never across an await.
+    // Blocking mutexes: held for queue operations, never across an await.
     queue: Mutex<Queue>,
     outcome: Mutex<Outcome>,
 }

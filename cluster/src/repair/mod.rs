@@ -119,7 +119,7 @@ impl Repair {
         self.progress.report()
     }
 
-    /// Starts a round now: a copy was found damaged, or there is room again.
+    /// Starts a full round now: a copy was found damaged, or an operator asked for a scrub.
     pub fn wake(&self) {
         self.woken.notify_one();
     }

@@ -28,8 +28,8 @@ use crate::{
     raft::Consensus, state::Command,
 };
 
-/// Queued notes of slots in which this node lacks something; beyond it they are
-/// found by the round that the others start.
+/// Queued notes of slots in which this node lacks something; later rounds find
+/// what does not fit.
 const OWN_NOTES: usize = 1_024;
 /// Members asked at once.
 const ASKED_AT_ONCE: usize = 16;

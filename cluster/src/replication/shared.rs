@@ -29,7 +29,7 @@ const VIEW_PATIENCE: Duration = Duration::from_millis(500);
 /// Wait for the first view of a node that has just started.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
 
-/// See the [module](self).
+/// State that all verbs of replication share.
 pub(super) struct Shared {
     pub(super) me: NodeId,
     pub(super) local: Arc<dyn BlobStore>,
@@ -89,7 +89,7 @@ impl Shared {
     pub(super) fn batch_budget(&self, node: NodeId) -> Arc<Semaphore> {
         let mut in_flight = self.in_flight.lock();
         if in_flight.len() >= NODE_LIMIT {
-            // Nodes that left: rooms in use live on with their messages.
+            // Forgets nodes that left; messages under way keep their semaphores.
             in_flight.clear();
         }
         let budget = || Arc::new(Semaphore::new(put_batch::IN_FLIGHT_BYTES));

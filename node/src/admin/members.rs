@@ -112,7 +112,7 @@ impl Admin {
                 Command::Replace { old, id, member }
             }
         };
-        // Last: a request that is refused costs no token.
+        // After the checks above, so that their refusals cost no token. One by the command does.
         self.propose(spend).await?;
         self.propose(command).await?;
         Ok(self.parts.cluster)

@@ -65,9 +65,9 @@ impl Publisher {
         Arc::clone(&self.unkept)
     }
 
-    /// Sets all names to the target in one step. On OK the refs are durable on a majority
-    /// and applied here, and their closure is durable. The one exception is
-    /// [`Published::NotKept`].
+    /// Sets all names to the target in one step, apart from pinned ones, which stay as they are.
+    /// On OK the refs are durable on a majority and applied here, and their closure is durable,
+    /// unless the answer is [`Published::NotKept`].
     #[instrument(
         level = "debug",
         skip_all,

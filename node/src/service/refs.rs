@@ -95,7 +95,7 @@ impl RefFinder {
     }
 
     /// Finds the ref of the first name that has one. `None` is returned only after a read
-    /// barrier, so it is certain.
+    /// barrier: there is no such ref, or its closure is incomplete or cannot be confirmed.
     ///
     /// Refs that were pushed before the Unix second `oldest` are ignored.
     #[instrument(level = "debug", skip_all, fields(%caller, kind = ?names.kind))]

@@ -49,8 +49,8 @@ pub struct TraceConfig {
     /// URL of an OpenTelemetry collector that takes OTLP over gRPC, as
     /// `http://host:4317`. Empty: no traces.
     pub collector: String,
-    /// Share of the requests that are traced, from 0 to 1. A request that its client
-    /// traces is traced here if it is there.
+    /// Share of the requests that are traced, from 0 to 1. A request with a `traceparent`
+    /// follows the sampling decision of its client instead.
     pub sample_ratio: f64,
 }
 
@@ -132,7 +132,7 @@ impl Traces {
     }
 
     pub(super) fn stop(self) {
-        // Whoever waits for the last spans sees that they lack.
+        // Spans that are not sent in time are lost.
         let _ = self.provider.shutdown_with_timeout(STOP_LIMIT);
     }
 }

@@ -268,7 +268,6 @@ impl Shared {
     }
 
     pub(crate) fn applied_state(&self) -> MutexGuard<'_, Option<AppliedState>> {
-        // Changed after the last step that can fail.
         self.applied_state.lock()
     }
 

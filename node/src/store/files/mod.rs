@@ -39,7 +39,7 @@ pub(super) const QUARANTINED_MAX: usize = 4;
 /// Locks on file names: each name is changed by one thread at a time.
 pub(super) struct FileNames {
     /// By first byte of the hash; `true` if its folder is known to exist durably.
-    /// Std mutexes held across a rename and a sync, on blocking threads only.
+    /// Blocking mutexes held across a rename and a sync, on blocking threads only.
     folders: Vec<Mutex<bool>>,
     temporary: AtomicU64,
 }
