@@ -96,13 +96,6 @@ impl Fleet {
         self.ask(Some(number), &words, MOVE_LIMIT)
     }
 
-    /// `weir node drain --cancel`: the node stays a member.
-    pub fn undrain(&mut self, number: usize) -> Result<()> {
-        let name = self.node(number).name.clone();
-        let words = ["node", "drain", &name, "--cancel"];
-        self.ask(Some(number), &words, COMMAND_LIMIT)
-    }
-
     /// `weir node remove` of a node that has drained; its process is left
     /// alone.
     pub fn remove(&mut self, number: usize) -> Result<()> {

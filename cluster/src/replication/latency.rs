@@ -55,12 +55,6 @@ impl Latencies {
         self.nodes.lock().entry(node).or_default().failed_at = Some(Instant::now());
     }
 
-    /// Smoothed latency of a peer; none before its first answer.
-    pub(super) fn of(&self, node: NodeId) -> Option<Duration> {
-        let smoothed = self.nodes.lock().get(&node)?.smoothed;
-        (!smoothed.is_zero()).then_some(smoothed)
-    }
-
     /// Distance of a node, to sort candidates for a read by.
     pub(super) fn distance(&self, view: &View, node: NodeId) -> Distance {
         let peer = self.nodes.lock().get(&node).copied().unwrap_or_default();

@@ -51,13 +51,7 @@ mod size_of;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -127,7 +121,6 @@ impl Replicated {
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(FINISHING_BYTES)),
                 lacking,
-                lacking_count: AtomicU64::new(0),
                 lacking_notes: Mutex::new(Some(notes)),
             }),
         }
@@ -140,28 +133,16 @@ impl Replicated {
     }
 
     /// Returns the queue of notes for repair; `None` if it was taken before. Unless
-    /// it is taken, the first few thousand wait and the rest are only counted.
+    /// it is taken, the first few thousand wait and the rest are dropped.
     #[must_use]
     pub fn take_lacking(&self) -> Option<mpsc::Receiver<Lacking>> {
         self.shared.lacking_notes.lock().take()
-    }
-
-    /// Number of times that an owner was seen to lack a blob, since the start.
-    #[must_use]
-    pub fn lacking_count(&self) -> u64 {
-        self.shared.lacking_count.load(Ordering::Relaxed)
     }
 
     /// Count of client requests on this node, for repair to yield to.
     #[must_use]
     pub fn foreground(&self) -> Foreground {
         self.shared.foreground.clone()
-    }
-
-    /// Smoothed time from asking a peer for a blob to its first bytes.
-    #[must_use]
-    pub fn latency(&self, node: NodeId) -> Option<Duration> {
-        self.shared.latencies.of(node)
     }
 
     fn span(&self, verb: &'static str) -> tracing::Span {

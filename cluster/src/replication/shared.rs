@@ -1,13 +1,6 @@
 //! State that all verbs of replication share.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -44,7 +37,6 @@ pub(super) struct Shared {
     pub(super) in_flight: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     pub(super) finishing: Arc<Semaphore>,
     pub(super) lacking: mpsc::Sender<Lacking>,
-    pub(super) lacking_count: AtomicU64,
     /// Taken once, by repair. A blocking mutex: held for one `take`.
     pub(super) lacking_notes: Mutex<Option<mpsc::Receiver<Lacking>>>,
 }
@@ -101,7 +93,6 @@ impl Shared {
         if !self.view.borrow().owns(node, digest) {
             return;
         }
-        self.lacking_count.fetch_add(1, Ordering::Relaxed);
         let note = Lacking {
             owner: node,
             digest,

@@ -61,7 +61,6 @@ use std::{
 
 use parking_lot::Mutex;
 use weir_cluster::{
-    Digest,
     blob::Lease,
     journal::disk::Disk,
     peer::{Report, VolumeState},
@@ -175,8 +174,8 @@ impl LocalStore {
     }
 
     /// Digests of replicas found damaged since the start, oldest first.
-    #[must_use]
-    pub fn quarantined(&self) -> Vec<Digest> {
+    #[cfg(test)]
+    pub(crate) fn quarantined(&self) -> Vec<weir_cluster::Digest> {
         self.core.quarantine.digests()
     }
 

@@ -81,6 +81,7 @@ impl Quarantine {
     }
 
     /// The digests that are remembered, oldest first.
+    #[cfg(test)]
     pub(super) fn digests(&self) -> Vec<Digest> {
         self.held.lock().iter().copied().collect()
     }

@@ -95,8 +95,8 @@ impl LocalStore {
     }
 
     /// Watch channel of the progress.
-    #[must_use]
-    pub fn scrub_progress(&self) -> watch::Receiver<ScrubReport> {
+    #[cfg(test)]
+    pub(crate) fn scrub_progress(&self) -> watch::Receiver<ScrubReport> {
         self.core.scrub.progress.subscribe()
     }
 
