@@ -42,6 +42,7 @@ use crate::{
     access::AccessSource,
     admin::{Admin, AdminParts},
     background::{self, BackgroundParts},
+    clock::unix_now,
     config::Config,
     data_dir::{Boots, DataDir, HISTORY, Identity, REMOVED},
     grpc::Health,
@@ -51,7 +52,7 @@ use crate::{
     removals::RemovalLog,
     store::LocalStore,
     telemetry::{MeteredStore, metrics::Metrics},
-    tls::{NodeTls, Tls, unix_now},
+    tls::{NodeTls, Tls},
 };
 
 mod client_port;

@@ -8,6 +8,7 @@ pub mod admin;
 pub mod assemble;
 mod background;
 pub mod cli;
+mod clock;
 pub mod config;
 pub mod data_dir;
 #[cfg(any(test, fuzzing))]

@@ -20,7 +20,7 @@ use weir_cluster::{
     state::RefKey,
 };
 
-use crate::tls::unix_now;
+use crate::clock::unix_now;
 
 const NEW: &str = "new.jsonl";
 const OLD: &str = "old.jsonl";

@@ -7,8 +7,8 @@ use weir_cluster::state::{Command, JoinToken};
 
 use super::Admin;
 use crate::{
+    clock::unix_now,
     joining::{Invitation, JoinSecret, token_name},
-    tls::unix_now,
 };
 
 /// Limits of a token, so that a lost one is not a door for ever.

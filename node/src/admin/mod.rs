@@ -71,9 +71,9 @@ use self::{
     service::AdminService,
 };
 use crate::{
-    access::Right, http::refusal::Refusal, listen::caller::Connection, readiness::Readiness,
-    removals::RemovalLog, service::result_finder::ResultFinder, status::ClusterStatus,
-    telemetry::metrics::Metrics, tls::unix_now,
+    access::Right, clock::unix_now, http::refusal::Refusal, listen::caller::Connection,
+    readiness::Readiness, removals::RemovalLog, service::result_finder::ResultFinder,
+    status::ClusterStatus, telemetry::metrics::Metrics,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is

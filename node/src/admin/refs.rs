@@ -21,7 +21,7 @@ use weir_cluster::{
 use weir_proto::cluster::{self as proto, RefFilter, RefRow, RemovedRef};
 
 use super::Admin;
-use crate::{grpc, tls::unix_now};
+use crate::{clock::unix_now, grpc};
 
 /// Refs that are read at once.
 pub(super) const PAGE_REFS: usize = 2_000;

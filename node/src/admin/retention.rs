@@ -9,7 +9,7 @@ use weir_cluster::retention::{rules::Rules, survey::Survey};
 use weir_proto::cluster::PlanRetentionResponse;
 
 use super::Admin;
-use crate::{grpc, status::RetentionPlan, tls::unix_now};
+use crate::{clock::unix_now, grpc, status::RetentionPlan};
 
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;

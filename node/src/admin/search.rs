@@ -13,7 +13,7 @@ use weir_cluster::{
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
 
 use super::{Admin, refs};
-use crate::{grpc::status::from_error, listen::caller::Connection, tls::unix_now};
+use crate::{clock::unix_now, grpc::status::from_error, listen::caller::Connection};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MOST_REFS: usize = 50;

@@ -13,11 +13,11 @@ use weir_cluster::{
 };
 
 use super::{AdminParts, MemberReports, copies, degraded};
+use crate::clock::seconds_until;
 use crate::status::{
     ClusterStatus, DegradedPromise, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
     Setting, ZoneLoss, promises_text,
 };
-use crate::tls::seconds_until;
 
 pub(super) fn document(
     parts: &AdminParts,

@@ -23,12 +23,12 @@ use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveReques
 
 use super::{Admin, AdminParts, degraded, degraded::Tracker, member_reports::MemberReports};
 use crate::{
+    clock::unix_now,
     joining::{JoinSecret, token_name},
     readiness::Readiness,
     removals::RemovalLog,
     service::{result_finder::ResultFinder, settings::ClusterSettings},
     telemetry::metrics::Metrics,
-    tls::unix_now,
 };
 
 mod figures;

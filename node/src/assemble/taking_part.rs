@@ -11,10 +11,10 @@ use weir_cluster::{
 
 use super::{Starting, raft_files};
 use crate::{
+    clock::unix_now,
     config::{Addresses, Config},
     data_dir::{Boots, Founding, Identity, Origin},
     joining::token_name,
-    tls::unix_now,
 };
 
 /// Pause before a start is announced again, as when the cluster has no leader.

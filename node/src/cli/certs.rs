@@ -10,11 +10,12 @@ use clap::{Args, Subcommand};
 
 use super::{say, terminal::note};
 use crate::{
+    clock::seconds_until,
     status::{duration_text, table},
     tls::{
         CertificateNames,
         authority::{self, Authority, Issued, PRIVATE, PUBLIC, Purpose},
-        certificate_expiry, seconds_until,
+        certificate_expiry,
     },
 };
 

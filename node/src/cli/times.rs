@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(moment("2026-11-02T10:00:00+02:00"), Ok(1_793_606_400));
         assert_eq!(end("2026-11-02"), Ok(1_793_577_600));
         assert_eq!(time_text(1_793_606_400), "2026-11-02T08:00:00Z");
-        let now = crate::tls::unix_now();
+        let now = crate::clock::unix_now();
         let ago = moment("2d").unwrap();
         assert!((now - 172_801..=now - 172_799).contains(&ago), "{ago}");
         let to_come = end("2d").unwrap();

@@ -1,6 +1,6 @@
 //! Pages for people and balancers: how to use the cache, and figures of this node.
 
-use std::{sync::Arc, time::SystemTime};
+use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Response, StatusCode, header::HOST, request::Parts, uri::Authority};
@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::runtime::Handle;
 
 use super::whole;
-use crate::{listen::caller::Connection, service::refs::unix_seconds};
+use crate::{clock::unix_now, listen::caller::Connection};
 
 /// Blobs, bytes and capacity of a node's store.
 #[derive(Clone, Copy, Default, Debug)]
@@ -46,7 +46,7 @@ pub(super) fn status(usage: &Usage) -> Response<Body> {
         reserved_size: 0,
         max_size: usage.capacity_bytes,
         num_files: usage.blobs,
-        server_time: unix_seconds(SystemTime::now()),
+        server_time: unix_now(),
         git_commit: "",
         git_tags: env!("CARGO_PKG_VERSION"),
         num_goroutines: Handle::current().metrics().num_alive_tasks(),

@@ -31,7 +31,7 @@ use weir_cluster::state::{JoinKey, JoinToken};
 pub(crate) use gathering::Gathering;
 pub(crate) use service::JoiningService;
 
-use crate::tls::unix_now;
+use crate::clock::unix_now;
 
 /// Shortest secret. A shorter one could be guessed from a proof.
 const SECRET_CHARACTERS: usize = 32;

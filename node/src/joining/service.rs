@@ -12,7 +12,8 @@ use weir_proto::cluster::{
 use super::{Prover, mac, reachability};
 use crate::{
     admin::Admin,
-    tls::{ClusterCa, NodeTls, seconds_until},
+    clock::seconds_until,
+    tls::{ClusterCa, NodeTls},
 };
 
 pub(crate) struct JoiningService {

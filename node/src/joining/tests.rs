@@ -19,8 +19,9 @@ use super::{
 use crate::{
     access::{Access, AccessSource},
     admin::tests::Cluster,
+    clock::unix_now,
     listen::{Listener, PortSettings, RunningServer},
-    tls::{ClusterCa, NodeTls, PeerTlsMode, unix_now},
+    tls::{ClusterCa, NodeTls, PeerTlsMode},
 };
 
 struct Scene {

@@ -5,7 +5,7 @@
 //! some clients fail a build, and others go on with empty files, when one is missing. Whatever
 //! is in doubt is a miss, after which clients run the action.
 
-use std::{collections::HashMap, time::SystemTime};
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,13 +23,12 @@ use super::{
     Error,
     closure_builder::ClosureBuilder,
     publish::refuse,
-    reapi_digest,
-    refs::unix_seconds,
-    result_bytes,
+    reapi_digest, result_bytes,
     result_finder::{Finding, ResultFinder, outputs},
 };
 use crate::{
     access::{Denied, Permit, Right},
+    clock::unix_now,
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup, Lookups},
 };
@@ -226,7 +225,7 @@ impl ActionResults {
     fn note_refusal(&self, caller: &Caller, action: BlobHash) {
         let action = ActionKey::of(caller.instance(), action.within(caller.keyspace()));
         let event = ResultEvent {
-            at: unix_seconds(SystemTime::now()),
+            at: unix_now(),
             refused: Some(caller.identity()),
         };
         self.finder.cache.note(action, event);

@@ -28,10 +28,8 @@ use weir_cluster::{
     },
 };
 
-use super::{
-    Error, closure_builder, directories, read_repair, refs::unix_seconds, settings::ClusterSettings,
-};
-use crate::{config::ApiConfig, listen::admission::Limits};
+use super::{Error, closure_builder, directories, read_repair, settings::ClusterSettings};
+use crate::{clock::unix_seconds, config::ApiConfig, listen::admission::Limits};
 
 /// Limit of cached results in each of two generations; one takes some 50 bytes.
 const REMEMBERED: usize = 65_536;

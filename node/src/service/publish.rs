@@ -7,12 +7,9 @@
 //! and not kept (docs/adr/0006): clients skip the refused upload and still push the ref,
 //! and end their build if that fails.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::SystemTime,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use tracing::instrument;
@@ -24,11 +21,12 @@ use weir_cluster::{
 use super::{
     Error,
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
-    refs::{RefNames, unix_seconds},
+    refs::RefNames,
     settings::ClusterSettings,
 };
 use crate::{
     access::{Permit, Right},
+    clock::unix_now,
     listen::caller::Caller,
 };
 
@@ -108,7 +106,7 @@ impl Publisher {
             manifest,
             index_only,
             expire_at,
-            pushed_at: unix_seconds(SystemTime::now()),
+            pushed_at: unix_now(),
             pushed_by: caller.identity(),
         };
         let set = Command::SetRefs {

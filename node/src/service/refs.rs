@@ -3,10 +3,7 @@
 //! A ref is shown only while its closure is complete. For instances in the setting
 //! `refs.index_only`, other servers keep the blobs, and closures are not checked.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tracing::instrument;
@@ -23,6 +20,7 @@ use super::{
     settings::ClusterSettings,
 };
 use crate::{
+    clock::{unix_now, unix_seconds},
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup, Lookups},
 };
@@ -152,7 +150,7 @@ impl RefFinder {
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
             };
-            let now = unix_seconds(SystemTime::now());
+            let now = unix_now();
             if hidden.contains(&found.revision) || !asked.may_be_shown(&found, now) {
                 continue;
             }
@@ -198,12 +196,6 @@ impl Asked<'_> {
         let too_old = (self.oldest).is_some_and(|oldest| found.value.pushed_at < oldest);
         !expired && !too_old && found.value.digest.space == self.space
     }
-}
-
-/// Seconds since 1970; 0 for earlier times.
-pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH);
-    since.unwrap_or(Duration::ZERO).as_secs()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! A result is whole only if all of them are present, now with a renewed lease.
 
-use std::{sync::Arc, time::SystemTime};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,11 +16,8 @@ use weir_cluster::{
 };
 use weir_proto::{cluster::ActionRecord, reapi::ActionResult};
 
-use super::{
-    closure_builder, directories, read_repair, reapi_digest, refs::unix_seconds,
-    settings::ClusterSettings,
-};
-use crate::listen::caller::Caller;
+use super::{closure_builder, directories, read_repair, reapi_digest, settings::ClusterSettings};
+use crate::{clock::unix_now, listen::caller::Caller};
 
 /// Finds results. Cheap to clone.
 #[derive(Clone)]
@@ -87,7 +84,7 @@ impl ResultFinder {
         ActionRecord {
             action: action.pack().to_vec().into(),
             instance: caller.instance().into(),
-            written_at: unix_seconds(SystemTime::now()),
+            written_at: unix_now(),
             written_by: caller.identity(),
             tool,
             known_purge: self.settings.newest_purge(),

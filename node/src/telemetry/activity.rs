@@ -16,7 +16,7 @@ use weir_cluster::peer::Traffic;
 use weir_proto::cluster::RequestRow;
 
 use super::request_names::RequestName;
-use crate::{listen::caller::Connection, tls::unix_now};
+use crate::{clock::unix_now, listen::caller::Connection};
 
 /// Requests that wait for a slow reader. It misses further ones: no client waits for it.
 const BACKLOG: usize = 1_024;

@@ -25,7 +25,7 @@ use std::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -45,6 +45,7 @@ pub use config::{PeerTlsMode, TlsConfig};
 pub(crate) use names::CertificateNames;
 pub(crate) use pem_files::{TlsError, certificate_expiry};
 
+use crate::clock::unix_now;
 use pem_files::PemFiles;
 
 /// TLS of a node, with the files as they were last read.
@@ -196,15 +197,4 @@ impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Tls").field(&self.config).finish()
     }
-}
-
-/// Seconds from now until a Unix second; 0 if it has passed.
-pub(crate) fn seconds_until(unix_second: u64) -> u64 {
-    unix_second.saturating_sub(unix_now())
-}
-
-/// Unix time in seconds.
-pub(crate) fn unix_now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_secs()
 }

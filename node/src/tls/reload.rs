@@ -10,7 +10,8 @@ use std::{
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Tls, TlsError, pem_files::PemFiles, unix_now};
+use super::{Tls, TlsError, pem_files::PemFiles};
+use crate::clock::{seconds_until, unix_now};
 
 /// Interval at which the files are compared. What two looks in a row have found alike is
 /// loaded: certificate and key are often replaced one after the other.
@@ -71,7 +72,7 @@ impl Tls {
         };
         match loaded {
             Ok(loaded) => {
-                let days = super::seconds_until(loaded.expires_at) / 86_400;
+                let days = seconds_until(loaded.expires_at) / 86_400;
                 tracing::info!(days, "TLS files were read again; days until expiry");
                 self.replace(loaded);
             }

@@ -12,6 +12,7 @@ use super::{
     authority::{Authority, Issued, PRIVATE, Purpose, is_reserved, write},
     pem_files::PemFiles,
 };
+use crate::clock::seconds_until;
 
 struct Files {
     dir: tempfile::TempDir,
@@ -126,7 +127,7 @@ fn files_that_do_not_fit_are_counted_and_change_nothing() {
     tls.take(&PemFiles::read(&files.config, None));
     assert!(!Arc::ptr_eq(&first, &tls.server()));
     assert_eq!(tls.report().failed_reloads, 1);
-    assert!(super::seconds_until(tls.report().expires_at) > 86_400);
+    assert!(seconds_until(tls.report().expires_at) > 86_400);
 }
 
 #[test]

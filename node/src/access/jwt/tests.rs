@@ -6,7 +6,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, crypto::sign, jwk::Jwk};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PKCS_RSA_SHA256};
 use serde_json::{Value, json};
 
-use crate::{access::Access, tls::unix_now};
+use crate::{access::Access, clock::unix_now};
 
 const ISSUER: &str = "https://gitlab.example";
 const HEADER: &str = r#"{"alg":"ES256","kid":"one"}"#;

@@ -21,7 +21,7 @@ use headers::{HeaderMapExt, Host};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{Admin, check_pull, history::Period, search::Search};
-use crate::{listen::caller::Connection, tls::unix_now};
+use crate::{clock::unix_now, listen::caller::Connection};
 
 const STYLE: &str = include_str!("style.css");
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; \

@@ -19,7 +19,7 @@ use self::redact::Redactor;
 use super::{
     ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, terminal::note,
 };
-use crate::tls::unix_now;
+use crate::clock::unix_now;
 
 /// Last lines of a log that are taken: some megabytes.
 const LOG_LINES: usize = 20_000;

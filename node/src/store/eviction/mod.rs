@@ -41,7 +41,7 @@ use super::{
     },
     volume::Volume,
 };
-use crate::tls::unix_now;
+use crate::clock::unix_now;
 
 /// Bytes of surviving blobs that are moved at a time; also the memory it takes.
 const COPY_BYTES: u64 = 4 << 20;
