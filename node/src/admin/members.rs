@@ -18,8 +18,9 @@ use weir_proto::cluster::{JoinRequest, RelabelRequest, RemoveRequest};
 use super::{
     Admin,
     member_reports::{MemberReports, fetch_report},
+    to_status,
 };
-use crate::{config, grpc, status::bytes_text};
+use crate::{config, status::bytes_text};
 
 /// Attempts to reach a member before it counts as dead: a restart, or one lost
 /// message, must not cost a node its membership.
@@ -49,7 +50,7 @@ impl Admin {
             ));
         }
         let barrier = consensus.barrier().await;
-        barrier.map_err(|error| grpc::status::from_error(&error))?;
+        barrier.map_err(to_status)?;
         let state = state.borrow().clone();
         Ok(state)
     }
@@ -59,7 +60,7 @@ impl Admin {
         match self.parts.consensus.propose(command).await {
             Ok(Answer::Done { .. }) => Ok(()),
             Ok(Answer::Refused { reason }) => Err(Status::failed_precondition(reason)),
-            Err(error) => Err(grpc::status::from_error(&error)),
+            Err(error) => Err(to_status(error)),
         }
     }
 

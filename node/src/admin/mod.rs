@@ -50,9 +50,9 @@ use axum::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tonic::service::Routes;
+use tonic::{Status, service::Routes};
 use weir_cluster::{
-    ClusterId, NodeId,
+    ClusterId, Error, NodeId,
     journal::disk::Disk,
     peer::{
         Peers,
@@ -71,7 +71,7 @@ use self::{
     service::AdminService,
 };
 use crate::{
-    access::Right, clock::unix_now, http::refusal::Refusal, listen::caller::Connection,
+    access::Right, clock::unix_now, grpc, http::refusal::Refusal, listen::caller::Connection,
     readiness::Readiness, removals::RemovalLog, service::result_finder::ResultFinder,
     status::ClusterStatus, telemetry::metrics::Metrics,
 };
@@ -201,6 +201,11 @@ impl Admin {
         self.tracker
             .since(Instant::now(), &degraded::promises(reports))
     }
+}
+
+/// Converts an error of the cluster for `map_err`.
+fn to_status(error: Error) -> Status {
+    grpc::status::from_error(&error)
 }
 
 async fn poll_in_background(admin: Weak<Admin>) {

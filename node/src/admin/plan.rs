@@ -11,11 +11,8 @@ use weir_cluster::{
 };
 use weir_proto::cluster::PlanRequest;
 
-use super::{Admin, change_settings, member_reports::MemberReports, members, status};
-use crate::{
-    grpc,
-    status::{Plan, PlanNode, bytes_text},
-};
+use super::{Admin, change_settings, member_reports::MemberReports, members, status, to_status};
+use crate::status::{Plan, PlanNode, bytes_text};
 
 impl Admin {
     /// Computes the placement after a change, and compares it with the current one.
@@ -35,7 +32,7 @@ impl Admin {
                 Error::Invalid(reason) => {
                     Status::failed_precondition(format!("this would be refused: {reason}"))
                 }
-                error => grpc::status::from_error(&error),
+                error => to_status(error),
             })?;
         let mut notes = notes(&seen, &reports);
         if let Change::Remove(id) = change {

@@ -7,8 +7,7 @@ use tonic::Status;
 use weir_cluster::Digest;
 use weir_proto::cluster::ReadBlobsResponse;
 
-use super::{Admin, restore};
-use crate::grpc;
+use super::{Admin, restore, to_status};
 
 impl Admin {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
@@ -24,9 +23,9 @@ impl Admin {
             let keeper = admin.parts.keeper.clone();
             async move {
                 let bytes = keeper.read(blob).await;
-                let bytes = bytes.map_err(|error| grpc::status::from_error(&error))?;
+                let bytes = bytes.map_err(to_status)?;
                 let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
-                let bytes = bytes.map_err(|error| grpc::status::from_error(&error));
+                let bytes = bytes.map_err(to_status);
                 let end = ReadBlobsResponse {
                     ends: true,
                     ..ReadBlobsResponse::default()

@@ -20,8 +20,8 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{self as proto, RefFilter, RefRow, RemovedRef};
 
-use super::Admin;
-use crate::{clock::unix_now, grpc};
+use super::{Admin, to_status};
+use crate::clock::unix_now;
 
 /// Refs that are read at once.
 pub(super) const PAGE_REFS: usize = 2_000;
@@ -125,7 +125,7 @@ impl Admin {
     ) -> Result<impl Stream<Item = Result<RefRow, Status>> + use<>, Status> {
         let consensus = &self.parts.consensus;
         let opened = consensus.opened().await;
-        opened.map_err(|error| grpc::status::from_error(&error))?;
+        opened.map_err(to_status)?;
         self.fresh_state().await?;
         let (admin, filter) = (Arc::clone(self), Arc::new(Filter::new(filter)));
         let pages = stream::try_unfold(None, move |after: Option<RefKey>| {
@@ -135,9 +135,7 @@ impl Admin {
                     .parts
                     .consensus
                     .applied_refs(after.as_ref(), PAGE_REFS);
-                let page = page
-                    .await
-                    .map_err(|error| grpc::status::from_error(&error))?;
+                let page = page.await.map_err(to_status)?;
                 let Some((last, _)) = page.last() else {
                     if matches!(action, Action::Unpin) {
                         // Soon, and not at the next one of each day.
@@ -188,7 +186,7 @@ impl Admin {
         let mut removed = Vec::new();
         for one in read {
             let there = self.parts.consensus.applied_ref(&one.key);
-            let there = there.map_err(|error| grpc::status::from_error(&error))?;
+            let there = there.map_err(to_status)?;
             if there.is_none() {
                 removed.push(RemovedRef {
                     instance: one.key.instance,
@@ -273,7 +271,7 @@ impl Admin {
         stream::iter(refs)
             .map(async |(key, found)| {
                 let lacks = keeper.keep(&found, pass).await;
-                let lacks = lacks.map_err(|error| grpc::status::from_error(&error))?;
+                let lacks = lacks.map_err(to_status)?;
                 let lacks = lacks.map_or_else(String::new, |blob| blob.to_string());
                 Ok((key, found, lacks))
             })
@@ -293,9 +291,7 @@ impl Admin {
         let rules = rules.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let rules = Arc::new(rules);
         let judged = self.parts.keeper.judge(consensus, &rules, page, unix_now());
-        let judged = judged
-            .await
-            .map_err(|error| grpc::status::from_error(&error))?;
+        let judged = judged.await.map_err(to_status)?;
         let names = judged.into_iter().map(|kept| {
             let names = kept.by.iter().map(|index| rules.name(index).to_owned());
             names.collect()

@@ -8,8 +8,7 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{RefRow, RestoreRefsResponse};
 
-use super::Admin;
-use crate::grpc;
+use super::{Admin, to_status};
 
 /// Proposals that wait for Raft at once. They share its syncs.
 const PROPOSALS: usize = 256;
@@ -21,7 +20,7 @@ impl Admin {
         rows: impl Stream<Item = Result<RefRow, Status>>,
     ) -> Result<RestoreRefsResponse, Status> {
         let opened = self.parts.consensus.opened().await;
-        opened.map_err(|error| grpc::status::from_error(&error))?;
+        opened.map_err(to_status)?;
         self.fresh_state().await?;
         let begin = (RestoreRefsResponse::default(), false);
         let (sum, has_pins) = rows
@@ -88,7 +87,7 @@ impl Admin {
 
     fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {
         let found = self.parts.consensus.applied_ref(key);
-        found.map_err(|error| grpc::status::from_error(&error))
+        found.map_err(to_status)
     }
 }
 

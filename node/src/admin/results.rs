@@ -18,8 +18,8 @@ use weir_proto::cluster::{
     ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
 };
 
-use super::Admin;
-use crate::{access::Access, grpc::status::from_error, service::result_finder::Finding};
+use super::{Admin, to_status};
+use crate::{access::Access, service::result_finder::Finding};
 
 impl Admin {
     /// The results that fit a filter. Members that do not answer are named among them.
@@ -27,7 +27,7 @@ impl Admin {
         self: &Arc<Self>,
         filter: ResultFilter,
     ) -> Result<impl Stream<Item = Result<ResultRow, Status>> + use<>, Status> {
-        let filter = filter_of(filter).map_err(|error| from_error(&error))?;
+        let filter = filter_of(filter).map_err(to_status)?;
         self.fresh_state().await?;
         let (admin, filter) = (Arc::clone(self), Arc::new(filter));
         let begin = Some((None, BTreeSet::new()));
@@ -58,7 +58,7 @@ impl Admin {
 
     /// Removes the results that fit a filter and were written by now.
     pub(super) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
-        let results = filter_of(filter).map_err(|error| from_error(&error))?;
+        let results = filter_of(filter).map_err(to_status)?;
         self.fresh_state().await?;
         self.propose(Command::PurgeResults { results }).await?;
         Ok("the results are removed: clients run these actions again".into())

@@ -8,8 +8,8 @@ use tonic::Status;
 use weir_cluster::retention::{rules::Rules, survey::Survey};
 use weir_proto::cluster::PlanRetentionResponse;
 
-use super::Admin;
-use crate::{clock::unix_now, grpc, status::RetentionPlan};
+use super::{Admin, to_status};
+use crate::{clock::unix_now, status::RetentionPlan};
 
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;
@@ -42,7 +42,7 @@ impl Admin {
             };
             let planned = match surveyed {
                 Ok(survey) => admin.retention_plan(&survey, &parsed).await,
-                Err(error) => Err(grpc::status::from_error(&error)),
+                Err(error) => Err(to_status(error)),
             };
             // The caller may have gone.
             let _ = sender.send(planned).await;

@@ -12,8 +12,8 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
 
-use super::{Admin, refs};
-use crate::{clock::unix_now, grpc::status::from_error, listen::caller::Connection};
+use super::{Admin, refs, to_status};
+use crate::{clock::unix_now, listen::caller::Connection};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MOST_REFS: usize = 50;
@@ -72,10 +72,7 @@ impl Admin {
         let mut outcomes = vec![self.find_refs(search, operator, &mut found).await];
         if let Some(hash) = search.hash().filter(|_| operator.may_see(&search.instance)) {
             let blob = self.find_blob(hash, &search.instance, operator).await;
-            outcomes.push(
-                blob.map(|blob| found.blob = blob)
-                    .map_err(|error| from_error(&error)),
-            );
+            outcomes.push(blob.map(|blob| found.blob = blob).map_err(to_status));
             let (instance, action) = (search.instance.clone(), hash.to_string());
             let explained = self
                 .explain_result(ExplainResultRequest { instance, action })
@@ -107,7 +104,7 @@ impl Admin {
                 .parts
                 .consensus
                 .applied_refs(after.as_ref(), refs::PAGE_REFS);
-            let mut page = page.await.map_err(|error| from_error(&error))?;
+            let mut page = page.await.map_err(to_status)?;
             let fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
             if !fitting.is_empty() {
                 let mut kept_by = self.kept_by(&page).await?;

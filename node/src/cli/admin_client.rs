@@ -3,6 +3,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::Context;
+use serde::de::DeserializeOwned;
 use tonic::{
     Code, Request, Status,
     metadata::{Ascii, MetadataValue},
@@ -90,7 +91,7 @@ pub(super) fn tls(ca: Option<&Path>) -> anyhow::Result<ClientTlsConfig> {
 /// Fetches the status document from a node: as JSON, and parsed.
 pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterStatus)> {
     let StatusResponse { json, .. } = ask_status(node).await?;
-    let status = parse_status(node, &json)?;
+    let status = parse(node, &json)?;
     Ok((json, status))
 }
 
@@ -101,10 +102,11 @@ pub(super) async fn status_and_ca(
 ) -> anyhow::Result<(ClusterStatus, Option<String>)> {
     let StatusResponse { json, client_ca } = ask_status(node).await?;
     let client_ca = Some(client_ca).filter(|ca| !ca.is_empty());
-    Ok((parse_status(node, &json)?, client_ca))
+    Ok((parse(node, &json)?, client_ca))
 }
 
-fn parse_status(node: &NodeArgs, json: &str) -> anyhow::Result<ClusterStatus> {
+/// Reads a JSON document that a node has sent.
+pub(super) fn parse<T: DeserializeOwned>(node: &NodeArgs, json: &str) -> anyhow::Result<T> {
     serde_json::from_str(json).with_context(|| {
         let url = &node.node;
         format!("{url} sent a document that this version of weir cannot read")

@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
 use weir_proto::cluster::PlanRequest;
 
@@ -77,10 +76,7 @@ impl Plan {
         if self.json {
             say(json);
         } else {
-            let plan: status::Plan = serde_json::from_str(&json).with_context(|| {
-                let url = &self.node.node;
-                format!("{url} sent a document that this version of weir cannot read")
-            })?;
+            let plan: status::Plan = admin_client::parse(&self.node, &json)?;
             say(plan.to_text().trim_end());
         }
         Ok(ExitCode::SUCCESS)
