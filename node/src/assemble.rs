@@ -28,7 +28,7 @@ use weir_cluster::{
     peer::{
         Peers,
         client::GrpcPeers,
-        identity::Removal,
+        identity::RemovalNotice,
         server::{PeerParts, PeerService, ReportSource, ScrubTrigger},
     },
     placement::view,
@@ -114,22 +114,22 @@ impl Node {
             .await?
             .context("cannot open the blob store")?;
 
-        let removal = Removal::default();
+        let removal_notice = RemovalNotice::default();
         let consensus = DeferredConsensus::new(me, state_cache.clone());
         let ca = data.ca()?;
         let mode = config.tls.peer;
         let peer_tls = NodeTls::new(mode, &ca, (cluster, me), consensus.state())?;
         let dial = peer_tls.dial();
-        let (removal_log, removals) = RemovalLog::open(data.subfolder(REMOVED)?);
+        let (removal_log, removed_refs) = RemovalLog::open(data.subfolder(REMOVED)?);
         let setup = Setup {
-            removals,
+            removed_refs,
             cluster,
             me,
             config: config.raft.clone(),
             disk: Arc::new(raft.clone()),
             state_dir: data.subfolder("state")?,
             dial: dial.clone(),
-            removal: removal.clone(),
+            removal_notice: removal_notice.clone(),
             state_cache,
         };
         let starting = Starting {
@@ -138,7 +138,7 @@ impl Node {
         };
 
         let view = view::watch(me, consensus.state());
-        let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal);
+        let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal_notice);
         let peers: Arc<dyn Peers> = Arc::new(peers);
         let local: Arc<dyn BlobStore> = Arc::clone(&store) as _;
         let replicated = Replicated::new(me, local, Arc::clone(&peers), view.clone());

@@ -16,7 +16,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use weir_cluster::{
-    raft::{Removal, RemovalSink},
+    raft::{RemovedRefs, RemovedRefsSink},
     state::RefKey,
 };
 
@@ -51,7 +51,7 @@ impl RemovalLog {
     /// Opens the log in a folder. Returns it with the function that writes to it, in the
     /// background. To be called within a Tokio runtime.
     #[must_use]
-    pub fn open(dir: PathBuf) -> (Self, RemovalSink) {
+    pub fn open(dir: PathBuf) -> (Self, RemovedRefsSink) {
         let log = Self { dir: dir.into() };
         let (sender, removals) = mpsc::channel(WAITING);
         tokio::spawn(log.clone().write(removals));
@@ -59,7 +59,7 @@ impl RemovalLog {
         (log, sink)
     }
 
-    async fn write(self, mut removals: mpsc::Receiver<Removal>) {
+    async fn write(self, mut removals: mpsc::Receiver<RemovedRefs>) {
         let mut batch = Vec::new();
         while removals.recv_many(&mut batch, WAITING).await > 0 {
             let (log, batch) = (self.clone(), std::mem::take(&mut batch));
@@ -70,12 +70,12 @@ impl RemovalLog {
         }
     }
 
-    fn append(&self, removals: Vec<Removal>, limit: u64) -> io::Result<()> {
+    fn append(&self, removals: Vec<RemovedRefs>, limit: u64) -> io::Result<()> {
         let path = self.dir.join(NEW);
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
         let at = unix_now();
         let mut lines = Vec::new();
-        for Removal { keys, why, index } in removals {
+        for RemovedRefs { keys, why, index } in removals {
             for key in keys {
                 let why = why.clone();
                 let removed = RemovedRef {
@@ -131,7 +131,7 @@ mod tests {
             dir: dir.path().into(),
         };
         fs::write(dir.path().join(OLD), b"{\"why\":\"\xc3").unwrap();
-        let removal = Removal {
+        let removal = RemovedRefs {
             keys: vec![RefKey::new(RefKind::Blob, "", "a", vec![])],
             why: "evicted".into(),
             index: 1,
@@ -148,7 +148,7 @@ mod tests {
         };
         let remove = |index, names: &[&str], why: &str| {
             let key = |name: &&str| RefKey::new(RefKind::Blob, "", *name, vec![]);
-            let removal = Removal {
+            let removal = RemovedRefs {
                 keys: names.iter().map(key).collect(),
                 why: why.into(),
                 index,

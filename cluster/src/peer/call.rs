@@ -21,7 +21,7 @@ use super::{
     },
     deadline::{QUESTION_DEADLINE, within},
     dial::{Channel, Dial},
-    identity::{Removal, is_misdirected, stamp},
+    identity::{RemovalNotice, is_misdirected, stamp},
     link::{Connection, Link},
 };
 use crate::{
@@ -47,7 +47,7 @@ pub struct GrpcPeers {
     me: NodeId,
     state: watch::Receiver<Arc<ClusterState>>,
     dial: Dial,
-    removal: Removal,
+    removal_notice: RemovalNotice,
     // A blocking mutex: held for map operations only, never across an await.
     links: Arc<Mutex<HashMap<NodeId, Arc<Link>>>>,
     /// Questions for presence; the answer is `true` for a missing blob.
@@ -63,7 +63,7 @@ impl GrpcPeers {
             me,
             state,
             dial,
-            removal: Removal::default(),
+            removal_notice: RemovalNotice::default(),
             links: Arc::default(),
             lookups: Arc::default(),
             writes: Arc::default(),
@@ -72,8 +72,11 @@ impl GrpcPeers {
 
     /// Reports to `removal` when a peer says that this node was removed.
     #[must_use]
-    pub fn listening(self, removal: Removal) -> Self {
-        Self { removal, ..self }
+    pub fn listening(self, removal_notice: RemovalNotice) -> Self {
+        Self {
+            removal_notice,
+            ..self
+        }
     }
 
     /// The link to a member at its present address. Links to nodes that left
@@ -142,7 +145,7 @@ impl GrpcPeers {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) => status,
             };
-            self.removal.listen(&status);
+            self.removal_notice.listen(&status);
             let error = error_of(to, &status);
             if is_misdirected(&status) {
                 link.misdirected(&connection, status.message()).await;

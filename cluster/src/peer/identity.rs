@@ -5,7 +5,7 @@
 //! the node it means, and a node that is not meant refuses it.
 //!
 //! Every call also names its sender. One that was removed from the cluster is
-//! refused with that reason, which it gets through [`Removal`]. A sender that is not
+//! refused with that reason, which it gets through [`RemovalNotice`]. A sender that is not
 //! known is let through: a node that joins is known to some nodes before others.
 
 use std::{collections::BTreeSet, str::FromStr};
@@ -93,11 +93,11 @@ pub fn is_misdirected(status: &Status) -> bool {
 /// Notice that this node was removed from the cluster, as its peers report it.
 /// Clones share it. It is hearsay: whoever waits for it asks again before it acts.
 #[derive(Clone, Debug)]
-pub struct Removal {
+pub struct RemovalNotice {
     heard: watch::Sender<bool>,
 }
 
-impl Default for Removal {
+impl Default for RemovalNotice {
     fn default() -> Self {
         Self {
             heard: watch::Sender::new(false),
@@ -105,7 +105,7 @@ impl Default for Removal {
     }
 }
 
-impl Removal {
+impl RemovalNotice {
     /// Takes note if a call was refused because this node was removed.
     pub fn listen(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED_KEY) {
@@ -167,10 +167,10 @@ mod tests {
         let elsewhere = check(request.metadata(), ClusterId(7), NodeId(43)).unwrap_err();
         assert!(is_misdirected(&elsewhere));
 
-        let removal = Removal::default();
-        removal.listen(&elsewhere);
-        assert!(!*removal.heard.borrow());
-        removal.listen(&refusal);
-        removal.heard().await;
+        let removal_notice = RemovalNotice::default();
+        removal_notice.listen(&elsewhere);
+        assert!(!*removal_notice.heard.borrow());
+        removal_notice.listen(&refusal);
+        removal_notice.heard().await;
     }
 }

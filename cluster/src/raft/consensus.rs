@@ -22,7 +22,7 @@ use weir_proto::cluster::raft_server::RaftServer;
 
 use crate::{
     ClusterId, Error, NodeId, blocking, entropy,
-    peer::identity::Removal,
+    peer::identity::RemovalNotice,
     raft::{
         Consensus, Raft, Roles,
         membership::{
@@ -62,7 +62,7 @@ pub struct RaftConsensus {
     pub(crate) network: Network,
     pub(crate) gate: Gate,
     pub(crate) unknown_voter: UnknownVoter,
-    pub(crate) removal: Removal,
+    pub(crate) removal_notice: RemovalNotice,
     /// Shortest election timeout: no other node is elected sooner after this leader was
     /// answered.
     pub(crate) election_min: Duration,

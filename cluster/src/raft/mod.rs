@@ -46,7 +46,7 @@ pub use membership::check_in::Barred;
 #[cfg(all(test, tokio_unstable))]
 pub(crate) use rows::memory::{Applied, MemoryRows};
 pub use startup::{Setup, StartError};
-pub use state_machine::{Removal, RemovalSink, StateCache};
+pub use state_machine::{RemovedRefs, RemovedRefsSink, StateCache};
 
 use crate::{
     Error,

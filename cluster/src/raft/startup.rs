@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     ClusterId, Error, NodeId,
     journal::disk::Disk,
-    peer::{dial::Dial, identity::Removal},
+    peer::{dial::Dial, identity::RemovalNotice},
     raft::{
         Consensus, Raft,
         config::RaftConfig,
@@ -30,7 +30,7 @@ use crate::{
         },
         proposals::{self, in_flight::InFlight, read_index, relay},
         snapshot::repair,
-        state_machine::{LogHistory, RemovalSink, StateCache, StateMachine, log_history},
+        state_machine::{LogHistory, RemovedRefsSink, StateCache, StateMachine, log_history},
         transport::{Network, NetworkParts},
         types::{LogId, RaftNode, TypeConfig},
     },
@@ -70,11 +70,11 @@ pub struct Setup {
     pub state_dir: PathBuf,
     pub dial: Dial,
     /// Notified when another node answers that this one was removed.
-    pub removal: Removal,
+    pub removal_notice: RemovalNotice,
     /// Last known cluster state; kept up to date from now on.
     pub state_cache: StateCache,
     /// Told of refs that are removed.
-    pub removals: RemovalSink,
+    pub removed_refs: RemovedRefsSink,
 }
 
 /// Raft's own threads. May be dropped anywhere: nobody waits for them to end.
@@ -92,8 +92,8 @@ async fn history(
     setup: &Setup,
     log: &mut impl RaftLogStorage<TypeConfig>,
 ) -> Result<LogHistory, StartError> {
-    let (state_cache, removals) = (setup.state_cache.clone(), Arc::clone(&setup.removals));
-    let history = log_history(log, state_cache, removals).await;
+    let (state_cache, removed_refs) = (setup.state_cache.clone(), Arc::clone(&setup.removed_refs));
+    let history = log_history(log, state_cache, removed_refs).await;
     history.map_err(StartError::Log)
 }
 
@@ -150,7 +150,7 @@ impl RaftConsensus {
             me,
             config,
             dial,
-            removal,
+            removal_notice,
             ..
         } = setup;
         let election_min = Duration::from_millis(config.election_min_ms);
@@ -163,7 +163,7 @@ impl RaftConsensus {
             state: machine.state(),
             dial,
             gate: gate.clone(),
-            removal: removal.clone(),
+            removal_notice: removal_notice.clone(),
             snapshots,
         };
         let network = Network::new(nodes);
@@ -203,7 +203,7 @@ impl RaftConsensus {
             network,
             gate,
             unknown_voter: UnknownVoter::default(),
-            removal,
+            removal_notice,
             election_min,
             liveness: LeaderLiveness::default(),
             liveness_limit,

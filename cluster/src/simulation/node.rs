@@ -24,7 +24,7 @@ use crate::{
     peer::{
         Report,
         client::GrpcPeers,
-        identity::Removal,
+        identity::RemovalNotice,
         server::{PeerParts, PeerService},
     },
     placement::view,
@@ -151,7 +151,7 @@ pub(super) async fn start(
     };
     let log = LogStore::open(Arc::new(volume.disk.clone()), log);
     let log = log.map_err(|error| error.to_string())?;
-    let removal = Removal::default();
+    let removal_notice = RemovalNotice::default();
     let dial = network.dial(number, life.clone());
     let setup = Setup {
         cluster: CLUSTER,
@@ -160,14 +160,14 @@ pub(super) async fn start(
         disk: Arc::new(volume.disk.clone()),
         state_dir: std::path::PathBuf::new(),
         dial: dial.clone(),
-        removal: removal.clone(),
+        removal_notice: removal_notice.clone(),
         state_cache: StateCache::load(&volume.disk).expect("a supported version"),
-        removals: Arc::new(|_| {}),
+        removed_refs: Arc::new(|_| {}),
     };
     let consensus = RaftConsensus::start_simulated(setup, Arc::clone(&rows), log).await;
     let consensus = consensus.map_err(|error| error.to_string())?;
     let view = view::watch(me, consensus.state());
-    let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal);
+    let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal_notice);
     let peers = Arc::new(peers);
     let store = Arc::new(identity.store.clone());
     let gateway = Replicated::new(

@@ -145,7 +145,7 @@ impl RaftConsensus {
         };
         let told = async {
             loop {
-                self.removal.heard().await;
+                self.removal_notice.heard().await;
                 if let Err(barred) = self.check_in_with_all(start).await {
                     return barred;
                 }

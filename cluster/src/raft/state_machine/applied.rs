@@ -8,7 +8,7 @@ use std::{io, ops::Range, sync::Arc};
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
 
-use super::{RemovalSink, dedup::AppliedRequests, state_cache::StateCache};
+use super::{RemovedRefsSink, dedup::AppliedRequests, state_cache::StateCache};
 use crate::{
     Error,
     raft::{
@@ -30,14 +30,14 @@ pub(crate) struct LogHistory {
     /// Index of the last entry that is on disk, or was before it was cut off.
     pub(crate) last: u64,
     pub(crate) state_cache: StateCache,
-    pub(crate) removals: RemovalSink,
+    pub(crate) removed_refs: RemovedRefsSink,
 }
 
 /// Reads the end of a log and prepares reads of its entries.
 pub(crate) async fn log_history(
     log: &mut impl RaftLogStorage<TypeConfig>,
     state_cache: StateCache,
-    removals: RemovalSink,
+    removed_refs: RemovedRefsSink,
 ) -> io::Result<LogHistory> {
     let last = log.get_log_state().await?.last_log_id;
     let reader = Arc::new(tokio::sync::Mutex::new(log.get_log_reader().await));
@@ -53,7 +53,7 @@ pub(crate) async fn log_history(
         entries: Arc::new(entries),
         last: last.map_or(0, |last| last.index),
         state_cache,
-        removals,
+        removed_refs,
     })
 }
 

@@ -47,7 +47,7 @@ pub(crate) use state_cache::{AgreedState, AnyState};
 
 /// Refs that were removed in one step, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Removal {
+pub struct RemovedRefs {
     pub keys: Vec<RefKey>,
     pub why: String,
     /// Index of the command in the log: the same removal may be told again after a restart.
@@ -55,7 +55,7 @@ pub struct Removal {
 }
 
 /// Function that is told of removals as they are applied here. It must not block.
-pub type RemovalSink = Arc<dyn Fn(Removal) + Send + Sync>;
+pub type RemovedRefsSink = Arc<dyn Fn(RemovedRefs) + Send + Sync>;
 
 /// Most entries in one transaction. More would delay answers more than it saves.
 const BATCH_ENTRIES: usize = 512;
@@ -86,7 +86,7 @@ pub(crate) struct Shared {
     state_cache: StateCache,
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
-    removals: RemovalSink,
+    removed_refs: RemovedRefsSink,
 }
 
 impl StateMachine {
@@ -134,7 +134,7 @@ impl StateMachine {
             compaction_due: Notify::new(),
             state_cache: history.state_cache,
             applied: watch::Sender::new(0),
-            removals: history.removals,
+            removed_refs: history.removed_refs,
             applied_state: Mutex::new(None),
         };
         shared.publish(&applied);
@@ -228,14 +228,14 @@ impl StateMachine {
         let applied = slot.as_mut().ok_or_else(being_rebuilt)?;
         let rows = Arc::clone(&applied.rows);
         let before_change = |batch: &Batch| self.shared.save_before_images(&*rows, batch);
-        let removals: Vec<_> = entries.iter().filter_map(removal).collect();
+        let removed_refs: Vec<_> = entries.iter().filter_map(removal).collect();
         let answers = applied.apply(entries, before_change);
         match &answers {
             Ok(_) => {
                 self.shared.publish(applied);
-                removals
+                removed_refs
                     .into_iter()
-                    .for_each(|one| (self.shared.removals)(one));
+                    .for_each(|one| (self.shared.removed_refs)(one));
             }
             Err(_) => self.shared.discard_rows(&mut slot),
         }
@@ -244,12 +244,12 @@ impl StateMachine {
 }
 
 /// The removal in an entry, if it says why.
-fn removal(entry: &Entry) -> Option<Removal> {
+fn removal(entry: &Entry) -> Option<RemovedRefs> {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return None;
     };
     match &proposal.command {
-        Command::RemoveRefs { refs, why, .. } if !why.is_empty() => Some(Removal {
+        Command::RemoveRefs { refs, why, .. } if !why.is_empty() => Some(RemovedRefs {
             keys: refs.iter().map(|(key, _)| key.clone()).collect(),
             why: why.clone(),
             index: entry.log_id.index,

@@ -57,7 +57,7 @@ impl Node {
             entries,
             last: last.unwrap_or(0),
             state_cache: StateCache::load(&*disk).unwrap(),
-            removals: Arc::new(|_| {}),
+            removed_refs: Arc::new(|_| {}),
         };
         let machine = StateMachine::open(&dir, disk, past).unwrap();
         self.machine = Some(machine);

@@ -30,7 +30,7 @@ use crate::{
     peer::{
         check_in_answer, check_in_message,
         dial::{Channel, Dial},
-        identity::{Removal, is_misdirected, stamp},
+        identity::{RemovalNotice, is_misdirected, stamp},
         link::Link,
     },
     raft::{
@@ -56,7 +56,7 @@ pub(crate) struct NetworkParts {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) dial: Dial,
     pub(crate) gate: Gate,
-    pub(crate) removal: Removal,
+    pub(crate) removal_notice: RemovalNotice,
     pub(crate) snapshots: Snapshots,
 }
 
@@ -238,7 +238,7 @@ impl Network {
             match send(connection.channel.clone(), request).await {
                 Ok(answer) => Ok(answer.into_inner()),
                 Err(status) => {
-                    nodes.removal.listen(&status);
+                    nodes.removal_notice.listen(&status);
                     if is_misdirected(&status) {
                         link.misdirected(&connection, status.message()).await;
                     } else if status.code() == Code::Unavailable {

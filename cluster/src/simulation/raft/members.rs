@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
 use crate::{
-    peer::{Peers, client::GrpcPeers, dial::Dial, identity::Removal},
+    peer::{Peers, client::GrpcPeers, dial::Dial, identity::RemovalNotice},
     raft::{Barred, Consensus},
     simulation::{cluster::Cluster, network::address, node, operator, recorder::Recorder},
     state::{Command, LIVE_EPOCHS},
@@ -160,16 +160,16 @@ fn a_follower_that_is_removed_ends_and_is_refused_by_the_others() {
         let removed = Barred::Removed { node: id };
         assert_eq!(barred(&cluster, follower).await, removed);
         // What it asks of the others tells it the same.
-        let removal = Removal::default();
+        let removal_notice = RemovalNotice::default();
         let dial = cluster.network.dial(follower, CancellationToken::new());
-        let peers = GrpcPeers::new(id, states, dial).listening(removal.clone());
+        let peers = GrpcPeers::new(id, states, dial).listening(removal_notice.clone());
         let leader = id_of(&cluster, leader);
         until("another node refuses it", async || {
             let answer = peers.report(leader).await;
             answer.is_err_and(|error| error.to_string().contains("was removed"))
         })
         .await;
-        removal.heard().await;
+        removal_notice.heard().await;
     });
 }
 

@@ -38,11 +38,11 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         me: ME,
         config: Default::default(),
         state_cache: StateCache::load(&*disk).unwrap(),
-        removals: Arc::new(|_| {}),
+        removed_refs: Arc::new(|_| {}),
         disk,
         state_dir: dir.path().join("state"),
         dial: plain(),
-        removal: Default::default(),
+        removal_notice: Default::default(),
     };
     let node = RaftConsensus::start(setup, log).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
