@@ -59,6 +59,7 @@ pub trait Peers: Send + Sync + 'static {
 
     /// As [`crate::blob::Inventory::idle`], in one message. Answered only by a
     /// node that is at this epoch: no copy has moved for another one there.
+    /// On the wire it is `Lacking`.
     async fn idle(
         &self,
         to: NodeId,

@@ -71,7 +71,7 @@ impl PeerService {
         self.store(request.epoch).list(&asked?).await
     }
 
-    pub(super) async fn find_lacking(
+    pub(super) async fn idle_times(
         &self,
         request: LackingRequest,
     ) -> Result<LackingResponse, Error> {

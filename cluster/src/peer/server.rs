@@ -241,7 +241,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<LackingRequest>,
     ) -> Result<Response<LackingResponse>, Status> {
-        let answer = self.find_lacking(self.authorize(request)?).await;
+        let answer = self.idle_times(self.authorize(request)?).await;
         Ok(Response::new(answer.map_err(|error| status_of(&error))?))
     }
 

@@ -35,13 +35,13 @@
 //! the copies to drop, [`budget`] the speed.
 
 pub mod budget;
+mod compare;
 mod fetch;
 mod nudge;
 mod offer;
 pub mod peer_summaries;
 pub mod plan;
 mod progress;
-mod pull;
 pub mod surplus;
 #[cfg(test)]
 mod tests;

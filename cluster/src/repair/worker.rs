@@ -204,7 +204,7 @@ impl Worker {
             );
             round.deferred = self.differed.len();
         }
-        self.pull(&view, plan, &mut round).await;
+        self.compare_and_fetch(&view, plan, &mut round).await;
         // Others go by what this node calls settled until older epochs have ended.
         if view.placements().len() > 1 {
             round.unsettled += round.deferred;

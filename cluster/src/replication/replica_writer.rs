@@ -145,8 +145,9 @@ impl Replicas {
         }
     }
 
-    /// Records that a copy's node failed, and chooses the next node unless `stay`.
-    pub(super) fn fail_over(&self, index: usize, error: Error, stay: bool) -> Option<NodeId> {
+    /// Records that a copy's node failed, and chooses the next node. With `give_up` the copy
+    /// is lost instead.
+    pub(super) fn fail_over(&self, index: usize, error: Error, give_up: bool) -> Option<NodeId> {
         let next = {
             let mut state = self.lock();
             let state = &mut *state;
@@ -161,7 +162,7 @@ impl Replicas {
                 .map(|(_, other)| other.node)
                 .collect();
             let is_dead = |node| self.shared.liveness.is_dead(node);
-            let next = (!stay && !is_cluster_full(&state.causes))
+            let next = (!give_up && !is_cluster_full(&state.causes))
                 .then(|| next_writer(&state.view, self.digest, &state.tried, &alive, is_dead))
                 .flatten();
             let replica = &mut state.copies[index];
@@ -314,8 +315,8 @@ impl ReplicaWriter {
                 self.shared.latencies.failed(self.node);
                 self.shared.note_lacking(self.node, self.digest);
             }
-            let stay = !error.is_about_the_node() || !self.replay.is_complete();
-            match self.replicas.fail_over(self.index, error, stay) {
+            let give_up = !error.is_about_the_node() || !self.replay.is_complete();
+            match self.replicas.fail_over(self.index, error, give_up) {
                 Some(next) => self.node = next,
                 None => return,
             }

@@ -3,9 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    raft::types::{SnapshotMeta, Vote},
+    raft::types::{Proposal, SnapshotMeta, Vote},
     state::Response,
 };
+
+/// A message that says nothing. It is an empty list, which is kept for its bytes on the wire.
+pub(super) type Empty = Vec<Proposal>;
 
 /// Answer to forwarded proposals from the probable leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use weir_proto::cluster::{Payload as Message, peer_client::PeerClient, raft_clie
 
 use super::{
     MESSAGE_LIMIT_BYTES,
-    messages::{ForwardAnswer, ReadIndexAnswer},
+    messages::{Empty, ForwardAnswer, ReadIndexAnswer},
     peer::Peer,
 };
 use crate::{
@@ -128,7 +128,7 @@ impl Network {
         to: u64,
         deadline: Duration,
     ) -> Result<ReadIndexAnswer, Error> {
-        let nothing: Vec<Proposal> = Vec::new();
+        let nothing = Empty::new();
         self.call(to, "", deadline, &nothing, |mut peer, message| async move {
             peer.read_index(message).await
         })
@@ -141,7 +141,7 @@ impl Network {
         from: u64,
         deadline: Duration,
     ) -> Result<AgreedState, Error> {
-        let nothing: Vec<Proposal> = Vec::new();
+        let nothing = Empty::new();
         let ask = |mut peer: RaftClient<Channel>, message| async move {
             peer.agreed_state(message).await
         };

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
 
-use super::{QUORUM_KEY, network::Network};
+use super::{QUORUM_KEY, messages::Empty, network::Network};
 use crate::{
     Error,
     peer::dial::Channel,
@@ -28,7 +28,7 @@ use crate::{
         codec::Codec,
         membership::leader_liveness::quorum_age,
         snapshot::{Snapshot, SnapshotData},
-        types::{Proposal, TypeConfig, Vote},
+        types::{TypeConfig, Vote},
     },
 };
 
@@ -151,7 +151,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RpcError> {
         // An empty answer means that the node took it.
-        let taken: Vec<Proposal> = self
+        let taken: Empty = self
             .call(
                 &request,
                 option.soft_ttl(),

@@ -27,7 +27,10 @@ use weir_proto::cluster::{
     raft_server::{Raft as RaftApi, RaftServer},
 };
 
-use super::{MESSAGE_LIMIT_BYTES, QUORUM_KEY, messages::StreamHeader};
+use super::{
+    MESSAGE_LIMIT_BYTES, QUORUM_KEY,
+    messages::{Empty, StreamHeader},
+};
 use crate::{
     ClusterId, Error, NodeId, blocking,
     peer::identity,
@@ -183,7 +186,7 @@ impl RaftApi for Service {
         outcome
             .map_err(stopped)?
             .map_err(|error| Status::aborted(error.to_string()))?;
-        answer(&Vec::<Proposal>::new())
+        answer(&Empty::new())
     }
 
     async fn install_snapshot(
@@ -242,12 +245,12 @@ impl RaftApi for Service {
     }
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        let _nothing: Vec<Proposal> = self.read(request)?;
+        let _nothing: Empty = self.read(request)?;
         answer(&read_index_as_leader(&self.raft).await)
     }
 
     async fn agreed_state(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        let _nothing: Vec<Proposal> = self.read(request)?;
+        let _nothing: Empty = self.read(request)?;
         let machine = self.machine.clone();
         let agreed = blocking(move || machine.agreed()).await?;
         let agreed = agreed.ok_or_else(|| Status::aborted("applied state is being rebuilt"))?;

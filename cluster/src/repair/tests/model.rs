@@ -58,12 +58,12 @@ impl Model {
 
     /// Runs one round of a node; `true` if anything changed.
     fn round(&mut self, me: NodeId) -> bool {
-        let pulled = self.pull(me);
+        let fetched = self.compare_and_fetch(me);
         let dropped = self.drop_surplus(me);
-        pulled || dropped
+        fetched || dropped
     }
 
-    fn pull(&mut self, me: NodeId) -> bool {
+    fn compare_and_fetch(&mut self, me: NodeId) -> bool {
         let view = &self.views[&me];
         let others = self.others(me);
         let own = summaries_of(&self.content[&me]);

@@ -50,12 +50,12 @@ pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
 }
 
 fn encode(checkpoint: u64) -> [u8; LEN] {
-    let mut mark = [0; LEN];
-    mark[..4].copy_from_slice(&VERSION.to_le_bytes());
-    mark[4..12].copy_from_slice(&checkpoint.to_le_bytes());
-    let crc = crc32c::crc32c(&mark[..12]);
-    mark[12..].copy_from_slice(&crc.to_le_bytes());
-    mark
+    let mut marker = [0; LEN];
+    marker[..4].copy_from_slice(&VERSION.to_le_bytes());
+    marker[4..12].copy_from_slice(&checkpoint.to_le_bytes());
+    let crc = crc32c::crc32c(&marker[..12]);
+    marker[12..].copy_from_slice(&crc.to_le_bytes());
+    marker
 }
 
 #[cfg(test)]
@@ -69,16 +69,16 @@ mod tests {
         let disk = SimDisk::new();
         write(&disk, 0x0102).unwrap();
         assert_eq!(read(&disk).unwrap(), Some(0x0102));
-        let mut mark = encode(0x0102);
-        assert_eq!(mark[..12], [1, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
-        mark[0] = 2;
-        let crc = crc32c::crc32c(&mark[..12]);
-        mark[12..].copy_from_slice(&crc.to_le_bytes());
-        replace_file(&disk, Path::new(PATH), &mark).unwrap();
+        let mut marker = encode(0x0102);
+        assert_eq!(marker[..12], [1, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+        marker[0] = 2;
+        let crc = crc32c::crc32c(&marker[..12]);
+        marker[12..].copy_from_slice(&crc.to_le_bytes());
+        replace_file(&disk, Path::new(PATH), &marker).unwrap();
         let refused = UnknownFormat::of(&read(&disk).unwrap_err());
         assert_eq!(refused, Some(UnknownFormat::Version(2)));
-        mark[0] = 1;
-        replace_file(&disk, Path::new(PATH), &mark).unwrap();
+        marker[0] = 1;
+        replace_file(&disk, Path::new(PATH), &marker).unwrap();
         assert_eq!(read(&disk).unwrap(), None, "damaged");
     }
 }

@@ -120,11 +120,12 @@ impl Leases {
     ) -> Result<RestoredLeases, OpenError> {
         let (volume, index) = (&core.volume, &core.index);
         let disk = &*volume.disk;
-        let mark = marker::read(disk).map_err(OpenError::io("cannot read the marker of leases"))?;
+        let marker =
+            marker::read(disk).map_err(OpenError::io("cannot read the marker of leases"))?;
         let loaded = checkpoint.unwrap_or(0);
         self.checkpoint
-            .store(loaded.max(mark.unwrap_or(0)), Relaxed);
-        if mark.is_some_and(|mark| mark <= loaded) {
+            .store(loaded.max(marker.unwrap_or(0)), Relaxed);
+        if marker.is_some_and(|marker| marker <= loaded) {
             let (mut time, mut unknown) = (0, None);
             let mut replay = |payload: &[u8]| match replay_record(index, payload) {
                 Ok(written) => time = time.max(written),

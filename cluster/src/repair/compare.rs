@@ -1,4 +1,4 @@
-//! Owners fetch the blobs they lack.
+//! Comparison of slots with other members: owners fetch the blobs they lack.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,7 +26,7 @@ type Lists = BTreeMap<NodeId, Vec<Held>>;
 impl Worker {
     /// Compares the slots owned here, chunk by chunk, and fetches what is
     /// lacking. Ends early when the own store takes no more or the epoch passes.
-    pub(super) async fn pull(
+    pub(super) async fn compare_and_fetch(
         &mut self,
         view: &Arc<View>,
         plan: Vec<Comparison>,
@@ -38,7 +38,7 @@ impl Worker {
                 round.superseded = true;
                 break;
             }
-            if let Err(error) = self.pull_chunk(view, &chunk, round).await {
+            if let Err(error) = self.compare_and_fetch_chunk(view, &chunk, round).await {
                 round.trouble(|| error.to_string());
                 break;
             }
@@ -47,7 +47,7 @@ impl Worker {
     }
 
     /// Compares and fetches some slots. Fails if the own store does.
-    async fn pull_chunk(
+    async fn compare_and_fetch_chunk(
         &mut self,
         view: &Arc<View>,
         chunk: &[Comparison],
