@@ -200,7 +200,7 @@ impl Admin {
     }
 
     /// Does something with refs; returns each with a blob that it lacks, if that was looked for.
-    async fn act(
+    pub(super) async fn act(
         &self,
         action: &Action,
         refs: Vec<(RefKey, Ref)>,
@@ -249,7 +249,14 @@ impl Admin {
             .await?;
         }
         if let Action::Pin(pin) = action {
-            for (_, found, _) in rows.iter_mut().filter(|(_, _, lacks)| lacks.is_empty()) {
+            for (key, found, _) in rows.iter_mut().filter(|(_, _, lacks)| lacks.is_empty()) {
+                let now = self.parts.consensus.applied_ref(key).map_err(to_status)?;
+                if now.is_none_or(|now| now.revision != found.revision) {
+                    return Err(Status::aborted(format!(
+                        "{} was removed or pushed again before it was pinned; try again",
+                        key.uri
+                    )));
+                }
                 found.pin = Some(pin.clone());
             }
             let now = self.parts.consensus.state().borrow().retention.next_pass();

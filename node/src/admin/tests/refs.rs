@@ -142,6 +142,21 @@ async fn only_whole_refs_are_pinned_and_pinned_ones_stay() {
 }
 
 #[tokio::test]
+async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
+    let cluster = Cluster::of(3, 3, 2);
+    for store in cluster.stores.values() {
+        put_bytes(store, "built".into()).await.unwrap();
+    }
+    push(&cluster, "token:ci", 100, "", "urn:a").await;
+    let listed = cluster.consensus.applied_refs(None, 9).await.unwrap();
+    push(&cluster, "token:ci", 200, "", "urn:a").await;
+    let (until, note) = (None, String::new());
+    let pin = Action::Pin(Pin { until, note });
+    let refused = cluster.admin.act(&pin, listed).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::Aborted);
+}
+
+#[tokio::test]
 async fn a_pin_that_has_ended_protects_nothing() {
     let cluster = Cluster::of(3, 3, 2);
     push(&cluster, "token:ci", 100, "", "urn:old").await;
