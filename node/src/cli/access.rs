@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Sample that is printed while there are no rules.
-const SAMPLE: &str = include_str!("../../../deploy/config/access.toml");
+const SAMPLE: &str = include_str!("../../samples/access.toml");
 
 /// Letters and digits of a token: 256 random bits.
 const TOKEN_CHARACTERS: usize = 43;

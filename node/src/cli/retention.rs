@@ -12,7 +12,7 @@ use super::{
 use crate::status::{RetentionPlan, evicted_text, usage_text};
 
 /// Sample that is printed while there are no rules.
-const SAMPLE: &str = include_str!("../../../deploy/config/retention.toml");
+const SAMPLE: &str = include_str!("../../samples/retention.toml");
 
 /// Show, try out or change the retention rules
 ///
