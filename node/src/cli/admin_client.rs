@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde::de::DeserializeOwned;
 use tonic::{
     Code, Request, Status,
@@ -78,13 +78,20 @@ pub(super) fn bearer(token: &str) -> anyhow::Result<MetadataValue<Ascii>> {
     Ok(value)
 }
 
-/// Trusts this CA, or else those that the system trusts.
+/// Trusts this CA, or else those that the system trusts. Refuses a file with a private key: the
+/// `ca.pem` of a data directory would work, and people would hand it out.
 pub(super) fn tls(ca: Option<&Path>) -> anyhow::Result<ClientTlsConfig> {
     let config = ClientTlsConfig::new();
     let Some(ca) = ca else {
         return Ok(config.with_native_roots());
     };
     let pem = fs::read(ca).with_context(|| format!("cannot read {}", ca.display()))?;
+    ensure!(
+        !String::from_utf8_lossy(&pem).contains("PRIVATE KEY-----"),
+        "{} holds a private key: give it to no client. For --ca, save what \
+         `weir client-config --print-ca` prints, or take the ca.pem of `weir certs`",
+        ca.display()
+    );
     Ok(config.ca_certificate(Certificate::from_pem(pem)))
 }
 
@@ -129,5 +136,23 @@ pub(super) fn explain(status: tonic::Status) -> anyhow::Error {
         ),
         (code, "") => anyhow::anyhow!("{code}"),
         (_, message) => anyhow::anyhow!("{message}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::ClusterCa;
+
+    #[test]
+    fn a_ca_with_its_private_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.pem");
+        let ca = ClusterCa::create().unwrap();
+        ca.write(&file).unwrap();
+        let error = tls(Some(file.as_path())).map(drop).unwrap_err().to_string();
+        assert!(error.contains("client-config --print-ca"), "{error}");
+        fs::write(&file, ca.public_pem()).unwrap();
+        assert!(tls(Some(file.as_path())).is_ok());
     }
 }
