@@ -73,6 +73,13 @@ pub(super) fn welcome(head: &Parts, connection: &Connection) -> Response<Body> {
     } else {
         ("http", "grpc")
     };
+    let ccache_off = if is_tls {
+        "# This address speaks TLS, and ccache does not. The next line fails every compilation,
+  # unless ccache (4.13 or newer) has the helper ccache-storage-https.
+  # "
+    } else {
+        ""
+    };
     let version = env!("CARGO_PKG_VERSION");
     let text = format!(
         "This is Weir {version}, a build cache, and you have reached it.
@@ -94,7 +101,7 @@ or, where a proxy speaks no gRPC:
 
 ccache, in ~/.config/ccache/ccache.conf:
 
-  remote_storage = {http}://{host}/kv/ccache
+  {ccache_off}remote_storage = {http}://{host}/kv/ccache
 
 sccache and Gradle: {http}://{host}/kv/sccache, {http}://{host}/kv/gradle/
 

@@ -282,6 +282,12 @@ async fn other_requests_are_told_what_there_is() {
     let welcome = server.http(Request::get("/"), "").await;
     let text = str::from_utf8(welcome.body()).unwrap();
     assert!(text.contains("--remote_cache=grpc://127.0.0.1:"), "{text}");
+    assert!(text.contains("\n  remote_storage = http://"), "{text}");
+    // With such an address ccache would compile nothing.
+    let by_tls = Request::get("/").header("x-forwarded-proto", "https");
+    let welcome = server.http(by_tls, "").await;
+    let text = str::from_utf8(welcome.body()).unwrap();
+    assert!(text.contains("\n  # remote_storage = https://"), "{text}");
 
     let mut client = Grpc::new(server.channel.clone());
     client.ready().await.unwrap();

@@ -33,7 +33,7 @@ impl Tool {
             Self::Recc => recc(server, instance),
             Self::Pants => pants(server, instance),
             Self::Moon => moon(server, instance),
-            Self::Ccache => ccache(&server.space_url(instance, "ccache")),
+            Self::Ccache => ccache(server, &server.space_url(instance, "ccache")),
             Self::Sccache => sccache(server, &server.space_url(instance, "sccache")),
             Self::Gradle => gradle(server, &server.space_url(instance, "gradle")),
         }
@@ -212,11 +212,19 @@ fn moon(server: &Server, instance: &str) -> String {
     out
 }
 
-fn ccache(space: &str) -> String {
+fn ccache(server: &Server, space: &str) -> String {
+    let off = match server.has_tls() {
+        true => {
+            "# This node speaks TLS, and ccache does not. The next line fails every compilation,\n\
+             # unless ccache (4.13 or newer) has the helper ccache-storage-https.\n\
+             # "
+        }
+        false => "",
+    };
     format!(
         "# ~/.config/ccache/ccache.conf; not that of a project, where ccache 4.14 refuses this\n\
-         remote_storage = {space}\n\
-         # ccache speaks no TLS by itself. A token is the password: http://ci:TOKEN@HOST/...\n"
+         {off}remote_storage = {space}\n\
+         # A token is the password: ci:TOKEN@ goes before the host.\n"
     )
 }
 
@@ -283,5 +291,19 @@ mod tests {
         }
         assert_eq!(server.grpc_url(), "grpcs://cache.example:8980");
         assert_eq!(server.host(), "cache.example");
+    }
+
+    #[test]
+    fn ccache_gets_no_address_that_would_fail_its_compilations() {
+        for (url, line) in [
+            ("http://a:1", "\nremote_storage = http://a:1/kv/ccache\n"),
+            (
+                "https://a:1",
+                "\n# remote_storage = https://a:1/kv/ccache\n",
+            ),
+        ] {
+            let text = Tool::Ccache.config(&Server::plain(url.into()), "");
+            assert!(text.contains(line), "{text}");
+        }
     }
 }
