@@ -121,6 +121,12 @@ fn a_wrong_start_is_refused_with_what_to_do() {
                 with("join", &["--node", "http://127.0.0.1:1"]),
                 "no node answers",
             ),
+            (
+                ["status", "--node", "127.0.0.1:1"]
+                    .map(String::from)
+                    .to_vec(),
+                "unless listen.admin says otherwise",
+            ),
             (serve.clone(), "run `weir init`"),
         ] {
             fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;

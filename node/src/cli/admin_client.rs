@@ -64,8 +64,9 @@ pub(super) async fn channel(node: &NodeArgs) -> anyhow::Result<Channel> {
     }
     endpoint.connect().await.with_context(|| {
         format!(
-            "no node answers at {url}; is it running, and is this its admin address? \
-             Name another with --node or WEIR_NODE"
+            "no node answers at {url}; is it running, and is this its admin address? It listens \
+             on 127.0.0.1 alone, unless listen.admin says otherwise. Name another with --node or \
+             WEIR_NODE"
         )
     })
 }
