@@ -85,6 +85,42 @@ fn buildstream_pushes_and_pulls_by_tls() {
     });
 }
 
+#[test]
+fn commands_that_cannot_connect_say_what_to_do() {
+    Trial::run("tls-commands", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(true))?;
+        let refused = |words: &[&str], why: &str| fleet.weir_refused(0, words, why, STEP_LIMIT);
+        let client = fleet.node(0).client.as_str();
+        let plain = client.replace("https://", "http://");
+        refused(&["whoami", plain.as_str()], "use https://")?;
+
+        let dir = trial.dir().join("other").display().to_string();
+        let words = ["certs", "client", "ci", "--dir", dir.as_str()];
+        fleet.weir(0, &words, STEP_LIMIT)?;
+        let other = format!("{dir}/ca.pem");
+        let with_key = fleet.node(0).data().join("ca.pem").display().to_string();
+        let admin = fleet.node(0).admin.replace("http://", "https://");
+        for (ca, why) in [
+            (other.as_str(), "name that with --ca"),
+            (with_key.as_str(), "holds a private key"),
+        ] {
+            refused(&["whoami", client, "--ca", ca], why)?;
+            refused(&["status", "--node", admin.as_str(), "--ca", ca], why)?;
+        }
+        let words = [
+            "client-config",
+            "--print-ca",
+            "--node",
+            &fleet.node(0).admin,
+        ];
+        refused(&words, "set tls.names")?;
+
+        let ca = fleet.certificate("ca.pem").display().to_string();
+        let words = ["whoami", client, "--ca", ca.as_str()];
+        fleet.weir(0, &words, STEP_LIMIT).map(drop)
+    });
+}
+
 /// Connects by TLS, trusting this CA alone.
 pub(crate) async fn connect(url: &str, ca: &Path) -> Result<ByteStreamClient<Channel>> {
     let ca = Certificate::from_pem(fs::read(ca)?);

@@ -1,8 +1,9 @@
 //! Client of a node's admin listener.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::{Context, ensure};
+use rustls::CertificateError;
 use serde::de::DeserializeOwned;
 use tonic::{
     Code, Request, Status,
@@ -62,13 +63,36 @@ pub(super) async fn channel(node: &NodeArgs) -> anyhow::Result<Channel> {
     if url.starts_with("https://") {
         endpoint = endpoint.tls_config(tls(node.ca.as_deref())?)?;
     }
-    endpoint.connect().await.with_context(|| {
-        format!(
+    endpoint.connect().await.map_err(|error| {
+        let otherwise = format!(
             "no node answers at {url}; is it running, and is this its admin address? It listens \
              on 127.0.0.1 alone, unless listen.admin says otherwise. Name another with --node or \
              WEIR_NODE"
-        )
+        );
+        explain_connect(&url, error.into(), otherwise)
     })
+}
+
+/// Explains a failure to connect: by the node's certificate if that is the cause, and else by
+/// `otherwise`.
+pub(super) fn explain_connect(url: &str, error: anyhow::Error, otherwise: String) -> anyhow::Error {
+    let refusal = error.chain().find_map(|cause| {
+        let inner = cause.downcast_ref::<io::Error>()?.get_ref()?;
+        inner.downcast_ref::<rustls::Error>().cloned()
+    });
+    match refusal {
+        // The second comes of a trusted CA that has the name of the right one.
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => anyhow::anyhow!(
+            "the certificate of {url} is by a CA that is not trusted here. Name that with --ca: \
+             what `weir client-config --print-ca` prints, or the ca.pem of `weir certs`"
+        ),
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            anyhow::anyhow!("the certificate of {url} is refused: {why}")
+        }
+        _ => error.context(otherwise),
+    }
 }
 
 /// The header `authorization` for a token.

@@ -1,10 +1,10 @@
 //! Connection to the client port of a node, with the files that a client has.
 
-use std::{path::PathBuf, time::Duration};
+use std::{error::Error, path::PathBuf, time::Duration};
 
-use anyhow::Context;
 use clap::Args;
 use tonic::{
+    Status,
     service::interceptor::InterceptedService,
     transport::{Channel, ClientTlsConfig, Endpoint, Identity},
 };
@@ -43,8 +43,9 @@ impl ClientArgs {
         if url.starts_with("https://") {
             endpoint = endpoint.tls_config(self.tls()?)?;
         }
-        let channel = endpoint.connect().await;
-        let channel = channel.with_context(|| format!("cannot connect to {url}"))?;
+        let channel = endpoint.connect().await.map_err(|error| {
+            admin_client::explain_connect(url, error.into(), format!("cannot connect to {url}"))
+        })?;
         let token = self.token_file.as_deref().map(|file| {
             let token = read(file)?;
             admin_client::bearer(&token)
@@ -59,5 +60,19 @@ impl ClientArgs {
             Some((cert, key)) => config.identity(Identity::from_pem(read(cert)?, read(key)?)),
             None => config,
         })
+    }
+}
+
+/// Converts the failure of a first call into an error for people. A port with TLS lets a client
+/// without it connect, and ends the connection only then.
+pub(super) fn explain(url: &str, status: Status) -> anyhow::Error {
+    // A status that the node has sent has no source.
+    let is_broken = Error::source(&status).is_some();
+    let error = admin_client::explain(status);
+    match is_broken && !url.starts_with("https://") {
+        true => error.context(format!(
+            "{url} has ended the connection; if it speaks TLS, use https://"
+        )),
+        false => error,
     }
 }

@@ -92,7 +92,11 @@ impl ClientConfig {
             let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
             say(ca.with_context(|| {
                 let node = &self.node.node;
-                format!("{node} has a certificate of another CA, or none")
+                format!(
+                    "{node} has no certificate by the cluster's CA: set tls.names, and restart \
+                     it. With tls.certificate, clients need the CA of that file instead, e.g. \
+                     the ca.pem of `weir certs`"
+                )
             })?);
             return Ok(ExitCode::SUCCESS);
         }

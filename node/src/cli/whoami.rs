@@ -6,7 +6,11 @@ use anyhow::Context;
 use clap::Args;
 use weir_proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 
-use super::{admin_client, block_on, client::ClientArgs, say};
+use super::{
+    block_on,
+    client::{ClientArgs, explain},
+    say,
+};
 use crate::grpc::capabilities::{CALLER_KEY, MAY_KEY};
 
 /// Ask a node who you are to it, and what you may do
@@ -41,7 +45,7 @@ impl Whoami {
             instance_name: self.client.instance.clone(),
         };
         let answer = client.get_capabilities(request).await;
-        let answer = answer.map_err(admin_client::explain)?;
+        let answer = answer.map_err(|status| explain(url, status))?;
         let header = |key| {
             let value = answer.metadata().get(key)?;
             Some(value.to_str().ok()?.to_owned())

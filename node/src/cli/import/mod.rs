@@ -30,7 +30,7 @@ use weir_proto::{
 use self::layout::{BlobFile, Found, Walk};
 use super::{
     admin_client,
-    client::{ClientArgs, Connection},
+    client::{ClientArgs, Connection, explain},
     export, say,
     terminal::{ProgressLine, note},
 };
@@ -93,6 +93,7 @@ impl Import {
         fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         let uploader = Uploader {
             connection: self.client.connect(&self.url).await?,
+            url: self.url.clone(),
             instance: self.client.instance.clone(),
             function: None,
         };
@@ -191,6 +192,7 @@ type Outcome = Option<Result<(), Status>>;
 
 struct Uploader {
     connection: Connection,
+    url: String,
     instance: String,
     /// Of the blobs; none for the default of the instance.
     function: Option<DigestFunction>,
@@ -231,8 +233,8 @@ impl Uploader {
             digest_function: self.function.map_or(0, |function| function as i32),
         };
         let missing = cas.find_missing_blobs(request).await;
-        let missing = missing.map_err(admin_client::explain)?.into_inner();
-        let missing = missing.missing_blob_digests.into_iter();
+        let missing = missing.map_err(|status| explain(&self.url, status))?;
+        let missing = missing.into_inner().missing_blob_digests.into_iter();
         let missing: HashSet<String> = missing.map(|digest| digest.hash).collect();
         let is_missing = |blob: &BlobFile| missing.contains(&blob.digest.hash_hex());
         let group: Vec<BlobFile> = group.into_iter().filter(is_missing).collect();

@@ -66,6 +66,7 @@ impl Uploader {
         for ((instance, function), blobs) in needed {
             let uploader = Self {
                 connection: self.connection.clone(),
+                url: self.url.clone(),
                 instance,
                 function: Some(function),
             };
