@@ -112,11 +112,13 @@ impl ClientConfig {
                     self.tool == Tool::BuildStream,
                     "--index and --storage are for BuildStream: other tools have no refs"
                 );
-                let servers = Servers::Split {
-                    index: server(index)?,
-                    storage: server(storage)?,
+                let (index, storage) = (server(index)?, server(storage)?);
+                let hint = match index.has_own_ca {
+                    true => self.tool.ca_hint(&index),
+                    false => self.tool.ca_hint(&storage),
                 };
-                servers.to_buildstream(&self.instance)
+                let servers = Servers::Split { index, storage };
+                hint + &servers.to_buildstream(&self.instance)
             }
         };
         say(config.trim_end());
@@ -134,17 +136,23 @@ impl Server {
         }
     }
 
-    /// The section `auth`; empty if nothing is needed.
+    fn has_tls(&self) -> bool {
+        self.url.starts_with("https")
+    }
+
+    /// The section `auth`. With TLS, a token that the client may need is there as a comment.
     fn auth(&self) -> String {
-        let files = [
-            (self.has_own_ca, format!("server-cert: {OWN_CA}")),
-            (self.has_token, "access-token: ~/.config/weir/token".into()),
-        ];
-        let lines = files.iter().filter(|(needed, _)| *needed);
-        let lines: String = lines.map(|(_, line)| format!("      {line}\n")).collect();
-        match lines.is_empty() {
-            true => lines,
-            false => format!("    auth:\n{lines}"),
+        let token = "access-token: ~/.config/weir/token";
+        let hint = "# With a token in a file:";
+        let ca = format!("    auth:\n      server-cert: {OWN_CA}\n");
+        match (self.has_own_ca, self.has_token) {
+            (true, true) => format!("{ca}      {token}\n"),
+            (true, false) => format!("{ca}      {hint}\n      # {token}\n"),
+            (false, true) => format!("    auth:\n      {token}\n"),
+            (false, false) if self.has_tls() => {
+                format!("    {hint}\n    # auth:\n    #   {token}\n")
+            }
+            (false, false) => String::new(),
         }
     }
 }
@@ -243,5 +251,20 @@ mod tests {
         let expected = "    push: true\n    auth:\n      server-cert: ~/.config/weir/ca.pem\n      \
                         access-token: ~/.config/weir/token\n";
         assert_eq!(text.matches(expected).count(), 2, "{text}");
+    }
+
+    #[test]
+    fn a_client_without_a_token_is_shown_where_one_goes() {
+        for (has_own_ca, lines) in [
+            (true, "\n      # access-token: "),
+            (false, "\n    # auth:\n    #   access-token: "),
+        ] {
+            let server = Server {
+                has_own_ca,
+                ..Server::plain("https://a:1".into())
+            };
+            let text = Servers::Whole(server).to_buildstream("");
+            assert_eq!(text.matches(lines).count(), 2, "{text}");
+        }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) enum Tool {
 impl Tool {
     /// The configuration of the tool for one server.
     pub(super) fn config(self, server: &Server, instance: &str) -> String {
-        match self {
+        let config = match self {
             Self::BuildStream => buildstream(server, instance),
             Self::Bazel => bazel(server, instance),
             Self::Buck2 => buck2(server, instance),
@@ -36,6 +36,28 @@ impl Tool {
             Self::Ccache => ccache(server, &server.space_url(instance, "ccache")),
             Self::Sccache => sccache(server, &server.space_url(instance, "sccache")),
             Self::Gradle => gradle(server, &server.space_url(instance, "gradle")),
+        };
+        self.ca_hint(server) + &config
+    }
+
+    /// A comment that says where the file with the CA comes from; empty if none is needed.
+    pub(super) fn ca_hint(self, server: &Server) -> String {
+        const SAVE: &str =
+            "On each machine that builds, save what `weir client-config --print-ca` prints as";
+        let Some(whole_path) = server.ca() else {
+            return String::new();
+        };
+        match self {
+            Self::BuildStream | Self::Recc | Self::Sccache => format!("# {SAVE}\n# {OWN_CA}\n"),
+            Self::Bazel | Self::Buck2 | Self::Pants | Self::Moon => {
+                format!("# {SAVE}\n# {whole_path}, or elsewhere: then change that path below.\n")
+            }
+            Self::Gradle => format!(
+                "// {SAVE}\n\
+                 // {OWN_CA}, and have Java trust it:\n\
+                 //   keytool -importcert -cacerts -alias weir -file {OWN_CA}\n"
+            ),
+            Self::Ccache => String::new(),
         }
     }
 }
@@ -54,21 +76,20 @@ impl Server {
         self.url.replacen("http", "grpc", 1)
     }
 
-    fn has_tls(&self) -> bool {
-        self.url.starts_with("https")
-    }
-
     /// The address of a space of the key-value cache.
     fn space_url(&self, space: &str, default: &str) -> String {
         let space = if space.is_empty() { default } else { space };
         format!("{}/kv/{space}", self.url)
     }
 
-    /// Path of the CA that a client needs beside those of its machine.
+    /// Path of the CA that a client needs beside those of its machine, below this user's home.
     fn ca(&self) -> Option<String> {
         let home = env::home_dir().unwrap_or_default();
-        self.has_own_ca
-            .then(|| OWN_CA.replacen('~', &home.display().to_string(), 1))
+        self.ca_below(&home.display().to_string())
+    }
+
+    fn ca_below(&self, home: &str) -> Option<String> {
+        self.has_own_ca.then(|| OWN_CA.replacen('~', home, 1))
     }
 }
 
@@ -161,7 +182,7 @@ fn recc(server: &Server, instance: &str) -> String {
          export RECC_RETRY_LIMIT=5\n",
         server.url
     );
-    if let Some(ca) = server.ca() {
+    if let Some(ca) = server.ca_below("$HOME") {
         let _ = writeln!(out, "export GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={ca}");
     }
     out += "# With a token in a file:\n\
@@ -234,14 +255,14 @@ fn sccache(server: &Server, space: &str) -> String {
          export SCCACHE_WEBDAV_ENDPOINT={space}\n\
          export SCCACHE_IGNORE_SERVER_IO_ERROR=1\n"
     );
-    if let Some(ca) = server.ca() {
+    if let Some(ca) = server.ca_below("$HOME") {
         let _ = writeln!(out, "export SSL_CERT_FILE={ca}");
     }
     out += "# With a token in WEIR_TOKEN:\n\
             # export SCCACHE_WEBDAV_TOKEN=$WEIR_TOKEN\n\
             # sccache does not start without its cache, and no compilation works then. This starts\n\
             # it, with a cache on this machine alone if the server is down:\n\
-            sccache --zero-stats > /dev/null 2>&1 || unset SCCACHE_WEBDAV_ENDPOINT\n";
+            sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT\n";
     out
 }
 
@@ -280,9 +301,14 @@ mod tests {
             for part in ["://cache.example:8980", "main"] {
                 assert!(text.contains(part), "{tool:?} without {part}:\n{text}");
             }
-            // These two take none.
-            let has_ca = !matches!(tool, Tool::Ccache | Tool::Gradle);
-            assert_eq!(text.contains("weir/ca.pem"), has_ca, "{text}");
+            // It takes none.
+            let has_ca = *tool != Tool::Ccache;
+            for part in ["weir/ca.pem", "--print-ca"] {
+                assert_eq!(text.contains(part), has_ca, "{text}");
+            }
+            let is_for_shells = matches!(tool, Tool::Recc | Tool::Sccache);
+            let is_portable = text.contains("=$HOME/.config/weir/ca.pem");
+            assert_eq!(is_portable, is_for_shells, "{text}");
             let open = tool.config(&Server::plain("http://a:1".into()), "");
             assert!(
                 open.contains("://a:1") && !open.contains("ca.pem"),
