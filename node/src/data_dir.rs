@@ -147,11 +147,13 @@ pub enum DataDirError {
     UnreadableBoots { path: PathBuf, cause: String },
     #[error(
         "{path} belongs to user {owner}, and weir runs as user {user}. As root, run \
-         `chown -R {user} {path}`; for a container, with the path of the folder that is mounted \
-         there"
+         `chown -R {user} {folder}`; for a container, with the path of the folder that is \
+         mounted there"
     )]
     OtherOwner {
         path: PathBuf,
+        /// The folder to hand over: the other files in it mostly have that owner, too.
+        folder: PathBuf,
         owner: u32,
         user: u32,
     },
@@ -360,7 +362,7 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
     let text = match fs::read(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(failed(&file, source)),
+        Err(source) => return Err(failed_in(path, &file, source)),
     };
     let unreadable = |error: serde_json::Error| DataDirError::Unreadable {
         path: file.clone(),
@@ -384,8 +386,14 @@ fn ca_error(path: &Path, error: &anyhow::Error) -> DataDirError {
 }
 
 fn failed(path: &Path, source: io::Error) -> DataDirError {
+    failed_in(path, path, source)
+}
+
+/// The error for a path in a data directory.
+fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDirError {
+    let user = rustix::process::geteuid().as_raw();
     if source.kind() == io::ErrorKind::PermissionDenied
-        && let Some(error) = other_owner(path)
+        && let Some(error) = other_owner(folder, path, user)
     {
         return error;
     }
@@ -395,8 +403,8 @@ fn failed(path: &Path, source: io::Error) -> DataDirError {
     }
 }
 
-/// The error for a folder of another user; none if it is this one's, or missing.
-fn other_owner(path: &Path) -> Option<DataDirError> {
+/// The error for a path of another user; none if it is this one's, or missing.
+fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataDirError> {
     // A file in a folder that only its owner may search cannot be looked at.
     let is_hidden = |path: &&Path| {
         let error = fs::metadata(path).err().map(|error| error.kind());
@@ -404,9 +412,15 @@ fn other_owner(path: &Path) -> Option<DataDirError> {
     };
     let path = path.ancestors().find(|path| !is_hidden(path))?;
     let owner = fs::metadata(path).ok()?.uid();
-    let user = rustix::process::geteuid().as_raw();
+    // What hides the path may be above the folder.
+    let folder = if path.starts_with(folder) {
+        folder
+    } else {
+        path
+    };
     (owner != user).then(|| DataDirError::OtherOwner {
         path: path.to_owned(),
+        folder: folder.to_owned(),
         owner,
         user,
     })
@@ -485,6 +499,19 @@ mod tests {
         fs::remove_file(&file).unwrap();
         fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
         refused(create(dir.path()), "not empty");
+    }
+
+    #[test]
+    fn a_file_of_another_user_asks_for_a_chown_of_the_whole_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        create(dir.path()).unwrap();
+        let file = dir.path().join(IDENTITY_FILE);
+        let owner = fs::metadata(&file).unwrap().uid();
+        assert!(other_owner(dir.path(), &file, owner).is_none());
+        let user = owner + 1;
+        let error = other_owner(dir.path(), &file, user).unwrap().to_string();
+        let advice = format!("`chown -R {user} {}`", dir.path().display());
+        assert!(error.contains(&advice), "{error}");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use weir_cluster::{
     membership::Start,
 };
 
-use super::{DataDir, DataDirError, FORMAT, failed};
+use super::{DataDir, DataDirError, FORMAT, failed_in};
 
 pub(super) const BOOTS_FILE: &str = "boot.json";
 
@@ -47,7 +47,7 @@ impl DataDir {
         let mut kept = match fs::read(&file) {
             Ok(text) => read_boots(&file, &text)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => KeptBoots::default(),
-            Err(source) => return Err(failed(&file, source)),
+            Err(source) => return Err(failed_in(&self.path, &file, source)),
         };
         kept.format = FORMAT;
         let known_boots = kept.known();
@@ -84,7 +84,7 @@ impl Boots {
     }
 
     fn write(&self) -> Result<(), DataDirError> {
-        let fail = |source| failed(&self.path.join(BOOTS_FILE), source);
+        let fail = |source| failed_in(&self.path, &self.path.join(BOOTS_FILE), source);
         let mut text = serde_json::to_vec(&self.kept).map_err(|error| fail(error.into()))?;
         text.push(b'\n');
         replace_file(&RealDisk::new(&self.path), Path::new(BOOTS_FILE), &text).map_err(fail)
