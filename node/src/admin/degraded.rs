@@ -17,6 +17,10 @@ use weir_cluster::{
 use super::member_reports::MemberReports;
 use crate::status::{DegradedPromise, bytes_text, duration_text, promise_name, share_text};
 
+/// Time after its start in which a node of a healthy cluster may know no leader. It mostly
+/// hears from one within a second.
+const STARTING_SECONDS: u64 = 5;
+
 /// Start times of degradations. One that is absent from a single poll is forgotten.
 #[derive(Default)]
 pub(super) struct Tracker {
@@ -64,11 +68,7 @@ pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     if let Some(moving) = weaker.iter_mut().find(|entry| entry.key == MOVING) {
         moving.until = until_moved(reports);
     }
-    if reports.roles.leader.is_none() {
-        let what = "no leader is known: pushes and misses wait";
-        let until = "a majority of voters answers";
-        weaker.push(Degraded::new("leader", "P3, P4", what, until));
-    }
+    weaker.extend(no_leader(reports));
     weaker.extend(former_voters(reports));
     weaker.extend(too_few_zones(reports));
     weaker.extend(
@@ -97,6 +97,25 @@ pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
             .filter_map(|id| blobs_lacking(reports, *id)),
     );
     weaker
+}
+
+/// The lack of a leader, which says little of the cluster on a node that has just started.
+fn no_leader(reports: &MemberReports) -> Option<Degraded> {
+    if reports.roles.leader.is_some() {
+        return None;
+    }
+    let own = reports.report(reports.view.me());
+    let (what, until) = match own.is_some_and(|own| own.up_seconds < STARTING_SECONDS) {
+        true => (
+            "this node has just started, and knows no leader yet: its pushes and misses wait",
+            "it hears from one",
+        ),
+        false => (
+            "no leader is known: pushes and misses wait",
+            "a majority of voters answers",
+        ),
+    };
+    Some(Degraded::new("leader", "P3, P4", what, until))
 }
 
 /// Progress of the move to the current epoch, as the condition that ends it.

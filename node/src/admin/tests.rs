@@ -406,8 +406,11 @@ async fn without_a_quorum_changes_wait_and_looking_goes_on() {
     cluster.consensus.set_quorum(false);
     let drain = cluster.admin.drain("n2", false).await;
     refused(drain, Code::Unavailable, "try again");
-    let weaker = cluster.weaker().await;
-    assert!(weaker[0].contains("no leader is known"), "{weaker:?}");
+    for (up_seconds, said) in [(0, "has just started"), (60, "no leader is known")] {
+        cluster.report.lock().unwrap().up_seconds = up_seconds;
+        let weaker = cluster.weaker().await;
+        assert!(weaker[0].contains(said), "{weaker:?}");
+    }
 }
 
 #[tokio::test]
