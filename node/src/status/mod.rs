@@ -20,7 +20,7 @@ pub use plan::{Plan, PlanNode};
 pub use promises::{PROMISES, promise_name, promises_text};
 pub use retention::{RetentionPlan, evicted_text, kept_text, usage_text};
 pub use summary::Health;
-pub use text::{bytes_text, duration_text, share_text, table, time_text, used_text};
+pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
 
 /// The whole status document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

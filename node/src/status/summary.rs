@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weir_cluster::peer::VolumeState;
 
 use super::{
-    ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text,
+    ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
     promises::promises_text,
     share_text,
     text::{costs, losses_text},
@@ -163,7 +163,7 @@ impl ClusterStatus {
                 text += &format!(" · last evicted had been idle {}", duration_text(idle));
             }
             (None, Some(seconds @ 1..)) => {
-                text += &format!(" · full in {}", duration_text(seconds));
+                text += &format!(" · full in {}", forecast_text(seconds));
             }
             _ => {}
         }

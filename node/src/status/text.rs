@@ -47,7 +47,7 @@ fn filling_text(usage: &Usage) -> String {
     match (usage.evicted_bytes_hour, usage.full_in_seconds) {
         (0, None) => "-".into(),
         (0, Some(0)) => "full".into(),
-        (0, Some(seconds)) => format!("full in {}", duration_text(seconds)),
+        (0, Some(seconds)) => format!("full in {}", forecast_text(seconds)),
         (evicted, _) => format!("evicts {}/h{}", bytes_text(evicted), idle()),
     }
 }
@@ -194,6 +194,15 @@ pub fn duration_text(seconds: u64) -> String {
     format!("{seconds}s")
 }
 
+/// A time that is estimated from the rate of one hour, which says nothing beyond a year.
+#[must_use]
+pub fn forecast_text(seconds: u64) -> String {
+    match seconds > 365 * 86_400 {
+        true => "over a year".into(),
+        false => duration_text(seconds),
+    }
+}
+
 /// A Unix second as RFC 3339 has it.
 #[must_use]
 pub fn time_text(unix_second: u64) -> String {
@@ -248,6 +257,8 @@ mod tests {
         ] {
             assert_eq!(duration_text(seconds), text);
         }
+        assert_eq!(forecast_text(365 * 86_400), "365d");
+        assert_eq!(forecast_text(18_024 * 86_400), "over a year");
     }
 
     #[test]

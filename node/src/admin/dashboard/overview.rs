@@ -6,7 +6,9 @@ use maud::{Markup, html};
 use weir_cluster::peer::VolumeState;
 
 use super::figure;
-use crate::status::{ClusterStatus, NodeStatus, bytes_text, duration_text, time_text, used_text};
+use crate::status::{
+    ClusterStatus, NodeStatus, bytes_text, duration_text, forecast_text, time_text, used_text,
+};
 
 pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
     let health = status.health().name();
@@ -96,7 +98,7 @@ fn space(status: &ClusterStatus) -> Markup {
         None => ("–".into(), "it does not grow"),
         Some(0) => ("full".into(), "the normal state of a cache"),
         Some(seconds) => (
-            duration_text(seconds),
+            forecast_text(seconds),
             "the first node, at the rate of the last hour",
         ),
     };
