@@ -8,6 +8,8 @@ version: "3.8"
 services:
   weir:
     image: weir
+    # Else the node has another host in each new container, and warns of that.
+    hostname: cache
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

@@ -4,7 +4,7 @@
 #   openssl rand -hex 32 > join.secret
 #   docker compose --file three-zones.yaml up --detach
 #
-# Clients use port 8980, 8983 or 8986.
+# User 1000 has to be able to read join.secret. Clients use port 8980, 8983 or 8986.
 version: "3.8"
 
 x-node: &node
