@@ -3,7 +3,6 @@
 #   NAME=cache.example.com docker compose up --detach
 #
 # NAME is the machine's name in the URLs of clients.
-version: "3.8"
 
 services:
   weir:

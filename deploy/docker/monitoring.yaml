@@ -4,7 +4,6 @@
 #
 # Graphs are at http://localhost:3000, alerts at http://localhost:9090/alerts. Neither asks
 # for a password, so only this machine reaches them.
-version: "3.8"
 
 # The admin port is opened to the networks of the containers, and not published. By the rules
 # with which these nodes begin, everybody there may look, and nobody may change anything.

@@ -5,7 +5,6 @@
 #   docker compose --file three-zones.yaml up --detach
 #
 # User 1000 has to be able to read join.secret. Clients use port 8980, 8983 or 8986.
-version: "3.8"
 
 x-node: &node
   image: weir
