@@ -45,8 +45,16 @@ const WATCH_EVERY: Duration = Duration::from_millis(500);
 
 /// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside
 /// what is evicted, and those of real builds.
-const SOME_KEPT: &str = "[[rule]]\nname = 'some'\nuri = '*1'\nkeep = '9d'\n\
-                         [[rule]]\nname = 'builds'\nuri = '*:sample/*'\nkeep = '9d'\n";
+const SOME_KEPT: &str = "\
+[[rule]]
+name = 'some'
+uri = '*1'
+keep = '9d'
+[[rule]]
+name = 'builds'
+uri = 'urn:fdc:buildstream.build:2020:artifact:sample/*'
+keep = '9d'
+";
 
 /// Resource limits of a node.
 const BOUNDS: bounds::Limits = bounds::Limits {
