@@ -158,7 +158,7 @@ fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Refusa
             "this is a folder of the key-value cache; the files of clients are below it, and are \
              not listed",
         )),
-        _ => Err(Refusal::method("PROPFIND, MKCOL")),
+        _ => Err(Refusal::method("GET, HEAD, PROPFIND, MKCOL")),
     }
 }
 
