@@ -59,6 +59,7 @@ nav:
   - scale.md
   - glossary.md
   - changelog.md
+  - SECURITY.md
   - Sample files: deploy/index.md
 - Develop:
   - architecture.md
