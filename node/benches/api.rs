@@ -117,6 +117,7 @@ impl Decoder for Raw {
 async fn serve(store: impl BlobStore) -> Channel {
     let consensus = MemoryConsensus::empty(NodeId(1));
     let parts = ClientPortParts {
+        refusals: Arc::new(|| Box::pin(async { false })),
         action_cache: action_cache(&MemoryStore::new(), &consensus),
         store: Arc::new(store),
         consensus: Arc::new(consensus),

@@ -58,6 +58,7 @@ use crate::{
 mod client_port;
 mod peer_port;
 mod raft_files;
+mod refusals;
 mod taking_part;
 
 pub use client_port::{ClientPort, ClientPortParts};
@@ -185,6 +186,7 @@ impl Node {
                 store.result_events(),
             ),
             suspects: retention.suspects(),
+            refusals: refusals::source(me, Arc::clone(&store), Arc::clone(&peers), view.clone()),
             config: config.api_on_this_volume(),
         })
         .await?;

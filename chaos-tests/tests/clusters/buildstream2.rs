@@ -10,6 +10,7 @@ use weir_chaos_tests::{
     buildstream::{
         BuildStream, Deps, Machine, Part, Project, Release, Remote, Remotes, SourceKind,
     },
+    client::BlockingClient,
     fleet::{Fleet, Options},
     load::{connection::Connection, content::Digest},
     nemesis, rng,
@@ -196,6 +197,47 @@ fn a_full_cache_ends_no_build() {
         project.change()?;
         let again = builder.build(&project, "app.bst")?;
         again.insist_none_failed("Push")
+    });
+}
+
+/// A large blob is refused half-way, while the small one that BuildStream then pushes would fit.
+/// One of the pushes goes through a node that has refused nothing.
+#[test]
+fn a_push_is_answered_after_a_large_blob_was_refused() {
+    Trial::run("nearly-full", LIMIT, |trial| {
+        let options = Options {
+            nodes: 2,
+            settings: vec![
+                "store.segment_bytes=1048576".into(),
+                "store.capacity=67108864".into(),
+            ],
+            cluster: vec!["replicas=1".into(), "write_quorum=1".into()],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let [one, two] = [0, 1].map(|node| BlockingClient::of(fleet.node(node)));
+        let clients = [one?, two?];
+        let skipped = Digest::of(b"never uploaded");
+        let code = clients[0].push("urn:a", skipped).map_err(|it| it.code);
+        ensure!(code == Err(Code::NotFound), "with room: {code:?}");
+        // Each node has room for one.
+        let code = single_threaded()?.block_on(async {
+            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+            for seed in 0..3 {
+                let data = Bytes::from(rng::bytes(seed, 40 << 20));
+                let name = format!("uploads/u/blobs/{}/{}", Digest::of(&data).hex(), data.len());
+                if let Err(refusal) = node.write(&name, data, 0).await {
+                    return anyhow::Ok(Some(refusal.code));
+                }
+            }
+            Ok(None)
+        })?;
+        ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
+        for client in &clients {
+            client.push("urn:a", skipped)?;
+        }
+        Ok(())
     });
 }
 

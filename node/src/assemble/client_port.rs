@@ -15,7 +15,7 @@ use crate::{
     grpc::{self, Health},
     http::{HttpCache, JsonMapping, UsageSource},
     listen::admission::Limits,
-    service::{ServiceParts, Services, result_finder::ResultFinder},
+    service::{ServiceParts, Services, publish::RefusalSource, result_finder::ResultFinder},
     telemetry::{metrics::Lookups, requests::is_grpc},
 };
 
@@ -28,6 +28,8 @@ pub struct ClientPortParts {
     pub suspects: mpsc::Sender<Suspect>,
     /// Says how much the store of this node holds.
     pub usage: UsageSource,
+    /// Says whether a node of the cluster refuses uploads.
+    pub refusals: RefusalSource,
     pub config: ApiConfig,
 }
 
@@ -53,6 +55,7 @@ impl ClientPort {
             consensus: parts.consensus,
             action_cache: parts.action_cache,
             suspects: parts.suspects,
+            refusals: parts.refusals,
             limits: limits.clone(),
             config,
         });

@@ -60,6 +60,7 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
     pub(crate) suspects: mpsc::Sender<Suspect>,
+    pub(crate) refusals: publish::RefusalSource,
     pub(crate) limits: Arc<Limits>,
     pub(crate) config: &'a ApiConfig,
 }
@@ -80,6 +81,7 @@ impl Services {
             consensus,
             action_cache,
             suspects,
+            refusals,
             limits,
             config,
         } = parts;
@@ -97,7 +99,7 @@ impl Services {
         };
         let values = Values::new(results.clone(), lookups.clone(), config.max_blob_bytes);
         let results = ActionResults::new(results, closures.clone(), lookups);
-        let publisher = Publisher::new(closures, consensus);
+        let publisher = Publisher::new(closures, consensus, refusals);
         Self {
             blobs: Arc::new(blobs),
             finder,

@@ -12,6 +12,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
     raft::Consensus,
@@ -30,6 +31,9 @@ use crate::{
     listen::caller::Caller,
 };
 
+/// Finds out whether a node of the cluster has just refused an upload for want of room.
+pub(crate) type RefusalSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// Outcome of a push that is answered OK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Published {
@@ -45,15 +49,21 @@ pub(crate) struct Publisher {
     closures: ClosureBuilder,
     consensus: Arc<dyn Consensus>,
     settings: ClusterSettings,
+    refusals: RefusalSource,
     unkept: Arc<AtomicU64>,
 }
 
 impl Publisher {
-    pub(crate) fn new(closures: ClosureBuilder, consensus: Arc<dyn Consensus>) -> Self {
+    pub(crate) fn new(
+        closures: ClosureBuilder,
+        consensus: Arc<dyn Consensus>,
+        refusals: RefusalSource,
+    ) -> Self {
         Self {
             closures,
             settings: ClusterSettings::new(&*consensus),
             consensus,
+            refusals,
             unkept: Arc::default(),
         }
     }
@@ -93,7 +103,7 @@ impl Publisher {
         };
         let manifest = match built {
             Ok(manifest) => manifest,
-            Err(error) if self.closures.is_out_of_space(&error).await => {
+            Err(error) if self.is_out_of_space(&error).await => {
                 self.unkept.fetch_add(1, Relaxed);
                 let digest = target.digest();
                 tracing::warn!(%digest, "the store is full: a push was answered and not kept");
@@ -129,6 +139,13 @@ impl Publisher {
             }
         }
         Ok(Published::Kept)
+    }
+
+    /// `true` if a closure was not stored since the cluster is full. A client that is refused a
+    /// large blob skips the rest, also a target that would fit, and maybe through another node.
+    async fn is_out_of_space(&self, error: &ClosureError) -> bool {
+        self.closures.is_out_of_space(error).await
+            || (matches!(error, ClosureError::TargetAbsent(_)) && (self.refusals)().await)
     }
 }
 

@@ -139,6 +139,14 @@ impl Volume {
         Error::Exhausted(why)
     }
 
+    /// Lets a refusal that is shown now last its time, whatever space there is meanwhile.
+    pub(super) fn go_on_refusing(&self) {
+        let mut refused = self.refused.lock();
+        if let Some(bytes) = refused.as_mut().and_then(|refusal| refusal.bytes.as_mut()) {
+            *bytes = u64::MAX;
+        }
+    }
+
     /// Reason why writes are refused now: one was refused a moment ago, and there
     /// is still no space for it.
     pub(super) fn refuses(&self) -> Option<String> {

@@ -208,6 +208,21 @@ async fn a_push_of_what_was_refused_is_answered_and_not_kept() {
     fetch(&server, &["strong"]).await.unwrap();
 }
 
+/// After a large blob was refused, BuildStream does not even upload the small one that it pushes.
+#[tokio::test]
+async fn a_push_of_what_would_fit_is_answered_while_a_node_refuses_uploads() {
+    let server = Server::start().await;
+    server
+        .is_refusing
+        .store(true, std::sync::atomic::Ordering::Relaxed);
+    let skipped = Digest::of(&sample(2, 600));
+    let answer = pusher(&server).push_blob(push(&["a"], skipped)).await;
+    assert!(answer.unwrap().metadata().contains_key("weir-not-kept"));
+    let held = server.put(sample(1, 600)).await;
+    let answer = pusher(&server).push_blob(push(&["a"], held)).await;
+    assert!(!answer.unwrap().metadata().contains_key("weir-not-kept"));
+}
+
 #[tokio::test]
 async fn qualifiers_match_in_any_order() {
     let server = Server::start().await;

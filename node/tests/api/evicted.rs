@@ -62,6 +62,7 @@ impl Cluster {
             interval: Duration::from_millis(100),
         });
         let parts = ClientPortParts {
+            refusals: Arc::new(|| Box::pin(async { false })),
             store: Arc::new(gateway.clone()),
             consensus: Arc::clone(&consensus) as _,
             action_cache: ActionCache::new(

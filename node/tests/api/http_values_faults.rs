@@ -46,6 +46,7 @@ impl Cluster {
             let (local, others) = (Arc::new(store.clone()), Arc::new(peers.clone()));
             let events = ResultEvents::default();
             let parts = ClientPortParts {
+                refusals: Arc::new(|| Box::pin(async { false })),
                 store: Arc::new(Replicated::new(
                     *id,
                     local.clone(),

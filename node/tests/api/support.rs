@@ -1,7 +1,7 @@
 //! A server over stores and a consensus in memory, and what tests send to it.
 
 use std::{
-    future::Future,
+    future::{Future, ready},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -44,6 +44,8 @@ pub(crate) struct Server {
     pub(crate) channel: Channel,
     pub(crate) store: ProbedStore,
     pub(crate) consensus: Arc<MemoryConsensus>,
+    /// `true` while some node of the cluster refuses uploads.
+    pub(crate) is_refusing: Arc<AtomicBool>,
     endpoint: Endpoint,
 }
 
@@ -61,7 +63,10 @@ impl Server {
         let consensus = MemoryConsensus::founded(settings, vec![(NodeId(1), member(1))]);
         let consensus = Arc::new(consensus.expect("one member is a cluster"));
         let store = ProbedStore::default();
+        let is_refusing = Arc::new(AtomicBool::new(false));
+        let asked = is_refusing.clone();
         let parts = ClientPortParts {
+            refusals: Arc::new(move || Box::pin(ready(asked.load(Ordering::Relaxed)))),
             store: Arc::new(store.clone()),
             consensus: consensus.clone(),
             action_cache: action_cache(&store.inner, &*consensus),
@@ -75,6 +80,7 @@ impl Server {
             channel,
             store,
             consensus,
+            is_refusing,
             endpoint,
         }
     }

@@ -62,8 +62,10 @@ impl NewFile {
         while self.reserved < end {
             let step = STEP_BYTES.min(self.len - self.reserved);
             let reservation = core.admit(step, self.source);
-            self.reservation
-                .merge(futures::executor::block_on(reservation)?);
+            let reservation = futures::executor::block_on(reservation);
+            // The room that this upload now gives back does not end the refusal.
+            let reservation = reservation.inspect_err(|_| core.volume.go_on_refusing())?;
+            self.reservation.merge(reservation);
             self.reserved += step;
             file.allocate(self.reserved)
                 .map_err(|error| core.volume.failed("cannot reserve room for a file", &error))?;
