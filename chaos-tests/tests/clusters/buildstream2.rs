@@ -235,7 +235,12 @@ fn a_push_is_answered_after_a_large_blob_was_refused() {
         })?;
         ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
         for client in &clients {
-            client.push("urn:a", skipped)?;
+            // This client reports an OK with `weir-not-kept` as a refusal.
+            let told = client.push("urn:a", skipped).map_err(|it| it.message);
+            ensure!(
+                told.as_ref().is_err_and(|it| it.starts_with("not kept")),
+                "{told:?}"
+            );
         }
         Ok(())
     });
