@@ -38,7 +38,7 @@ use crate::{
     blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
     peer::{EpochFenced, Peers},
     placement::view::{self, View},
-    replication::shortfall,
+    replication::{doubt, shortfall},
     results::{ResultEvents, version_of},
     words::key::{ActionKey, RECORD_HEAD_BYTES},
 };
@@ -255,7 +255,8 @@ impl ActionCache {
             }
         };
         if let Some(record) = &record {
-            self.write(view, quorum, record, holders).await?;
+            self.write(view, quorum, record, holders, new.is_some())
+                .await?;
         }
         Ok(record)
     }
@@ -267,6 +268,7 @@ impl ActionCache {
         quorum: &JointQuorum,
         record: &Verified,
         mut holders: Vec<NodeId>,
+        is_update: bool,
     ) -> Result<(), Error> {
         if quorum.is_written_by(&holders) {
             return Ok(());
@@ -304,7 +306,13 @@ impl ActionCache {
             }
         }
         let (needed, got) = (quorum.write(), holders.len());
-        Err(shortfall("write action result", needed, got, causes))
+        // One owner with room is enough for a later read to find the update (promise P12).
+        let error = if is_update && got > 0 {
+            doubt
+        } else {
+            shortfall
+        };
+        Err(error("write action result", needed, got, causes))
     }
 }
 

@@ -78,6 +78,21 @@ async fn a_minority_of_owners_answers_nothing() {
     }
 }
 
+/// A refusal says that nothing has happened, so no later read may find the record.
+#[tokio::test(start_paused = true)]
+async fn an_update_is_refused_only_if_no_owner_had_room() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
+    (1..=3).for_each(|id| limit(id, Some(0)));
+    let refused = cache.put(space, ACTION, "a".into()).await;
+    assert!(matches!(refused, Err(Error::Exhausted(_))), "{refused:?}");
+    limit(1, None);
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
+    let in_doubt = cache.put(space, ACTION, "b".into()).await;
+    assert!(matches!(in_doubt, Err(Error::NoQuorum(_))), "{in_doubt:?}");
+}
+
 fn faults(rng: &mut StdRng) -> Faults {
     let healthy = Faults::default();
     match rng.random_range(0..6) {

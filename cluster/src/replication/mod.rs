@@ -59,7 +59,7 @@ use latency::Latencies;
 use liveness::Liveness;
 use parking_lot::Mutex;
 use shared::Shared;
-pub(crate) use shortfall::shortfall;
+pub(crate) use shortfall::{doubt, shortfall};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::Instrument;
 

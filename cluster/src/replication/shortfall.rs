@@ -52,6 +52,16 @@ pub(crate) fn shortfall(
             |(node, error)| Error::Exhausted(format!("node {node}: {error}")),
         );
     }
+    doubt(doing, needed, got, causes)
+}
+
+/// Makes the error of a verb that may have happened, whatever its causes are.
+pub(crate) fn doubt(
+    doing: &'static str,
+    needed: usize,
+    got: usize,
+    causes: Vec<(NodeId, Error)>,
+) -> Error {
     Error::NoQuorum(Shortfall {
         doing,
         needed,
