@@ -49,8 +49,7 @@ use crate::{
     },
 };
 
-/// Most bytes of entries read for one follower at once. Several messages' worth,
-/// and little beside the cache.
+/// Most bytes of entries read for one follower at once. Several messages' worth.
 const READ_BYTES: usize = 4 << 20;
 
 /// Settings of Raft's log.
@@ -58,16 +57,17 @@ const READ_BYTES: usize = 4 << 20;
 pub struct LogConfig {
     pub journal: JournalConfig,
     /// Most bytes of recent entries that are kept in memory as well, for
-    /// followers that are nearly up to date. Fewer means more reads.
+    /// followers that are nearly up to date. Fewer means more reads. They are counted as
+    /// encoded: in memory a push takes three times that.
     pub cache_bytes: usize,
 }
 
 impl Default for LogConfig {
-    /// The folder `log`, segments of 64 MiB, and 16 MiB in memory.
+    /// The folder `log`, segments of 64 MiB, and 2 MiB in memory, which are some 10,000 pushes.
     fn default() -> Self {
         Self {
             journal: JournalConfig::new(PathBuf::from("log")),
-            cache_bytes: 16 << 20,
+            cache_bytes: 2 << 20,
         }
     }
 }

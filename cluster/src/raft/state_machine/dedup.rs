@@ -2,7 +2,7 @@
 //!
 //! Part of the agreed state: every node decides alike, by distance in the log.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::{raft::rows::RequestBatch, state::RequestId};
 
@@ -14,7 +14,8 @@ const WINDOW_ENTRIES: u64 = 131_072;
 /// Request ids of the proposals applied within the window, with their revisions.
 #[derive(Default)]
 pub(crate) struct AppliedRequests {
-    by_request: HashMap<RequestId, u64>,
+    /// A tree: a hash table that loses a key for each that it gains takes three times the memory.
+    by_request: BTreeMap<RequestId, u64>,
     /// Batches in log order, each by its last index.
     batches: VecDeque<RequestBatch>,
 }
@@ -61,7 +62,7 @@ impl AppliedRequests {
 
     /// Adds the requests of a batch and removes the oldest ones, as many as
     /// `forget` names.
-    pub(crate) fn advance(&mut self, requests: Vec<(u64, RequestId)>, forget: &[u64]) {
+    pub(crate) fn advance(&mut self, mut requests: Vec<(u64, RequestId)>, forget: &[u64]) {
         for _ in forget {
             for (index, request) in self.batches.pop_front().map_or(Vec::new(), |batch| batch.1) {
                 if self.by_request.get(&request) == Some(&index) {
@@ -69,10 +70,32 @@ impl AppliedRequests {
                 }
             }
         }
+        // Most batches have one request, in a vector with room for four.
+        requests.shrink_to_fit();
         if let Some((last, _)) = requests.last() {
             self.by_request
                 .extend(requests.iter().map(|(index, request)| (*request, *index)));
             self.batches.push_back((*last, requests));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_known_within_the_window_and_take_no_memory_beyond_it() {
+        let request = |index| RequestId(u128::from(index));
+        let mut recent = AppliedRequests::default();
+        let last = WINDOW_ENTRIES + 100;
+        for index in 1..=last {
+            let forget = recent.outdated(index);
+            recent.advance(vec![(index, request(index))], &forget);
+        }
+        assert_eq!(recent.find(request(100), last, &[]), Some(100));
+        assert_eq!(recent.find(request(100), last + 1, &[]), None);
+        let held = (recent.by_request.len(), recent.batches.len());
+        assert_eq!(held, (131_073, 131_073));
     }
 }
