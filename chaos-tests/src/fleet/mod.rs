@@ -143,6 +143,9 @@ impl Fleet {
                 if fleet.options.refs > 0 {
                     fleet.prepare_refs()?;
                 }
+                if fleet.options.earlier_pushes > 0 {
+                    fleet.push_earlier()?;
+                }
             } else {
                 // They catch up while the next are made.
                 fleet.join(number)?;

@@ -17,6 +17,8 @@ pub struct Options {
     pub cluster: Vec<String>,
     /// Refs that it begins with, from a prepared snapshot.
     pub refs: usize,
+    /// Pushes that the first node takes before the others join.
+    pub earlier_pushes: usize,
     /// Size and disk of each node's volume.
     pub volume: VolumeSpec,
     /// `true` if a node may be full while all is well: its store is that small.
@@ -48,6 +50,7 @@ impl Default for Options {
             settings: settings.map(String::from).to_vec(),
             cluster: Vec::new(),
             refs: 0,
+            earlier_pushes: 0,
             volume: VolumeSpec::default(),
             may_fill: false,
             tls: false,

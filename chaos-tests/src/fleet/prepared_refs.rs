@@ -63,6 +63,16 @@ impl Fleet {
         self.wait_prepared_refs(0)
     }
 
+    /// Makes the earlier pushes of the options, one after the other and all to one ref.
+    pub(super) fn push_earlier(&self) -> Result<()> {
+        let pushes = self.options.earlier_pushes;
+        self.trial().step(format!("{pushes} earlier pushes"));
+        let _inside = self.enter()?;
+        let client = BlockingClient::of(self.node(0))?;
+        let digest = client.upload(PREPARED_BLOB)?;
+        Ok((0..pushes).try_for_each(|_| client.push(&prepared_uri(0), digest))?)
+    }
+
     /// Waits until a node answers for refs, and insists on a hundred of the prepared ones.
     pub fn wait_prepared_refs(&self, number: usize) -> Result<()> {
         let _inside = self.enter()?;

@@ -43,6 +43,10 @@ const LIMIT: Duration = Duration::from_secs(900);
 /// Interval of the samples of resource usage.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
+/// Pushes before a run that repeats its faults. A node remembers the requests of the last 131,072
+/// entries of the log, so until then its memory grows without any leak.
+const EARLIER_PUSHES: usize = 140_000;
+
 /// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside
 /// what is evicted, and those of real builds.
 const SOME_KEPT: &str = "\
@@ -136,6 +140,9 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
     let RunOptions { scenario, seed, .. } = orders;
     trial.step(report.reproduce());
     let mut options = scenario.fleet(seed)?;
+    if orders.minutes > 0 {
+        options.earlier_pushes = EARLIER_PUSHES;
+    }
     if options.clocks
         && let Err(why) = clock::available()
     {

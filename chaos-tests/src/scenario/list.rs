@@ -61,10 +61,10 @@ const SMALL: Shape = Shape {
     ..FIVE
 };
 
-/// Stores that a long run fills within minutes, beside the builds that it keeps.
+/// Stores that a long run fills within minutes, beside the builds that it keeps, and a snapshot every few minutes.
 const LASTING: Shape = Shape {
     volume_bytes: 1 << 30,
-    settings: &["store.capacity=268435456"],
+    settings: &["store.capacity=268435456", "raft.snapshot_entries=3000"],
     ..SMALL
 };
 
