@@ -50,7 +50,7 @@ impl BlobStore for Zeros {
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
-        let range = range.within(digest)?;
+        let range = range.bytes_of(digest)?;
         let mut rest = (range.end - range.start) as usize;
         let zeros = self.0.clone();
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {

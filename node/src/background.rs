@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::{mpsc, watch};
 use weir_cluster::{
-    NodeId,
+    Digest, NodeId,
     blob::Lease,
-    peer::{Offered, Peers},
+    peer::Peers,
     placement::view::View,
     raft::Consensus,
     repair::{INTERVAL, Repair, RepairParts},
@@ -37,7 +37,7 @@ pub(crate) struct BackgroundParts {
 pub(crate) fn start(
     parts: BackgroundParts,
     replicated: &Replicated,
-) -> (Arc<Repair>, mpsc::Sender<Offered>) {
+) -> (Arc<Repair>, mpsc::Sender<Digest>) {
     let (offered, offers) = mpsc::channel(OFFERS_WAITING);
     let consensus = Arc::clone(&parts.consensus);
     // Taken once, here; a second call for the same gateway would receive nothing.

@@ -121,7 +121,7 @@ impl ByteRange {
 
     /// The part of a blob of `digest.size` bytes that this range covers, as
     /// `start..end`.
-    pub fn within(self, digest: Digest) -> Result<std::ops::Range<u64>, Error> {
+    pub fn bytes_of(self, digest: Digest) -> Result<std::ops::Range<u64>, Error> {
         if self.offset > digest.size {
             return Err(Error::OutOfRange {
                 digest,

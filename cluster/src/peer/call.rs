@@ -19,7 +19,7 @@ use super::{
         MAX_MESSAGE_BYTES,
         error::{error_of, item_error},
     },
-    deadline::{QUESTION_DEADLINE, within},
+    deadline::{QUESTION_DEADLINE, with_deadline},
     dial::{Channel, Dial},
     identity::{RemovalNotice, is_misdirected, stamp},
     link::{Connection, Link},
@@ -111,7 +111,7 @@ impl GrpcPeers {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let asked = self.call(to, Traffic::Questions, message, send);
-        within(QUESTION_DEADLINE, to, asked).await
+        with_deadline(QUESTION_DEADLINE, to, asked).await
     }
 
     /// Makes one call and returns when its answer begins; the caller sets the deadline.
@@ -172,11 +172,11 @@ impl GrpcPeers {
             message,
             |mut client, request| async move { client.get(request).await },
         );
-        let answers = within(deadline, to, opened).await?;
+        let answers = with_deadline(deadline, to, opened).await?;
         let chunks = stream::unfold(Some(answers), move |answers| async move {
             let mut answers = answers?;
             loop {
-                match within(deadline, to, next_of(to, &mut answers)).await {
+                match with_deadline(deadline, to, next_of(to, &mut answers)).await {
                     Ok(Some(answer)) if answer.data.is_empty() => {}
                     Ok(Some(answer)) => return Some((Ok(answer.data), Some(answers))),
                     Ok(None) => return None,
@@ -221,7 +221,7 @@ impl GrpcPeers {
             }
             Ok(blobs)
         };
-        let blobs = within(deadline, to, read).await?;
+        let blobs = with_deadline(deadline, to, read).await?;
         match blobs.len() == digests.len() {
             true => Ok(blobs),
             false => Err(miscounted(to, blobs.len(), digests.len())),

@@ -24,7 +24,7 @@ use super::{
         },
         report::report_of,
     },
-    deadline::{REPAIR_DEADLINE, within},
+    deadline::{REPAIR_DEADLINE, with_deadline},
     remote_store::RemoteStore,
 };
 use crate::{
@@ -171,7 +171,7 @@ impl Peers for GrpcPeers {
             }
             Ok(listing)
         };
-        let listing = within(REPAIR_DEADLINE, to, listed).await?;
+        let listing = with_deadline(REPAIR_DEADLINE, to, listed).await?;
         if listing.summaries.len() != slots.len() {
             return Err(miscounted(to, listing.summaries.len(), slots.len()));
         }
@@ -182,12 +182,10 @@ impl Peers for GrpcPeers {
         &self,
         to: NodeId,
         epoch: Epoch,
-        from: NodeId,
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error> {
         let message = OfferRequest {
             epoch: epoch.0,
-            from: from.0,
             held: pack_held(blobs),
         };
         let answer = self

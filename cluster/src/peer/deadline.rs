@@ -21,7 +21,7 @@ pub(crate) const STEP_DEADLINE: Duration = Duration::from_secs(30);
 pub(crate) const REPAIR_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Runs a call to a node; silence past the deadline is [`Error::Unreachable`].
-pub(crate) async fn within<T>(
+pub(crate) async fn with_deadline<T>(
     deadline: Duration,
     node: NodeId,
     call: impl Future<Output = Result<T, Error>>,

@@ -32,7 +32,6 @@ mod traffic;
 pub(crate) use codec::check_in::{check_in_answer, check_in_message};
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
-pub use repair_service::Offered;
 pub use report::{CertificateReport, RepairReport, Report, ScrubReport, Usage, VolumeState};
 pub use traffic::Traffic;
 
@@ -108,13 +107,12 @@ pub trait Peers: Send + Sync + 'static {
     /// asker holds the same. As [`Self::summaries`], answered only from `epoch` on.
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error>;
 
-    /// Offers an owner the blobs that `from`, which does not own them, holds; one
-    /// verdict for each. The owner fetches those that it wants.
+    /// Offers an owner blobs that this node holds; one verdict for each.
+    /// The owner fetches those that it wants.
     async fn offer(
         &self,
         to: NodeId,
         epoch: Epoch,
-        from: NodeId,
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error>;
 

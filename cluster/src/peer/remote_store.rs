@@ -16,7 +16,7 @@ use weir_proto::cluster::{
 use super::{
     call::{GrpcPeers, Traffic, cut_short, miscounted, next_of},
     codec::error::item_error,
-    deadline::{STEP_DEADLINE, within},
+    deadline::{STEP_DEADLINE, with_deadline},
     dial::Channel,
 };
 use crate::{
@@ -100,7 +100,7 @@ impl BlobStore for RemoteStore {
             let first = first.ok_or_else(|| cut_short(node))?;
             Ok((first, messages, answers))
         };
-        Ok(match within(STEP_DEADLINE, node, begun).await? {
+        Ok(match with_deadline(STEP_DEADLINE, node, begun).await? {
             (PutResponse { present: true, .. }, ..) => Put::Present,
             (_, messages, answers) => Put::Upload(Box::new(RemoteUpload {
                 node,
@@ -146,7 +146,10 @@ impl RemoteStore {
         );
 
         let mut answers = vec![false; digests.len()];
-        for index in within(STEP_DEADLINE, self.node, asked).await?.missing {
+        for index in with_deadline(STEP_DEADLINE, self.node, asked)
+            .await?
+            .missing
+        {
             let beyond = || miscounted(self.node, index as usize + 1, digests.len());
             *answers.get_mut(index as usize).ok_or_else(beyond)? = true;
         }
@@ -167,7 +170,7 @@ impl RemoteStore {
             message,
             |mut client, request| async move { client.put_batch(request).await },
         );
-        let items = within(STEP_DEADLINE, self.node, call).await?.items;
+        let items = with_deadline(STEP_DEADLINE, self.node, call).await?.items;
         if items.len() != digests.len() {
             return Err(miscounted(self.node, items.len(), digests.len()));
         }
@@ -217,7 +220,7 @@ impl Upload for RemoteUpload {
                 data,
                 ..PutRequest::default()
             };
-            within(STEP_DEADLINE, self.node, self.send(message)).await?;
+            with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;
         }
         Ok(())
     }
@@ -232,7 +235,7 @@ impl Upload for RemoteUpload {
             self.send(message).await?;
             next_of(node, &mut self.answers).await
         };
-        match within(STEP_DEADLINE, node, committed).await? {
+        match with_deadline(STEP_DEADLINE, node, committed).await? {
             Some(PutResponse { stored: true, .. }) => Ok(()),
             _ => Err(cut_short(node)),
         }

@@ -21,21 +21,14 @@ use super::{
     server::PeerService,
 };
 use crate::{
-    Error, NodeId,
-    blob::{Held, Listing, OfferVerdict},
+    Error,
+    blob::{Listing, OfferVerdict},
 };
 
 /// Blobs in one message of a list: 3 MiB.
 const PAGE_BLOBS: usize = 64 << 10;
 /// Slots that one request may list.
 const LIST_SLOTS: usize = 1_024;
-
-/// A blob that another node offers to this one, its owner.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Offered {
-    pub from: NodeId,
-    pub blob: Held,
-}
 
 impl PeerService {
     pub(super) async fn summarise(
@@ -85,10 +78,9 @@ impl PeerService {
     pub(super) async fn judge_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
         let blobs = unpack_held(request.held.as_ref())?;
         let verdicts = self.store(request.epoch).judge(&blobs).await?;
-        let from = NodeId(request.from);
         for (blob, verdict) in blobs.into_iter().zip(&verdicts) {
             if *verdict == OfferVerdict::Wants {
-                let _ = self.offered.try_send(Offered { from, blob });
+                let _ = self.offered.try_send(blob.digest);
             }
         }
         Ok(OfferResponse {

@@ -33,10 +33,10 @@ use super::{
         report::report_message,
     },
     identity,
-    repair_service::{Offered, pages_of},
+    repair_service::pages_of,
 };
 use crate::{
-    ClusterId, Epoch, Error, NodeId,
+    ClusterId, Digest, Epoch, Error, NodeId,
     blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, Verified, batch_outcome},
     membership::{CheckIn, Start},
     placement::view::View,
@@ -69,7 +69,7 @@ pub struct PeerParts {
     pub view: watch::Receiver<Arc<View>>,
     pub report: ReportSource,
     /// Queue to repair, for blobs that other nodes offer to this one.
-    pub offered: mpsc::Sender<Offered>,
+    pub offered: mpsc::Sender<Digest>,
     pub check_in: CheckInSource,
     pub scrub: ScrubTrigger,
     /// Counts the requests served here for clients of other nodes.

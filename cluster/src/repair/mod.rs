@@ -59,9 +59,9 @@ use tokio::{
 use progress::Progress;
 
 use crate::{
-    NodeId,
+    Digest, NodeId,
     blob::Inventory,
-    peer::{Foreground, Offered, Peers, RepairReport},
+    peer::{Foreground, Peers, RepairReport},
     placement::view::View,
     raft::Consensus,
     replication::Lacking,
@@ -81,7 +81,7 @@ pub struct RepairParts {
     pub consensus: Arc<dyn Consensus>,
     pub view: watch::Receiver<Arc<View>>,
     /// Blobs that other nodes offer to this one.
-    pub offers: mpsc::Receiver<Offered>,
+    pub offers: mpsc::Receiver<Digest>,
     /// Blobs that owners were seen to lack.
     pub lacking: mpsc::Receiver<Lacking>,
     /// Counts client requests, to which repair yields.

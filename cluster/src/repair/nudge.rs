@@ -108,7 +108,7 @@ impl Nudges {
         if blobs.is_empty() {
             return None;
         }
-        let offered = self.peers.offer(owner, view.epoch(), self.me, &blobs);
+        let offered = self.peers.offer(owner, view.epoch(), &blobs);
         let error = offered.await.err()?;
         tracing::debug!(%owner, %error, "nudge failed");
         Some(owner)

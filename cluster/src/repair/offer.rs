@@ -87,7 +87,7 @@ impl Worker {
         for (owner, places) in copies.offers(view) {
             for places in places.chunks(OFFER_BLOBS) {
                 let blobs: Vec<Held> = places.iter().map(|place| copies.blobs()[*place]).collect();
-                let offered = self.peers.offer(owner, view.epoch(), self.me, &blobs);
+                let offered = self.peers.offer(owner, view.epoch(), &blobs);
                 match offered.await {
                     Ok(verdicts) => copies.record(view, owner, places, &verdicts),
                     Err(error) => {

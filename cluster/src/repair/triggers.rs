@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use crate::{Epoch, NodeId, Slot, peer::Offered, placement::view::View};
+use crate::{Digest, Epoch, NodeId, Slot, placement::view::View};
 
 /// Time for which notes are gathered before a round.
 const GATHER: Duration = Duration::from_secs(1);
@@ -16,7 +16,7 @@ const GATHER: Duration = Duration::from_secs(1);
 /// Everything that can start a round.
 pub(super) struct Triggers {
     pub(super) view: watch::Receiver<Arc<View>>,
-    pub(super) offers: mpsc::Receiver<Offered>,
+    pub(super) offers: mpsc::Receiver<Digest>,
     /// Slots in which this node was seen to lack something.
     pub(super) lacking: mpsc::Receiver<Slot>,
     pub(super) woken: Arc<Notify>,
@@ -47,7 +47,7 @@ struct ViewKey {
 impl Triggers {
     pub(super) fn new(
         view: watch::Receiver<Arc<View>>,
-        offers: mpsc::Receiver<Offered>,
+        offers: mpsc::Receiver<Digest>,
         lacking: mpsc::Receiver<Slot>,
         woken: Arc<Notify>,
     ) -> Self {
@@ -89,9 +89,9 @@ impl Triggers {
                     }
                 }
                 offer = self.offers.recv(), if offers_open => match offer {
-                    Some(offer) => {
+                    Some(digest) => {
                         until = until.min(soon);
-                        wakeup.urgent.insert(offer.blob.digest.slot());
+                        wakeup.urgent.insert(digest.slot());
                     }
                     None => offers_open = false,
                 },

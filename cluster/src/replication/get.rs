@@ -40,7 +40,7 @@ pub(super) async fn get(
     if digest.is_empty_blob() || view.is_alone() {
         return shared.local.get(digest, range).await;
     }
-    let part = range.within(digest)?;
+    let part = range.bytes_of(digest)?;
     let mut reader = Reader::new(shared, view, digest, part);
     let first = reader.open().await?;
     let rest = futures::stream::unfold((reader, first), |(mut reader, ready)| async move {

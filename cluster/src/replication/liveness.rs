@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::Shared;
 use crate::{
     Error, NodeId,
-    peer::deadline::{QUESTION_DEADLINE, STEP_DEADLINE, within},
+    peer::deadline::{QUESTION_DEADLINE, STEP_DEADLINE, with_deadline},
     placement::NODE_LIMIT,
 };
 
@@ -107,7 +107,7 @@ impl Shared {
         call: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         if node == self.me {
-            return within(STEP_DEADLINE, node, call).await;
+            return with_deadline(STEP_DEADLINE, node, call).await;
         }
         let outcome = tokio::select! {
             biased;

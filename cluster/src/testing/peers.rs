@@ -16,9 +16,9 @@ use crate::{
         SlotQuery, Summaries, Upload, Verified, Version,
     },
     peer::{
-        EpochFenced, Offered, Peers, Report,
+        EpochFenced, Peers, Report,
         codec::inventory::{pack_each, pack_held, pack_slots, pack_summaries, unpack_summaries},
-        deadline::{QUESTION_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, within},
+        deadline::{QUESTION_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
     },
     placement::view::View,
     results::{self, ResultEvent, ResultPage},
@@ -106,7 +106,7 @@ struct State {
     faults: BTreeMap<NodeId, Faults>,
     calls: BTreeMap<(NodeId, Verb), u64>,
     repair_bytes: u64,
-    offers: BTreeMap<NodeId, mpsc::Sender<Offered>>,
+    offers: BTreeMap<NodeId, mpsc::Sender<Digest>>,
 }
 
 impl FaultyPeers {
@@ -146,7 +146,7 @@ impl FaultyPeers {
     }
 
     /// Sets the channel on which a node's repair learns what others hold for it.
-    pub fn set_offers(&self, node: NodeId, offers: mpsc::Sender<Offered>) {
+    pub fn set_offers(&self, node: NodeId, offers: mpsc::Sender<Digest>) {
         self.state.lock().offers.insert(node, offers);
     }
 
@@ -222,7 +222,7 @@ impl FaultyPeers {
             }
             self.alive(node)
         };
-        within(verb.deadline(), node, step).await
+        with_deadline(verb.deadline(), node, step).await
     }
 
     fn alive(&self, node: NodeId) -> Result<(), Error> {
@@ -395,7 +395,6 @@ impl Peers for FaultyPeers {
         &self,
         to: NodeId,
         epoch: Epoch,
-        from: NodeId,
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error> {
         let store = self.call(to, Verb::Offer, epoch).await?;
@@ -404,7 +403,7 @@ impl Peers for FaultyPeers {
         if let Some(offers) = self.state.lock().offers.get(&to) {
             let wanted = blobs.iter().zip(&verdicts);
             for (blob, _) in wanted.filter(|(_, verdict)| **verdict == OfferVerdict::Wants) {
-                let _ = offers.try_send(Offered { from, blob: *blob });
+                let _ = offers.try_send(blob.digest);
             }
         }
         self.answer(to, verdicts)

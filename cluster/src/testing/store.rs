@@ -176,7 +176,7 @@ impl BlobStore for MemoryStore {
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let bytes = self.bytes(digest)?;
-        let range = range.within(digest)?;
+        let range = range.bytes_of(digest)?;
         let mut rest = bytes.slice(range.start as usize..range.end as usize);
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(CHUNK_BYTES))))

@@ -53,7 +53,7 @@ impl BlobStore for LocalStore {
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
-        let range = range.within(digest)?;
+        let range = range.bytes_of(digest)?;
         let here = self.touch(&digest);
         if !here.is_present() {
             return Err(Error::NotFound(digest));

@@ -152,10 +152,9 @@ fn inventories_stay_as_they_are() {
     check(&listed, &[b"\x0a", packed, b"\x12\x01x"]);
     let offer = OfferRequest {
         epoch: 4,
-        from: 5,
         held: Some(held),
     };
-    check(&offer, &[b"\x08\x04\x10\x05\x1a", packed]);
+    check(&offer, &[b"\x08\x04\x1a", packed]);
     let verdicts = bytes("v");
     check(&OfferResponse { verdicts }, &[b"\x0a\x01v"]);
 }

@@ -109,11 +109,10 @@ impl Peers for CutPeers {
         &self,
         to: NodeId,
         epoch: Epoch,
-        from: NodeId,
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error> {
         self.step().await;
-        self.inner.offer(to, epoch, from, blobs).await
+        self.inner.offer(to, epoch, blobs).await
     }
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {

@@ -110,7 +110,7 @@ impl Inventory for LocalStore {
     }
 
     async fn read(&self, digest: Digest) -> Result<BlobStream, Error> {
-        self.stream(digest, ByteRange::ALL.within(digest)?).await
+        self.stream(digest, ByteRange::ALL.bytes_of(digest)?).await
     }
 
     async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
