@@ -228,8 +228,8 @@ async fn other_requests_are_told_what_there_is() {
     let methods = "GET, HEAD, PUT, DELETE, PROPFIND, MKCOL";
     for (method, path, status, allowed) in [
         (Method::POST, "/kv/a/b", 405, methods),
-        (Method::PUT, "/kv/a/b/", 405, "PROPFIND, MKCOL"),
-        (Method::DELETE, "/kv/a", 405, "PROPFIND, MKCOL"),
+        (Method::PUT, "/kv/a/b/", 405, "GET, HEAD, PROPFIND, MKCOL"),
+        (Method::DELETE, "/kv/a", 405, "GET, HEAD, PROPFIND, MKCOL"),
         (Method::GET, "/kv/a", 404, ""),
         (Method::GET, "/kv//b", 400, ""),
         (Method::GET, "/kv/..%2Fa/b", 400, ""),
