@@ -81,3 +81,4 @@ nav:
     - adr/0012-values-are-records-and-pieces.md
     - adr/0013-refs-in-a-sorted-table.md
     - adr/0014-placement-has-no-memory.md
+    - adr/0015-mimalloc-without-large-pages.md
