@@ -1,4 +1,5 @@
-//! Background tasks of a node: repair, and scrubbing as the cluster's settings say.
+//! Background tasks of a node: repair, scrubbing as the cluster's settings say, and requests for
+//! retention passes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +7,7 @@ use tokio::sync::{mpsc, watch};
 use weir_cluster::{
     Digest, NodeId,
     blob::Lease,
-    peer::Peers,
+    peer::{Peers, VolumeState},
     placement::view::View,
     raft::Consensus,
     repair::{INTERVAL, Repair, RepairParts},
@@ -14,7 +15,7 @@ use weir_cluster::{
     state::Command,
 };
 
-use crate::{access::Access, status::kept_text, store::LocalStore};
+use crate::{access::Access, clock::unix_now, status::kept_text, store::LocalStore};
 
 /// Most offered blobs whose slots wait for the next round of repair; later rounds find
 /// the others.
@@ -60,6 +61,10 @@ pub(crate) fn start(
         Arc::clone(&parts.store),
         Arc::clone(&repair),
     ));
+    tokio::spawn(request_passes_while_full(
+        Arc::clone(&parts.store),
+        Arc::clone(&consensus),
+    ));
     tokio::spawn(follow_settings(parts.me, parts.store, consensus));
     (repair, offered)
 }
@@ -72,6 +77,20 @@ async fn refetch_damaged(store: Arc<LocalStore>, repair: Arc<Repair>) {
     loop {
         damaged.notified().await;
         repair.wake();
+    }
+}
+
+/// Requests retention passes while the store refuses uploads. What a push has marked as kept
+/// stays for two passes, also if its ref is replaced at once: left to the daily ones, such blobs
+/// could keep a node full for two days.
+async fn request_passes_while_full(store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
+    loop {
+        tokio::time::sleep(RETRY).await;
+        let is_wanted = consensus.state().borrow().allows_early_pass(unix_now());
+        if is_wanted && store.report().volume == VolumeState::Refusing {
+            let outcome = consensus.propose(Command::RequestPass).await;
+            tracing::info!(?outcome, "the store is full: a retention pass is requested");
+        }
     }
 }
 
@@ -92,7 +111,7 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         if state.members.contains_key(&me) {
             let pass = state.retention.reached.get(&me);
             store.set_retention_pass(pass.copied().unwrap_or(0));
-            store.set_kept_text(kept_text(&state.retention.usage));
+            store.set_kept_text(kept_text(&state.retention));
         }
         store.set_scrub_interval(Duration::from_secs(settings.scrub_seconds.into()));
         store.set_lease(Lease::of(settings.lease_seconds));

@@ -1,7 +1,8 @@
 //! Retention in a full cluster, with real BuildStream 2.
 //!
 //! Protects: what a pin or a rule keeps is there whole, however much was built since; what
-//! nobody keeps is built again, and no build fails for it.
+//! nobody keeps is built again, and no build fails for it; what a kept ref no longer needs makes
+//! room in a full node.
 
 use std::{fs, time::Duration};
 
@@ -11,6 +12,7 @@ use tonic::Code;
 use weir_chaos_tests::{
     Trial,
     buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+    client::BlockingClient,
     fleet::{Fleet, Options},
     load::{connection::Connection, content::Digest},
     rng,
@@ -54,6 +56,40 @@ fn fill(url: &str, round: u64) -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn a_full_node_lets_go_of_earlier_pushes_of_a_kept_ref() {
+    Trial::run("replaced-refs", LIMIT, |trial| {
+        let options = Options {
+            nodes: 1,
+            settings: vec![
+                "store.segment_bytes=4194304".into(),
+                format!("store.capacity={}", CAPACITY / 2),
+            ],
+            cluster: vec!["lease=5s".into()],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        fleet.set_retention("[[rule]]\nname = 'all'\nkeep = '9d'\n")?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let blob = |number| Bytes::from(rng::bytes(number, BLOB));
+        let mut pushes = 0;
+        loop {
+            match client.upload(blob(pushes)) {
+                Ok(digest) => client.push("urn:nightly", digest)?,
+                Err(refusal) if refusal.code == Code::ResourceExhausted => break,
+                Err(refusal) => bail!(refusal),
+            }
+            pushes += 1;
+        }
+        trial.step(format!("full after {pushes} pushes"));
+        let room = || Ok(client.upload(blob(pushes)).ok());
+        until("room for an upload", 3 * STEP_LIMIT, room)?;
+        ensure!(client.read(client.fetch("urn:nightly")?)? == blob(pushes - 1));
+        Ok(())
+    });
 }
 
 #[test]

@@ -120,4 +120,15 @@ impl ClusterState {
         let is_due = changed != covered || now.abs_diff(usage.at) >= seconds;
         is_due && self.has_retention()
     }
+
+    /// `true` if a full node may request a retention pass at a Unix second: there are rules, no
+    /// pass is requested yet, and the last one is ten minutes old, or a lease if that is shorter.
+    #[must_use]
+    pub fn allows_early_pass(&self, now: u64) -> bool {
+        let retention = &self.retention;
+        let pause = u64::from(self.settings.lease_seconds).min(600);
+        !retention.rules.text.is_empty()
+            && retention.changed == retention.covered
+            && self.is_pass_due(now, pause)
+    }
 }

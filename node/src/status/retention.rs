@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
     retention::rules::NO_RULE,
-    state::retention::{Usage, UsageRow},
+    state::retention::{Retention, Usage, UsageRow},
 };
 
 use super::{NodeStatus, bytes_text, duration_text, table};
@@ -63,12 +63,15 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
 /// Rules that a message names.
 const NAMED: usize = 3;
 
-/// The rules that keep most, in a few words: `month 1.5 TiB, pins 20 GiB`. Empty if none keeps
-/// anything.
+/// The rules that keep most, in a few words: `month 1.5 TiB, pins 20 GiB`. Empty if nothing
+/// can be kept.
 #[must_use]
-pub fn kept_text(usage: &Usage) -> String {
-    let mut rows: Vec<_> = usage.rules.iter().collect();
+pub fn kept_text(retention: &Retention) -> String {
+    let mut rows: Vec<_> = retention.usage.rules.iter().collect();
     rows.retain(|row| row.name != NO_RULE);
+    if rows.is_empty() && !retention.rules.text.is_empty() {
+        return "pushes since the last retention pass".into();
+    }
     rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
     let rows = rows.iter().take(NAMED);
     let rows: Vec<_> = rows
