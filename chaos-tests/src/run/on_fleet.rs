@@ -178,6 +178,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         fleet,
         scenario,
         seed,
+        rounds: 0,
     };
     let watch = bounds::Watch::start(WATCH_EVERY, cluster.fleet.pids())?;
     let spec = RunSpec {
@@ -256,8 +257,10 @@ fn can_be_had(name: &str, fleet: &Fleet) -> bool {
 struct OwnFleet {
     fleet: Fleet,
     scenario: &'static Scenario,
-    /// Seed of the next round of faults.
+    /// Seed of the first round of faults.
     seed: u64,
+    /// Number of rounds that were begun.
+    rounds: u64,
 }
 
 impl ClusterUnderTest for OwnFleet {
@@ -314,8 +317,14 @@ impl ClusterUnderTest for OwnFleet {
 
     fn inject_faults(&mut self) -> Result<()> {
         let has = |name: &str| can_be_had(name, &self.fleet);
-        let script = self.scenario.script(self.seed, has)?;
-        self.seed = self.seed.wrapping_add(1);
+        let seed = self.seed.wrapping_add(self.rounds);
+        let script = self.scenario.script(seed, has)?;
+        // A round stands for a day, whose retention pass lets go of what was replaced.
+        if self.rounds > 0 && self.fleet.may_fill() {
+            let rules = format!("{SOME_KEPT}# round {}\n", self.rounds);
+            self.fleet.set_retention(&rules)?;
+        }
+        self.rounds += 1;
         let text = serde_json::to_string_pretty(&script)?;
         fs::write(self.fleet.trial().dir().join("script.json"), text)?;
         let limits = self.scenario.limits.times(busy());
