@@ -58,6 +58,7 @@ nav:
   - performance.md
   - scale.md
   - glossary.md
+  - release-notes.md
   - changelog.md
   - SECURITY.md
   - Sample files: deploy/index.md
