@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, id};
+use super::cluster::{Cluster, PATIENCE, id};
 use crate::{
     Error,
     state::{Command, MemberStatus},
@@ -133,7 +134,7 @@ impl Run {
             _ => {}
         }
         let pause = self.rng.random_range(0..15_000);
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        sleep(Duration::from_millis(pause)).await;
     }
 
     fn heal(&mut self) {
@@ -183,15 +184,21 @@ async fn run(seed: u64) {
         run.step().await;
     }
     run.heal();
-    // A node that joined while there was no room for an epoch.
+    // Nodes that joined while there was no room for an epoch. Nothing settles without one that
+    // replaces another: the current epoch names the node that is gone.
     let joining = run.cluster.members().into_iter();
     let joining = joining.filter(|(_, member)| member.status == MemberStatus::Joining);
     let nodes: Vec<_> = joining.map(|(id, _)| id).collect();
-    run.cluster.settle().await;
     if !nodes.is_empty() {
+        let handoffs = async {
+            while run.cluster.state().epochs.len() > 1 {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        timeout(PATIENCE, handoffs).await.expect("handoffs end");
         run.cluster.propose(Command::Activate { nodes }).await;
-        run.cluster.settle().await;
     }
+    run.cluster.settle().await;
 }
 
 #[tokio::test(start_paused = true)]

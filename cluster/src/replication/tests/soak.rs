@@ -108,17 +108,16 @@ async fn run(seed: u64) {
             let bytes = collect(read.unwrap()).await.unwrap();
             assert_eq!(Digest::of(&bytes), *digest, "seed {seed} gateway {id}");
         }
+        // As of before the question: a straggler may complete its copy while that is under way.
+        let holders: Vec<_> = acknowledged.iter().map(|it| network.holders(*it)).collect();
         let gateway = network.gateway(id);
         let missing = gateway
             .find_missing(&acknowledged, Lease::SHORT)
             .await
             .unwrap();
-        for digest in missing
-            .into_iter()
-            .map(|index| acknowledged[index as usize])
-        {
+        for index in missing {
+            let (digest, held) = (acknowledged[index as usize], &holders[index as usize]);
             let view = network.view();
-            let held = network.holders(digest);
             let mut quorum = Quorum::new(view.quorum_size(digest));
             for owner in view.owners(digest).filter(|owner| held.contains(owner)) {
                 quorum.ack(view.zone_number(owner));
