@@ -96,7 +96,7 @@ impl LoadContext {
             clock: options.clock,
             history: Recorder::default(),
             ledger: options.ledger,
-            meter: Meter::default(),
+            meter: options.meter,
             nodes: options.nodes,
             call_limit: options.call_limit,
             channels: Mutex::default(),

@@ -173,27 +173,6 @@ impl Report {
         let rows = self.0.iter().filter(|((_, node), _)| *node == ANY_NODE);
         Report(rows.map(|(at, row)| (*at, row.clone())).collect())
     }
-
-    /// Adds the counts of another report.
-    pub fn merge(&mut self, other: &Report) {
-        for (at, row) in &other.0 {
-            let Some(mine) = self.0.get_mut(at) else {
-                self.0.insert(*at, row.clone());
-                continue;
-            };
-            mine.answered += row.answered;
-            mine.shed += row.shed;
-            mine.longest_gap = mine.longest_gap.max(row.longest_gap);
-            for (code, count) in &row.failed {
-                *mine.failed.entry(*code).or_default() += count;
-            }
-            let buckets = mine.buckets.len().max(row.buckets.len());
-            mine.buckets.resize(buckets, 0);
-            for (mine, theirs) in mine.buckets.iter_mut().zip(&row.buckets) {
-                *mine += theirs;
-            }
-        }
-    }
 }
 
 impl fmt::Display for Report {

@@ -49,7 +49,7 @@ use tokio::{
 
 pub use self::{
     artifacts::Artifacts, blobs::Blobs, context::LoadContext, context::Nodes, ledger::Ledger,
-    presence::Presence, refs::Refs, results::Results, retrying_reads::RetryingReads,
+    meter::Meter, presence::Presence, refs::Refs, results::Results, retrying_reads::RetryingReads,
 };
 use crate::{
     history::{Clock, Operation},
@@ -75,10 +75,12 @@ pub struct Options {
     /// The clock of the run.
     pub clock: Clock,
     pub ledger: Ledger,
+    /// Counts the calls, by the same clock.
+    pub meter: Meter,
 }
 
 impl Options {
-    /// Eight clients, 100 rounds a second, a clock and a ledger of its own.
+    /// Eight clients, 100 rounds a second, and a clock, a ledger and a meter of its own.
     #[must_use]
     pub fn new(nodes: Nodes, seed: u64) -> Options {
         Options {
@@ -89,6 +91,7 @@ impl Options {
             call_limit: Duration::from_secs(20),
             clock: Clock::start(),
             ledger: Ledger::default(),
+            meter: Meter::default(),
         }
     }
 }
@@ -123,7 +126,6 @@ pub struct LoadResult {
     pub clock: Clock,
     pub history: Vec<Operation>,
     pub ledger: Ledger,
-    pub report: meter::Report,
     pub breaches: Vec<String>,
     /// Counts of the rarer steps, by name.
     pub counts: BTreeMap<&'static str, u64>,
@@ -210,7 +212,6 @@ impl Load {
             clock: self.context.clock,
             history: self.context.history.snapshot(),
             ledger: self.context.ledger.clone(),
-            report: self.context.meter.report(),
             breaches: self.context.breaches(),
             counts: self.context.counts(),
         })

@@ -68,6 +68,7 @@ pub(super) struct RunSpec<'a> {
 struct Judged {
     parts: Vec<WorkloadResult>,
     /// See [`WorkloadResults`].
+    calls: meter::Report,
     reads: Vec<Operation>,
     reading: Result<()>,
     clock: Clock,
@@ -154,6 +155,7 @@ pub(super) fn execute(
     cluster.note("work ends", json!({}));
     let WorkloadResults {
         parts,
+        calls,
         reads,
         reading,
         built,
@@ -171,6 +173,7 @@ pub(super) fn execute(
     }
     let judged = Judged {
         parts,
+        calls,
         reads,
         reading,
         clock,
@@ -248,6 +251,7 @@ fn judge_all(
 ) -> Result<Executed> {
     let Judged {
         parts,
+        calls,
         reads,
         reading,
         clock,
@@ -273,7 +277,7 @@ fn judge_all(
         reads,
         ..Executed::default()
     };
-    let mut calls = meter::Report::default();
+    cluster.note("calls", json!(calls.summary().to_string()));
     for WorkloadResult { kind, done } in parts {
         let name = kind.name();
         note(report, name, done.insist());
@@ -282,12 +286,11 @@ fn judge_all(
         let ended = read_back::ended(&mut entries, spec.lease, clock);
         let counts = json!({
             "load": name, "operations": done.history.len(), "acknowledged": entries.len(),
-            "counts": done.counts, "calls": done.report.summary().to_string(),
+            "counts": done.counts,
         });
         cluster.note("done", counts);
         report.acknowledged += entries.len() as u64;
         executed.promised.extend(ledger::blobs(&entries));
-        calls.merge(&done.report);
         let mut history = done.history;
         let answered = history.iter().filter(|op| op.outcome == Outcome::Ok);
         times.extend(answered.map(|op| (op.start, op.end)));

@@ -13,8 +13,8 @@ use crate::{
     gate::Gate,
     history::{Clock, Operation},
     load::{
-        Artifacts, Blobs, Ledger, Load, LoadResult, Nodes, Options, Presence, Refs, Results,
-        RetryingReads,
+        Artifacts, Blobs, Ledger, Load, LoadResult, Meter, Nodes, Options, Presence, Refs, Results,
+        RetryingReads, meter,
     },
     rng::Rng,
     scenario::Work,
@@ -81,6 +81,9 @@ pub(super) struct RunningWorkloads {
     /// Dropped in this order: the builds need the balancer.
     builds: Option<(Builds, Balancer)>,
     reading: Option<Load>,
+    /// One for all of `loads`. By a meter of its own, a workload that makes a call seldom would
+    /// see a long gap after each failure, while others are answered.
+    meter: Meter,
     pub(super) clock: Clock,
 }
 
@@ -90,6 +93,8 @@ pub(super) type Built = Result<(Project, builds::BuildResults)>;
 /// Results of all workloads.
 pub(super) struct WorkloadResults {
     pub(super) parts: Vec<WorkloadResult>,
+    /// The calls of all of `parts`.
+    pub(super) calls: meter::Report,
     /// Reads that were tried until they were answered.
     pub(super) reads: Vec<Operation>,
     /// Breaches that the reads with retries met.
@@ -117,7 +122,7 @@ impl RunningWorkloads {
         builders: Option<&Builders>,
     ) -> Result<RunningWorkloads> {
         let mut rng = Rng::new(seed);
-        let clock = Clock::start();
+        let (clock, meter) = (Clock::start(), Meter::default());
         let mut options = |kind: Kind, per_second| -> Result<Options> {
             Ok(Options {
                 nodes: nodes.clone(),
@@ -127,6 +132,7 @@ impl RunningWorkloads {
                 call_limit: CALL_LIMIT,
                 clock,
                 ledger: Ledger::in_file(&dir.join(format!("acknowledged-{}", kind.name())))?,
+                meter: meter.clone(),
             })
         };
         let mut loads = Vec::new();
@@ -181,6 +187,7 @@ impl RunningWorkloads {
                 call_limit: CALL_LIMIT,
                 clock,
                 ledger: Ledger::default(),
+                meter: Meter::default(),
             };
             Load::start(RetryingReads { promised }, options)
         };
@@ -189,6 +196,7 @@ impl RunningWorkloads {
             loads,
             builds,
             reading,
+            meter,
             clock,
         })
     }
@@ -231,6 +239,7 @@ impl RunningWorkloads {
         let insist = reading.as_ref().map_or(Ok(()), LoadResult::insist);
         Ok(WorkloadResults {
             parts,
+            calls: self.meter.report(),
             reads: reading.map_or_else(Vec::new, |done| done.history),
             reading: insist,
             built,
