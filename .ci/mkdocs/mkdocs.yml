@@ -83,3 +83,4 @@ nav:
     - adr/0013-refs-in-a-sorted-table.md
     - adr/0014-placement-has-no-memory.md
     - adr/0015-mimalloc-without-large-pages.md
+    - adr/0016-openraft-without-histograms.md

@@ -23,6 +23,8 @@ pub struct Sample {
     pub rss_bytes: u64,
     /// The most that it was since the process began.
     pub rss_peak_bytes: u64,
+    /// The part of `rss_bytes` that no file backs: heap and stacks, not the program's code.
+    pub anonymous_bytes: u64,
     pub files: u64,
     pub threads: u64,
 }
@@ -56,6 +58,7 @@ pub fn sample(pid: u32) -> Option<Sample> {
         // A process that has ended and is not reaped has no memory.
         rss_bytes: number("VmRSS:")? * 1024,
         rss_peak_bytes: number("VmHWM:")? * 1024,
+        anonymous_bytes: number("RssAnon:")? * 1024,
         files: fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
         threads: number("Threads:")?,
     })

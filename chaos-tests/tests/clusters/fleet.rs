@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
+    Trial,
     fleet::{Fleet, Options},
     rig::{self, Link},
     wait::until,
@@ -60,6 +61,25 @@ fn a_fleet_survives_kill_pause_cut_and_partition() {
         fleet.wait_all_serving()?;
         fleet.wait_members()?;
         fleet.stop(1)
+    });
+}
+
+/// Libraries have held tens of MiB for statistics that nobody reads (docs/adr/0016).
+#[test]
+fn an_idle_node_holds_little_memory() {
+    Trial::run("fleet-idle", LIMIT, |trial| {
+        let options = Options {
+            nodes: 1,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        fleet.wait_leader()?;
+        let usage = fleet.usage(0)?;
+        trial.step(format!("{usage:?}"));
+        // Each thread takes some, and there is one for each core.
+        let limit = (20 << 20) + usage.threads * (256 << 10);
+        ensure!(usage.anonymous_bytes < limit, "{usage:?}");
+        Ok(())
     });
 }
 
