@@ -23,7 +23,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=cluster");
     let files = protox::compile(FILES, ["vendor", "cluster"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    fs::write(out.join("descriptors.bin"), files.encode_to_vec())?;
+    // Without comments and their positions, which each node would hold in memory three times.
+    let mut bare = files.clone();
+    for file in &mut bare.file {
+        file.source_code_info = None;
+    }
+    fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
     tonic_prost_build::configure()
         .build_server(true)
         .build_client(true)

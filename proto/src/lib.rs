@@ -63,5 +63,5 @@ pub use build::bazel::{
 };
 pub use google::{bytestream, rpc};
 
-/// The encoded `FileDescriptorSet` of everything above, for server reflection.
+/// The encoded `FileDescriptorSet` of everything above, without comments, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
