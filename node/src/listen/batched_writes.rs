@@ -14,20 +14,26 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::wrong_protocol::HTTP2_PREFACE;
 
 /// Most bytes that wait for the next turn.
-const BATCH_BYTES: usize = 64 << 10;
+const BATCH_BYTES: usize = 128 << 10;
 
 /// Memory of a batch of short answers.
 const SHORT_BATCH_BYTES: usize = 16 << 10;
 
 /// Longest write that is copied into the batch: a frame of the length that most clients take. To
-/// copy four of them costs less than three more calls to the socket. A longer one goes out at once,
+/// copy seven of them costs less than as many calls to the socket. A longer one goes out at once,
 /// behind the batch and without being copied.
 const COPIED_BYTES: usize = 17 << 10;
+
+/// Bytes that are left out at the beginning of a long batch: half a page. The buffers of blobs and
+/// of TLS records begin near the start of one. A copy to a place that is a few bytes further on in
+/// its page takes several times as long on AMD's EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
+const SKEW_BYTES: usize = 2 << 10;
 
 /// A connection that gathers small writes.
 ///
@@ -38,7 +44,7 @@ pub(super) struct BatchedWrites<T> {
     /// `true` on HTTP/2; none before the first bytes have come.
     is_http2: Option<bool>,
     /// Without memory while nothing waits, as most connections are idle.
-    batch: Vec<u8>,
+    batch: BytesMut,
     /// `true` if the task was woken to write the batch.
     is_woken: bool,
 }
@@ -48,7 +54,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         Self {
             inner,
             is_http2: None,
-            batch: Vec::new(),
+            batch: BytesMut::new(),
             is_woken: false,
         }
     }
@@ -65,7 +71,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
             let inner = Pin::new(&mut self.inner);
             let written = ready!(inner.poll_write_vectored(context, &all))?;
             let of_batch = written.min(self.batch.len());
-            self.batch.drain(..of_batch);
+            self.batch.advance(of_batch);
             if written == 0 {
                 return Poll::Ready(match self.batch.is_empty() {
                     true => Ok(0),
@@ -73,7 +79,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
                 });
             }
             if self.batch.is_empty() {
-                self.batch = Vec::new();
+                self.batch = BytesMut::new();
                 self.is_woken = false;
                 if written > of_batch || pieces.iter().all(|piece| piece.is_empty()) {
                     return Poll::Ready(Ok(written - of_batch));
@@ -89,6 +95,18 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
         Pin::new(&mut self.inner).poll_flush(context)
     }
+}
+
+/// A batch with these bytes, and room for `more`.
+fn with_room(bytes: &[u8], more: usize) -> BytesMut {
+    if bytes.is_empty() && more <= SHORT_BATCH_BYTES / 4 {
+        return BytesMut::with_capacity(SHORT_BATCH_BYTES);
+    }
+    let mut batch = BytesMut::with_capacity(SKEW_BYTES + BATCH_BYTES);
+    batch.resize(SKEW_BYTES, 0);
+    batch.advance(SKEW_BYTES);
+    batch.extend_from_slice(bytes);
+    batch
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
@@ -132,12 +150,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         if is_long || self.is_http2 != Some(true) {
             return self.poll_write_through(context, pieces);
         }
-        if self.batch.capacity() == 0 {
-            self.batch
-                .reserve_exact(match length > SHORT_BATCH_BYTES / 4 {
-                    true => BATCH_BYTES,
-                    false => SHORT_BATCH_BYTES,
-                });
+        if self.batch.len() + length > self.batch.capacity() {
+            self.batch = with_room(&self.batch, length);
         }
         for piece in pieces {
             self.batch.extend_from_slice(piece);
