@@ -31,7 +31,7 @@ use crate::store::{core::Core, segments::queue};
 pub(crate) const WRITES_AT_ONCE: usize = 256;
 
 /// Bytes that are written before another sync begins beside the upload.
-const SYNC_BYTES: u64 = 8 << 20;
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// Bytes that may wait for the write under way before the caller has to. The more one write takes,
 /// the fewer switches of threads a blob costs.
