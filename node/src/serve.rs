@@ -111,11 +111,11 @@ pub(crate) fn raise_open_files() {
 impl Listeners {
     async fn bind(config: &Config, tls: Option<&Arc<Tls>>) -> anyhow::Result<Self> {
         let listen = &config.listen;
-        let peer = PortSettings::peer(listen.peer);
+        let window = config.api.upload_window_bytes;
+        let peer = PortSettings::peer(listen.peer).with_upload_window(window);
         let admin = PortSettings::admin(listen.admin).with_tls(&config.tls, tls);
         let bind = |port: PortSettings| Listener::bind(port.with_connections(listen.connections));
         let clients = iter::once(&listen.client).chain(&listen.client_extra);
-        let window = config.api.upload_window_bytes;
         let client =
             |address: &SocketAddr| PortSettings::client(*address).with_upload_window(window);
         let clients = clients.map(|address| bind(client(address).with_tls(&config.tls, tls)));

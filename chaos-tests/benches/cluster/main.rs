@@ -93,7 +93,7 @@ impl Topic {
                 "their CPU to one's",
                 "one node to the limit",
             ],
-            Self::Latency => &["one node", "with a window of 7 MiB", "three nodes", "casd"],
+            Self::Latency => &["one node", "with a window of 32 MiB", "three nodes", "casd"],
             Self::Tls => &["clients with TLS to without", "peers with TLS to without"],
         });
         for round in 0..ROUNDS {
@@ -152,7 +152,7 @@ fn throughput(trial: &Trial, round: usize, table: &mut Table) -> Result<()> {
 fn latency(trial: &Trial, table: &mut Table) -> Result<()> {
     let mut wide = nodes(1, "wide");
     wide.settings
-        .push(format!("api.upload_window_bytes={}", 7 * MIB));
+        .push(format!("api.upload_window_bytes={}", 32 * MIB));
     let servers = [
         Server::weir(trial, nodes(1, "one"))?,
         Server::weir(trial, wide)?,

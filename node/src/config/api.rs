@@ -28,8 +28,8 @@ pub struct ApiConfig {
     #[serde(deserialize_with = "size::read")]
     pub memory_bytes: u64,
     /// Bytes that the client of an upload may send ahead: the flow control window of a stream.
-    /// One upload carries as many in each round trip, so that with 2 MiB it reaches 80 MiB/s at
-    /// 25 ms. At most 7 MiB.
+    /// One upload carries at most as many in each round trip: 80 MiB/s with 2 MiB at 25 ms. Between
+    /// nodes the window is half as wide, but at least 1 MiB. At most 32 MiB.
     #[serde(deserialize_with = "size::read")]
     pub upload_window_bytes: u64,
     /// Longest wait of a call for its part of `memory_bytes`; then the answer is
@@ -118,12 +118,12 @@ impl ApiConfig {
             ),
             // From a few messages of 4 MiB on; permits are counted in 32 bits.
             ("api.memory_bytes", self.memory_bytes, 16 << 20, 4 << 30),
-            // From what HTTP/2 begins with; that of a connection has 31 bits.
+            // From what HTTP/2 begins with, to what leaves a connection 63 streams.
             (
                 "api.upload_window_bytes",
                 self.upload_window_bytes,
                 64 << 10,
-                7 << 20,
+                32 << 20,
             ),
             (
                 "api.overload_patience_seconds",

@@ -10,8 +10,8 @@ use crate::tls::{NodeTls, Tls, TlsConfig};
 /// proxy in front of a build farm some hundreds.
 const STREAMS: u32 = 256;
 
-/// Most bytes of such a window: that of a connection has 31 bits for all its streams.
-const STREAM_WINDOW_MAX: u64 = 7 << 20;
+/// Largest flow control window of HTTP/2 (RFC 9113, section 6.9.1).
+const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// Flow control window of one stream where no other is configured.
 const STREAM_WINDOW: u32 = 512 << 10;
@@ -21,12 +21,13 @@ pub(crate) const CONNECTIONS: usize = 8_192;
 
 /// HTTP/2 settings of the ports for clients and operators. The window of a connection is
 /// enough for all its streams: with less, calls that wait would hold back the bytes of
-/// the calls for which they wait.
-const fn outside(stream_window: u32) -> Http2Settings {
+/// the calls for which they wait. So from 8 MiB a stream on there are fewer streams.
+fn outside(stream_window: u32) -> Http2Settings {
+    let streams = STREAMS.min(WINDOW_MAX / stream_window);
     Http2Settings {
-        streams: STREAMS,
+        streams,
         stream_window,
-        connection_window: STREAMS * stream_window,
+        connection_window: streams * stream_window,
     }
 }
 
@@ -131,13 +132,19 @@ impl PortSettings {
         }
     }
 
-    /// With this flow control window for each upload.
+    /// With this flow control window for each upload of a client. Nodes get half of it, since a
+    /// node receives two copies from them for each upload that it passes on.
     #[must_use]
     pub fn with_upload_window(self, bytes: u64) -> Self {
-        Self {
-            http2: outside(bytes.min(STREAM_WINDOW_MAX) as u32),
-            ..self
-        }
+        let bytes = bytes.clamp(1, WINDOW_MAX.into()) as u32;
+        let http2 = match self.port {
+            Port::Client | Port::Admin => outside(bytes),
+            Port::Peer => Http2Settings {
+                stream_window: BETWEEN_NODES.stream_window.max(bytes / 2),
+                ..BETWEEN_NODES
+            },
+        };
+        Self { http2, ..self }
     }
 
     /// With this limit of open connections.
@@ -173,5 +180,25 @@ impl Port {
 impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_of_a_connection_holds_those_of_all_its_streams() {
+        let address = ([127, 0, 0, 1], 0).into();
+        for (mib, streams, peer_mib) in [(1, 256, 1), (2, 256, 1), (8, 255, 4), (32, 63, 16)] {
+            let client = PortSettings::client(address).with_upload_window(mib << 20);
+            assert_eq!(client.http2.streams, streams);
+            assert_eq!(u64::from(client.http2.stream_window), mib << 20);
+            let all = u64::from(streams) * (mib << 20);
+            assert!((all..=WINDOW_MAX.into()).contains(&client.http2.connection_window.into()));
+            let peer = PortSettings::peer(address).with_upload_window(mib << 20);
+            assert_eq!(peer.http2.stream_window, peer_mib << 20);
+            assert_eq!(peer.http2.streams, BETWEEN_NODES.streams);
+        }
     }
 }
