@@ -8,6 +8,9 @@ use tonic::transport::Server;
 /// Go and C++ send 16 KiB whatever we allow.
 pub(super) const FRAME_BYTES: u32 = 1 << 20;
 
+/// Largest flow control window of HTTP/2, in bytes (RFC 9113, section 6.9.1).
+pub const WINDOW_MAX: u32 = (1 << 31) - 1;
+
 /// Interval of HTTP/2 pings on idle connections, to close those whose other end
 /// vanished.
 const KEEPALIVE: Duration = Duration::from_secs(20);
@@ -34,7 +37,7 @@ pub const BETWEEN_NODES: Http2Settings = Http2Settings {
     stream_window: 1 << 20,
     // No limit, or one call that nobody reads would stop the others. Hyper's adaptive
     // window makes both the same.
-    connection_window: (1 << 31) - 1,
+    connection_window: WINDOW_MAX,
 };
 
 impl Http2Settings {

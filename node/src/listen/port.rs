@@ -2,16 +2,13 @@
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use weir_cluster::peer::http2::{BETWEEN_NODES, Http2Settings};
+use weir_cluster::peer::http2::{BETWEEN_NODES, Http2Settings, WINDOW_MAX};
 
 use crate::tls::{NodeTls, Tls, TlsConfig};
 
 /// Limit of open streams on a connection. BuildStream opens tens, a
 /// proxy in front of a build farm some hundreds.
 const STREAMS: u32 = 256;
-
-/// Largest flow control window of HTTP/2 (RFC 9113, section 6.9.1).
-const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// Flow control window of one stream where no other is configured.
 const STREAM_WINDOW: u32 = 512 << 10;
