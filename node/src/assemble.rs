@@ -193,7 +193,7 @@ impl Node {
 
         metrics.lookups = client.lookups;
         let unkept = client.unkept;
-        let readiness = Readiness::new(view.clone());
+        let readiness = Readiness::new(view.clone(), Arc::clone(&consensus) as _);
         tokio::spawn(client.health.clone().follow(Arc::clone(&readiness)));
         let comparing = Arc::clone(&repair);
         let reporting = Arc::clone(&store);

@@ -11,19 +11,21 @@ use std::sync::{
 };
 
 use tokio::sync::watch;
-use weir_cluster::placement::view::View;
+use weir_cluster::{placement::view::View, raft::Consensus};
 
 /// The state behind `/readyz` and the gRPC health service.
 pub struct Readiness {
     view: watch::Receiver<Arc<View>>,
+    consensus: Arc<dyn Consensus>,
     stopping: AtomicBool,
 }
 
 impl Readiness {
     #[must_use]
-    pub fn new(view: watch::Receiver<Arc<View>>) -> Arc<Self> {
+    pub fn new(view: watch::Receiver<Arc<View>>, consensus: Arc<dyn Consensus>) -> Arc<Self> {
         Arc::new(Self {
             view,
+            consensus,
             stopping: AtomicBool::new(false),
         })
     }
@@ -36,6 +38,14 @@ impl Readiness {
         }
         let begun = self.view.borrow().current().is_some();
         (!begun).then_some("this node does not know yet which nodes have the blobs")
+    }
+
+    /// The reason why this node is not ready or has no quorum; none if it has both.
+    #[must_use]
+    pub fn why_no_quorum(&self) -> Option<&'static str> {
+        let leaderless = || self.consensus.roles().leader.is_none();
+        self.why_not()
+            .or_else(|| leaderless().then_some("this node is not in contact with a quorum"))
     }
 
     /// Reports not ready from now on.

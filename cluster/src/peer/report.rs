@@ -15,6 +15,8 @@ pub struct Report {
     /// Reason why the volume refuses uploads or is out of use; empty if it does
     /// neither.
     pub why: String,
+    /// Age of the oldest write or sync that has not returned; 0 if there is none.
+    pub oldest_write_ms: u64,
     pub usage: Usage,
     /// Bytes missing from the disk space that is reserved for Raft, so that it can
     /// go on when the disk is full.
@@ -24,6 +26,13 @@ pub struct Report {
     pub unkept_pushes: u64,
     /// Refs that this node withdrew since the start because their blobs were gone.
     pub withdrawn_refs: u64,
+    /// Reason why it takes no part in Raft: it neither votes nor takes pushes of refs.
+    /// Empty if it does.
+    pub raft_trouble: String,
+    /// Times since the start that its applied state was set aside and loaded from the leader.
+    pub state_reloads: u64,
+    /// Log lines that were dropped since the start, because standard error was blocked.
+    pub dropped_log_lines: u64,
     /// Time since the process started.
     pub up_seconds: u64,
     /// Its wall clock.
@@ -59,6 +68,8 @@ pub enum VolumeState {
     Refusing,
     /// It failed a write, or has gone, and is out of use.
     Fenced,
+    /// A write has not returned for a long time. It takes no blobs until that one does.
+    Stalled,
     /// A state that this version does not know.
     #[serde(other)]
     Unknown,
@@ -100,6 +111,7 @@ impl VolumeState {
             Self::Ok => "ok",
             Self::Refusing => "refusing",
             Self::Fenced => "fenced",
+            Self::Stalled => "stalled",
             Self::Unknown => "unknown",
         }
     }

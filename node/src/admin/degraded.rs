@@ -219,6 +219,15 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
             let until = "leases end, or it gets more room";
             Some(Degraded::new(key, "P1", what, until))
         }
+        VolumeState::Stalled => {
+            let what = format!("the volume of {name} is stalled: {why}");
+            Some(Degraded::new(
+                key,
+                "P1, P2",
+                what,
+                "its disk responds again",
+            ))
+        }
         VolumeState::Fenced => {
             let lost = copies_lost(reports, id);
             let what = format!("the volume of {name} is not in use: {why}{lost}");

@@ -135,8 +135,8 @@ impl Admin {
     }
 
     /// Routes of the gRPC service and, over HTTP, of `/healthz` (the process
-    /// lives), `/readyz` (it can answer reads), the dashboard, `/status`, and
-    /// `/metrics` for Prometheus.
+    /// lives), `/readyz` (it can answer reads), `/readyz/quorum` (and has a quorum),
+    /// the dashboard, `/status`, and `/metrics` for Prometheus.
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = Router::new()
@@ -146,6 +146,7 @@ impl Admin {
             .merge(dashboard::routes())
             .route("/healthz", get(|| async { "ok\n" }))
             .route("/readyz", get(ready))
+            .route("/readyz/quorum", get(ready_with_quorum))
             .with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
@@ -239,7 +240,15 @@ async fn check_pull(request: Request, next: Next) -> AxumResponse {
 }
 
 async fn ready(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    match admin.parts.readiness.why_not() {
+    probe_response(admin.parts.readiness.why_not())
+}
+
+async fn ready_with_quorum(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
+    probe_response(admin.parts.readiness.why_no_quorum())
+}
+
+fn probe_response(failure: Option<&str>) -> (StatusCode, String) {
+    match failure {
         None => (StatusCode::OK, "ok\n".into()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }

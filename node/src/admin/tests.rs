@@ -89,7 +89,7 @@ impl Cluster {
             removal_log: RemovalLog::open(std::env::temp_dir().join("no weir")).0,
             me: NodeId(1),
             cluster: ClusterId(1),
-            readiness: Readiness::new(view.clone()),
+            readiness: Readiness::new(view.clone(), consensus.clone()),
             view,
             consensus: Arc::clone(&consensus) as _,
             peers: Arc::new(peers.clone()),

@@ -15,6 +15,7 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
     let state = match report.volume {
         VolumeState::Ok => volume::State::Ok,
         VolumeState::Refusing => volume::State::Refusing,
+        VolumeState::Stalled => volume::State::Stalled,
         VolumeState::Fenced | VolumeState::Unknown => volume::State::Fenced,
     };
     ReportResponse {
@@ -24,6 +25,7 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         volume: Some(report_response::Volume {
             state: state.into(),
             why: report.why,
+            oldest_write_ms: report.oldest_write_ms,
             used_bytes: usage.used_bytes,
             high_water_bytes: usage.high_water_bytes,
             written_bytes_hour: usage.written_bytes_hour,
@@ -37,6 +39,9 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         }),
         unkept_pushes: report.unkept_pushes,
         withdrawn_refs: report.withdrawn_refs,
+        raft_trouble: report.raft_trouble,
+        state_reloads: report.state_reloads,
+        dropped_log_lines: report.dropped_log_lines,
         up_seconds: report.up_seconds,
         unix_seconds: report.unix_seconds,
         version: report.version,
@@ -91,9 +96,11 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
             Ok(volume::State::Ok) => VolumeState::Ok,
             Ok(volume::State::Refusing) => VolumeState::Refusing,
             Ok(volume::State::Fenced) => VolumeState::Fenced,
+            Ok(volume::State::Stalled) => VolumeState::Stalled,
             Err(_) => VolumeState::Unknown,
         },
         why: volume.why,
+        oldest_write_ms: volume.oldest_write_ms,
         usage: Usage {
             used_bytes: volume.used_bytes,
             high_water_bytes: volume.high_water_bytes,
@@ -108,6 +115,9 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         raft_lacking_bytes: volume.raft_lacking_bytes,
         unkept_pushes: message.unkept_pushes,
         withdrawn_refs: message.withdrawn_refs,
+        raft_trouble: message.raft_trouble,
+        state_reloads: message.state_reloads,
+        dropped_log_lines: message.dropped_log_lines,
         up_seconds: message.up_seconds,
         unix_seconds: message.unix_seconds,
         version: message.version,

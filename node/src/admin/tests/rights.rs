@@ -58,6 +58,7 @@ const NEEDED: [(&str, &str); 32] = [
     ("/metrics", "pull"),
     ("/healthz", "nothing"),
     ("/readyz", "nothing"),
+    ("/readyz/quorum", "nothing"),
 ];
 
 /// An empty message to a method, or a question for a page.

@@ -1,0 +1,1 @@
+//! Builds against a cluster without a quorum, or without room.

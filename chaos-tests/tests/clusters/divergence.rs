@@ -1,0 +1,1 @@
+//! Restored, cloned and partly deleted data directories.

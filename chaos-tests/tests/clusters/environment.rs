@@ -1,0 +1,1 @@
+//! Faults of a node's environment: logs, file limits, disks and clocks.

@@ -1,0 +1,1 @@
+//! What `weir status` says, compared with what nodes hold and can do.
