@@ -32,7 +32,7 @@ use weir_cluster::{
         server::{PeerParts, PeerService, ReportSource, ScrubTrigger},
     },
     placement::view,
-    raft::{Consensus, DeferredConsensus, RaftConsensus, Setup, StartError},
+    raft::{Consensus, DeferredConsensus, Setup, Standing},
     replication::Replicated,
     retention::{self, Keeper, Retention, RetentionParts},
     state::{ClusterVersion, Member},
@@ -44,7 +44,7 @@ use crate::{
     background::{self, BackgroundParts},
     clock::unix_now,
     config::Config,
-    data_dir::{Boots, DataDir, HISTORY, Identity, REMOVED},
+    data_dir::{DataDir, HISTORY, Identity, REMOVED, STATE},
     grpc::Health,
     http::Usage,
     joining::JoiningService,
@@ -62,6 +62,8 @@ mod refusals;
 mod taking_part;
 
 pub use client_port::{ClientPort, ClientPortParts};
+use raft_files::RaftFiles;
+pub use taking_part::Starting;
 
 /// A running node, without its sockets.
 pub struct Node {
@@ -75,12 +77,6 @@ pub struct Node {
     metrics: Metrics,
     access: AccessSource,
     peer_tls: Arc<NodeTls>,
-}
-
-/// The part of a node's start that goes on in the background.
-pub struct Starting {
-    boots: Boots,
-    raft: JoinHandle<Result<Arc<RaftConsensus>, StartError>>,
 }
 
 /// The services of each listener.
@@ -103,10 +99,8 @@ impl Node {
         let member = taking_part::member(config);
 
         // First, since it frees space on a full disk.
-        let raft_dir = data.subfolder("raft")?;
-        let (raft, state_cache, log) = raft_files::open(&raft_dir, &identity.name).await?;
-        tokio::spawn(raft_files::refill_reserve(raft.clone()));
-        let boots = data.begin_boot()?;
+        let (raft_files, state_cache, log) = RaftFiles::open(data).await?;
+        let boots = taking_part::begin_boot(data, &log)?;
 
         let blobs = Arc::new(RealDisk::new(&data.subfolder("blobs")?));
         let store_config = config.store.clone();
@@ -127,16 +121,15 @@ impl Node {
             cluster,
             me,
             config: config.raft.clone(),
-            disk: Arc::new(raft.clone()),
-            state_dir: data.subfolder("state")?,
+            standing: Standing::new(boots.catch_up()),
+            clock: Arc::new(unix_now),
+            disk: raft_files.disk(),
+            state_dir: data.subfolder(STATE)?,
             dial: dial.clone(),
             removal_notice: removal_notice.clone(),
             state_cache,
         };
-        let starting = Starting {
-            boots,
-            raft: tokio::spawn(RaftConsensus::start(setup, log)),
-        };
+        let starting = Starting::new(boots, Arc::clone(&raft_files), setup, log);
 
         let view = view::watch(me, consensus.state());
         let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal_notice);
@@ -198,12 +191,15 @@ impl Node {
         let comparing = Arc::clone(&repair);
         let reporting = Arc::clone(&store);
         let counted = metrics.clone();
+        let troubled = Arc::clone(&consensus);
         let started = Instant::now();
         let report: ReportSource = Arc::new(move || {
             let mut report = reporting.report();
             report.traffic = counted.traffic();
             report.repair = repair.report();
-            report.raft_lacking_bytes = raft.lacking();
+            report.raft_lacking_bytes = raft_files.disk().lacking();
+            report.state_reloads = raft_files.replaced();
+            report.raft_trouble = troubled.trouble().unwrap_or_default();
             report.unkept_pushes = unkept.load(Relaxed);
             report.withdrawn_refs = retention.withdrawn();
             report.newest_version = ClusterVersion::NEWEST;
@@ -291,7 +287,7 @@ impl Node {
     pub fn take_part(&self, starting: Starting) -> JoinHandle<anyhow::Error> {
         let early = Arc::clone(&self.consensus);
         let (identity, member) = (self.identity.clone(), self.member.clone());
-        tokio::spawn(taking_part::run(starting, early, identity, member))
+        tokio::spawn(starting.run(early, identity, member))
     }
 
     /// The counters of requests and connections, for the listeners.

@@ -102,8 +102,8 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
     loop {
         let state = states.borrow_and_update().clone();
         let settings = &state.settings;
-        if access != Some(state.access.revision) {
-            access = Some(state.access.revision);
+        if access.as_ref() != Some(&state.access) {
+            access = Some(state.access.clone());
             // One that this version cannot read is reported where it decides.
             let rules = Access::parse(&state.access.text).unwrap_or_default();
             store.set_shares(rules.shares());

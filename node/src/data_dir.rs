@@ -12,7 +12,7 @@
 //!   blobs/      segments, files, index
 //!   removed/    which refs were removed, and why; may be deleted
 //!   history/    traffic for the dashboard; may be deleted
-//!   left/       what the node knew of clusters that were lost; may be deleted
+//!   left/       state of clusters that were lost, or that differed from the leader's; may be deleted
 //! ```
 //!
 //! Invariants: a directory belongs to one node of one cluster for ever; an
@@ -20,6 +20,7 @@
 //! not touched.
 
 mod boots;
+mod diverged;
 
 use std::{
     fs, io,
@@ -37,6 +38,7 @@ use weir_cluster::{
 };
 
 pub use boots::Boots;
+pub use diverged::set_aside;
 
 use crate::tls::ClusterCa;
 
@@ -52,6 +54,9 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Folder of the blob store.
 pub(crate) const BLOBS: &str = "blobs";
+/// Directories of Raft's journal and snapshots, and of the applied state.
+pub(crate) const RAFT: &str = "raft";
+pub(crate) const STATE: &str = "state";
 /// Folder of the log of removed refs.
 pub const REMOVED: &str = "removed";
 /// Folder of the traffic history.
@@ -235,15 +240,7 @@ impl DataDir {
         fs::create_dir_all(&aside).map_err(|source| failed(&aside, source))?;
         // The identity last: until then this can be done again.
         let boots = boots::BOOTS_FILE;
-        for name in [
-            "raft",
-            "state",
-            REMOVED,
-            HISTORY,
-            boots,
-            CA_FILE,
-            IDENTITY_FILE,
-        ] {
+        for name in [RAFT, STATE, REMOVED, HISTORY, boots, CA_FILE, IDENTITY_FILE] {
             let file = path.join(name);
             match fs::rename(&file, aside.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -283,6 +280,11 @@ impl DataDir {
     }
 
     #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -296,15 +298,19 @@ impl DataDir {
     /// Path of a subfolder, created if it is missing, and durable before anything
     /// is written into it.
     pub fn subfolder(&self, name: &str) -> Result<PathBuf, DataDirError> {
-        let path = self.path.join(name);
-        let created = match fs::create_dir(&path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            Err(error) => Err(error),
-            Ok(()) => RealDisk::new(&self.path).sync_dir(Path::new("")),
-        };
-        created.map_err(|source| failed(&path, source))?;
-        Ok(path)
+        create_subfolder(&self.path, name)
     }
+}
+
+fn create_subfolder(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
+    let path = parent.join(name);
+    let created = match fs::create_dir(&path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error),
+        Ok(()) => RealDisk::new(parent).sync_dir(Path::new("")),
+    };
+    created.map_err(|source| failed(&path, source))?;
+    Ok(path)
 }
 
 fn lock(path: &Path) -> Result<fs::File, DataDirError> {

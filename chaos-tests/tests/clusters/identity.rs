@@ -49,7 +49,7 @@ fn confirm(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> 
     Ok(())
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -62,7 +62,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn says(text: &str, what: &str) -> Result<()> {
+pub(crate) fn says(text: &str, what: &str) -> Result<()> {
     ensure!(text.contains(what), "{what:?} is not in: {text}");
     Ok(())
 }

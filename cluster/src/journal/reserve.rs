@@ -38,7 +38,7 @@ const STEP_BYTES: u64 = 8 << 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The file, at the root of the disk.
-const FILE: &str = "reserve";
+pub const FILE: &str = "reserve";
 
 /// A disk with reserved space.
 #[derive(Clone)]

@@ -9,7 +9,7 @@
 //!   a network that split, or this node's own fault: neither is removed. Those
 //!   that fell silent far apart died each by itself;
 //! - never with the last copies: in each epoch alive another owner of every slot
-//!   answers;
+//!   answers, with a volume that works;
 //! - never so many that fewer than a write quorum of owners that answer remain;
 //! - a member that joins and owns nothing is left alone: nobody waits for it.
 //!
@@ -63,9 +63,10 @@ impl Silence {
     }
 }
 
-/// Chooses the member to remove now, if any. Walks all slots of all epochs alive.
+/// Chooses the member to remove now, if any. The copies on `unusable` members, which answer but
+/// have no working volume, do not count. Walks all slots of all epochs alive.
 #[must_use]
-pub fn to_remove(view: &View, silence: &Silence) -> Option<NodeId> {
+pub fn to_remove(view: &View, silence: &Silence, unusable: &BTreeSet<NodeId>) -> Option<NodeId> {
     let state = view.state();
     let limit = state.settings.auto_remove_after()?;
     let silent: BTreeMap<_, _> = silence
@@ -74,9 +75,10 @@ pub fn to_remove(view: &View, silence: &Silence) -> Option<NodeId> {
         .filter_map(|(id, since)| Some((*id, (*since, view.member(*id)?))))
         .filter(|(id, _)| view.may_hold(*id))
         .collect();
+    let is_out = |id: &NodeId| silent.contains_key(id) || unusable.contains(id);
     let members = state.members.iter();
     let left = members
-        .filter(|(id, member)| member.status == MemberStatus::Active && !silent.contains_key(id))
+        .filter(|(id, member)| member.status == MemberStatus::Active && !is_out(id))
         .count();
     if left < state.settings.write_quorum.max(1) as usize {
         return None;
@@ -94,7 +96,7 @@ pub fn to_remove(view: &View, silence: &Silence) -> Option<NodeId> {
     dead.sort_unstable_by(|a, b| b.cmp(a));
     let placed = view.placements().iter().flat_map(|p| p.nodes());
     let gone: BTreeSet<_> = placed
-        .filter(|id| silent.contains_key(id) || view.member(*id).is_none())
+        .filter(|id| is_out(id) || view.member(*id).is_none())
         .collect();
     let dead = dead.into_iter().map(|(_, id)| id);
     let mut removable = dead.filter(|id| last_copies(view.placements(), *id, &gone) == 0);
@@ -131,7 +133,7 @@ mod tests {
 
     fn removed(state: &ClusterState, since: &[(u64, u32)]) -> Option<u64> {
         let view = View::from_state(node(1), &Arc::new(state.clone()), None);
-        to_remove(&view, &silent(since)).map(|id| id.0)
+        to_remove(&view, &silent(since), &BTreeSet::new()).map(|id| id.0)
     }
 
     #[test]
@@ -181,6 +183,15 @@ mod tests {
         assert_eq!(removed(&moving, &[(3, AFTER)]), None);
         moving.epochs.remove(0);
         assert_eq!(removed(&moving, &[(3, AFTER)]), Some(3));
+    }
+
+    #[test]
+    fn copies_on_a_volume_that_is_out_of_use_do_not_count() {
+        let pairs = state(&["a", "b", "c", "d", "e"], 2);
+        let view = View::from_state(node(1), &Arc::new(pairs), None);
+        let removed = |unusable| to_remove(&view, &silent(&[(2, AFTER)]), &unusable);
+        assert_eq!(removed(BTreeSet::new()), Some(node(2)));
+        assert_eq!(removed(BTreeSet::from([node(3)])), None);
     }
 
     #[test]

@@ -29,7 +29,10 @@ mod tests;
 pub mod trace_context;
 mod traffic;
 
-pub(crate) use codec::check_in::{check_in_answer, check_in_message};
+pub(crate) use codec::{
+    check_in::{check_in_answer, check_in_message},
+    report::report_of,
+};
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
 pub use report::{CertificateReport, RepairReport, Report, ScrubReport, Usage, VolumeState};

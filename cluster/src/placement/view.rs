@@ -17,7 +17,7 @@ use crate::{
     ClusterId, Digest, Epoch, NodeId,
     blob::Lease,
     placement::quorum_size::QuorumSize,
-    state::{ClusterState, Member, MemberStatus},
+    state::{ClusterState, EpochPlan, Member, MemberStatus},
 };
 
 /// Members and placements, as one node knows them. Cheap to clone as `Arc<View>`.
@@ -49,15 +49,21 @@ impl View {
     /// Builds the view of node `me`. Takes over the placements that `previous` has.
     #[must_use]
     pub fn from_state(me: NodeId, state: &Arc<ClusterState>, previous: Option<&Self>) -> Self {
-        let known = |epoch: Epoch| {
-            let known = previous?.placements.iter();
+        // Not by the epoch alone: a state that is reloaded from the leader may have another plan in it.
+        let known = |plan: &EpochPlan| {
+            let previous = previous?;
+            let is_same = |old: &EpochPlan| {
+                (old.epoch, old.replicas, &old.nodes) == (plan.epoch, plan.replicas, &plan.nodes)
+            };
+            let epoch = previous.state.epochs.iter().find(|old| is_same(old))?.epoch;
+            let known = previous.placements.iter();
             known.clone().find(|known| known.epoch() == epoch).cloned()
         };
         let placements = state
             .epochs
             .iter()
             .rev()
-            .map(|plan| known(plan.epoch).unwrap_or_else(|| Arc::new(Placement::compute(plan))))
+            .map(|plan| known(plan).unwrap_or_else(|| Arc::new(Placement::compute(plan))))
             .collect();
         Self {
             me,

@@ -84,6 +84,8 @@ impl RaftConfig {
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.entries_between(me)),
             // Left to `super::log::compaction`.
             max_in_snapshot_log_to_keep: u64::MAX,
+            // Until the gate opens. A founder that catches up passes the time when it voted alone.
+            enable_elect: false,
             // A node that comes back must not unseat a leader that others follow.
             enable_pre_vote: Some(true),
             // A leader without a majority would keep nodes that its heartbeats

@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot, watch},
+    sync::{RwLock, Semaphore, mpsc, oneshot, watch},
     time::{Instant, timeout, timeout_at},
 };
 use tracing::{Instrument, Span};
@@ -25,15 +25,17 @@ use crate::{
     peer::identity::RemovalNotice,
     raft::{
         Consensus, Raft, Roles,
+        clock::Clocks,
         membership::{
-            check_in::{Gate, UnknownVoter},
+            contact::Contact,
+            gate::{Gate, Stage, UnknownVoter},
             leader_liveness::LeaderLiveness,
         },
         proposals::{Pending, in_flight::InFlight, relay},
         startup::Threads,
         state_machine::StateMachine,
         transport::{Network, Service, into_server},
-        types::{Proposal, TypeConfig},
+        types::{LogId, Proposal, TypeConfig},
     },
     state::{ClusterState, Command, Ref, RefKey, RequestId, Response},
     words::error::Shortfall,
@@ -61,6 +63,8 @@ pub struct RaftConsensus {
     pub(crate) machine: StateMachine,
     pub(crate) network: Network,
     pub(crate) gate: Gate,
+    pub(crate) contact: Contact,
+    pub(crate) clocks: Clocks,
     pub(crate) unknown_voter: UnknownVoter,
     pub(crate) removal_notice: RemovalNotice,
     /// Shortest election timeout: no other node is elected sooner after this leader was
@@ -73,6 +77,7 @@ pub struct RaftConsensus {
     pub(super) barriers: mpsc::Sender<Waiter<()>>,
     /// Permits for snapshots that are being received.
     pub(super) receiving: Arc<Semaphore>,
+    pub(super) appending: Arc<RwLock<()>>,
     pub(super) in_flight: InFlight,
     /// Taken when Raft stops. A blocking mutex: held for one `take`.
     pub(super) threads: Mutex<Option<Threads>>,
@@ -113,6 +118,10 @@ impl RaftConsensus {
             gate: self.gate.clone(),
             unknown_voter: self.unknown_voter.clone(),
             liveness: self.liveness.clone(),
+            liveness_limit: self.liveness_limit,
+            contact: self.contact.clone(),
+            clocks: self.clocks.clone(),
+            appending: Arc::clone(&self.appending),
             in_flight: self.in_flight.clone(),
             receiving: Arc::clone(&self.receiving),
         }
@@ -127,6 +136,37 @@ impl RaftConsensus {
             tracing::warn!(%error, "applied state was not closed; it may have to be rebuilt");
         }
         drop(self.threads().take());
+    }
+
+    /// Stops Raft, and waits until none of its threads writes a file any more.
+    pub async fn shutdown_and_join(&self) {
+        let threads = self.threads().take();
+        self.shutdown().await;
+        if let Some(threads) = threads {
+            // An error only when the runtime shuts down.
+            let _ = blocking::run(move || threads.join()).await;
+        }
+    }
+
+    /// The reason why this node does not vote, or cannot have anything agreed although there is a
+    /// leader; none if neither is the case.
+    #[must_use]
+    pub fn trouble(&self) -> Option<String> {
+        if let Err(error) = self.metrics().running_state {
+            return Some(format!("Raft has stopped on the node; restart it: {error}"));
+        }
+        let restriction = self.gate.stage().restriction().map(String::from);
+        restriction.or_else(|| self.contact.fault().map(|(_, fault)| fault.to_string()))
+    }
+
+    /// Fails while this node's refs are missing, or may not be those of the cluster.
+    pub(super) fn check_refs(&self) -> Result<(), Error> {
+        self.network.require(Stage::serves_refs)
+    }
+
+    /// The last entry that is on this node's disk.
+    pub(crate) fn last_flushed(&self) -> Option<LogId> {
+        self.raft.watch_log_progress().get()?.last_log_id
     }
 
     /// A copy of Raft's metrics, so that nothing is locked while they are read.
@@ -152,15 +192,6 @@ impl RaftConsensus {
 
     pub(crate) fn last_applied(&self) -> u64 {
         *self.machine.applied().borrow()
-    }
-
-    pub(crate) async fn wait_applied(&self, index: u64) {
-        // The sender lives as long as the state machine, which we hold.
-        let _ = self
-            .machine
-            .applied()
-            .wait_for(|applied| *applied >= index)
-            .await;
     }
 
     /// The last known leader, whether or not a majority still follows it.
@@ -241,13 +272,19 @@ impl Consensus for RaftConsensus {
         .await
     }
 
+    async fn opened(&self) -> Result<(), Error> {
+        self.check_refs()
+    }
+
     async fn barrier(&self) -> Result<(), Error> {
+        self.check_refs()?;
         self.ask("confirm a read", &self.barriers, |answer| answer)
             .instrument(tracing::debug_span!("read_barrier"))
             .await
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
+        self.check_refs()?;
         blocking::in_place(|| self.machine.get_ref(key))
     }
 
@@ -256,6 +293,7 @@ impl Consensus for RaftConsensus {
         after: Option<&RefKey>,
         most: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
+        self.check_refs()?;
         let (machine, after) = (self.machine.clone(), after.cloned());
         let page = blocking::run(move || machine.refs_after(after.as_ref(), most)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
@@ -269,12 +307,22 @@ impl Consensus for RaftConsensus {
     fn roles(&self) -> Roles {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
+        let leader = self.liveness.live_leader(&metrics, self.liveness_limit);
+        let is_usable =
+            |leader: &NodeId| self.may_vote() && self.contact.fault_with(*leader).is_none();
         Roles {
-            leader: self.liveness.live_leader(&metrics, self.liveness_limit),
+            leader: leader.filter(is_usable),
             voters: membership.voter_ids().map(NodeId).collect(),
             learners: membership.learner_ids().map(NodeId).collect(),
             term: metrics.current_term,
             last_applied: metrics.last_applied.map_or(0, |last| last.index),
+        }
+    }
+
+    fn now(&self) -> Option<u64> {
+        match self.raft.is_leader() {
+            true => Some(self.clocks.as_leader(self.raft.voter_ids()).earliest),
+            false => self.clocks.as_follower(),
         }
     }
 }

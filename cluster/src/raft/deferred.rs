@@ -45,9 +45,16 @@ impl DeferredConsensus {
         })
     }
 
-    /// Sets Raft, once it has started: waiting calls go on.
+    /// Sets Raft, once it has started or started again: waiting calls go on.
     pub fn started(&self, raft: Arc<RaftConsensus>) {
         self.raft.send_replace(Some(raft));
+    }
+
+    /// The reason why this node takes no part in Raft; none if it does.
+    #[must_use]
+    pub fn trouble(&self) -> Option<String> {
+        let raft = self.raft();
+        raft.map_or_else(|| Some(Self::OPENING.into()), |raft| raft.trouble())
     }
 
     /// Raft, once it has started.
@@ -97,7 +104,7 @@ impl Consensus for DeferredConsensus {
     }
 
     async fn opened(&self) -> Result<(), Error> {
-        self.wait().await.map(drop)
+        self.wait().await?.opened().await
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
@@ -119,6 +126,10 @@ impl Consensus for DeferredConsensus {
 
     fn roles(&self) -> Roles {
         self.raft().map_or_else(Roles::default, |raft| raft.roles())
+    }
+
+    fn now(&self) -> Option<u64> {
+        self.raft()?.now()
     }
 }
 

@@ -6,7 +6,8 @@
 //!   startup          starts Raft, and a cluster on its first node
 //!   deferred         Consensus of a process whose Raft is still starting
 //!   proposals/       ways of a proposal and of a read barrier to the leader
-//!   membership/      who takes part: check-in, voters, leadership
+//!   membership/      who takes part: check-in, comparison with the leader, voters, leadership
+//!   clock            cluster time, from the voters' clocks
 //!   log/             log and vote on disk; log compaction
 //!   state_machine/   applies committed entries
 //!   rows/            the applied state in a database
@@ -15,6 +16,7 @@
 //!   codec/           values of Raft as bytes, on disk and between nodes
 //! ```
 
+mod clock;
 mod codec;
 mod config;
 mod consensus;
@@ -38,14 +40,18 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+pub use clock::WallClock;
 pub use config::RaftConfig;
 pub use consensus::RaftConsensus;
 pub use deferred::DeferredConsensus;
 pub use log::{LogConfig, LogStore};
-pub use membership::check_in::Barred;
+pub use membership::{
+    check_in::{Barred, Divergence},
+    gate::CatchUp,
+};
 #[cfg(all(test, tokio_unstable))]
 pub(crate) use rows::memory::{Applied, MemoryRows};
-pub use startup::{Setup, StartError};
+pub use startup::{Setup, Standing, StartError};
 pub use state_machine::{RemovedRefs, RemovedRefsSink, StateCache};
 
 use crate::{
@@ -93,13 +99,19 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// The leader, voters and learners as this node sees them.
     fn roles(&self) -> Roles;
+
+    /// Cluster time in Unix seconds, which one wrong clock does not move. None before this node
+    /// has heard it from a leader.
+    fn now(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Roles in Raft as one node sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Roles {
-    /// None while no leader is known that a majority follows: nothing can be
-    /// agreed through this node.
+    /// None while nothing can be agreed through this node: it knows no leader that a majority
+    /// follows, cannot call that leader, or does not keep up with it.
     pub leader: Option<crate::NodeId>,
     pub voters: Vec<crate::NodeId>,
     pub learners: Vec<crate::NodeId>,

@@ -5,9 +5,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use openraft::{
-    RaftLogReader, async_runtime::WatchReceiver, errors::Fatal, storage::RaftLogStorage,
-};
+use openraft::{async_runtime::WatchReceiver, errors::Fatal, storage::RaftLogStorage};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Runtime,
@@ -19,12 +17,14 @@ use crate::{
     journal::disk::Disk,
     peer::{dial::Dial, identity::RemovalNotice},
     raft::{
-        Consensus, Raft,
+        Consensus, Divergence, LogStore, Raft,
+        clock::{Clocks, WallClock},
         config::RaftConfig,
         consensus::{QUEUE_LIMIT, RaftConsensus},
         log::compaction,
         membership::{
-            check_in::{Gate, UnknownVoter},
+            contact::Contact,
+            gate::{CatchUp, Gate, Stage, UnknownVoter},
             leader_liveness::LeaderLiveness,
             reconciler,
         },
@@ -59,11 +59,34 @@ pub enum StartError {
     Threads(#[source] io::Error),
 }
 
+/// What is known at a start about whether the node may vote.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Standing(Stage);
+
+impl Standing {
+    /// The standing at the start of a process.
+    #[must_use]
+    pub fn new(catch_up: Option<CatchUp>) -> Self {
+        Self(catch_up.map_or(Stage::CheckingIn, Stage::AwaitingLeader))
+    }
+
+    /// The standing with an empty log after a divergence. The leader was confirmed when it found
+    /// that, and cannot be confirmed again if most voters have diverged from it.
+    #[must_use]
+    pub fn after(divergence: &Divergence) -> Self {
+        let term = divergence.term;
+        Self(Stage::CatchingUp { term })
+    }
+}
+
 /// Everything that Raft on a node is made of, but the log.
+#[derive(Clone)]
 pub struct Setup {
     pub cluster: ClusterId,
     pub me: NodeId,
     pub config: RaftConfig,
+    pub standing: Standing,
+    pub clock: WallClock,
     /// Holds snapshots.
     pub disk: Arc<dyn Disk>,
     /// Folder of the applied state.
@@ -80,6 +103,13 @@ pub struct Setup {
 /// Raft's own threads. May be dropped anywhere: nobody waits for them to end.
 pub(super) struct Threads(Option<Runtime>);
 
+impl Threads {
+    /// Blocks until they have ended.
+    pub(super) fn join(mut self) {
+        drop(self.0.take());
+    }
+}
+
 impl Drop for Threads {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
@@ -88,10 +118,7 @@ impl Drop for Threads {
     }
 }
 
-async fn history(
-    setup: &Setup,
-    log: &mut impl RaftLogStorage<TypeConfig>,
-) -> Result<LogHistory, StartError> {
+async fn history(setup: &Setup, log: &mut LogStore) -> Result<LogHistory, StartError> {
     let (state_cache, removed_refs) = (setup.state_cache.clone(), Arc::clone(&setup.removed_refs));
     let history = log_history(log, state_cache, removed_refs).await;
     history.map_err(StartError::Log)
@@ -100,10 +127,7 @@ async fn history(
 impl RaftConsensus {
     /// Starts Raft on this node. The peer listener has to serve [`Self::service`] for
     /// others to reach it.
-    pub async fn start(
-        setup: Setup,
-        mut log: impl RaftLogStorage<TypeConfig>,
-    ) -> Result<Arc<Self>, StartError> {
+    pub async fn start(setup: Setup, mut log: LogStore) -> Result<Arc<Self>, StartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("weir-raft")
@@ -133,7 +157,7 @@ impl RaftConsensus {
     pub(crate) async fn start_simulated(
         setup: Setup,
         rows: Arc<super::MemoryRows>,
-        mut log: super::LogStore,
+        mut log: LogStore,
     ) -> Result<Arc<Self>, StartError> {
         let history = history(&setup, &mut log).await?;
         let machine = StateMachine::over(rows, Arc::clone(&setup.disk), history);
@@ -143,12 +167,14 @@ impl RaftConsensus {
     async fn start_here(
         setup: Setup,
         machine: StateMachine,
-        mut log: impl RaftLogStorage<TypeConfig>,
+        mut log: LogStore,
     ) -> Result<Arc<Self>, StartError> {
         let Setup {
             cluster,
             me,
             config,
+            standing: Standing(stage),
+            clock,
             dial,
             removal_notice,
             ..
@@ -156,18 +182,21 @@ impl RaftConsensus {
         let election_min = Duration::from_millis(config.election_min_ms);
         let liveness_limit = Duration::from_millis(LIVENESS_TIMEOUTS * config.election_max_ms);
         let snapshots = machine.snapshots().clone();
-        let gate = Gate::default();
+        let (gate, contact) = (Gate::new(stage), Contact::default());
+        let clocks = Clocks::new(me.0, clock);
         let nodes = NetworkParts {
             cluster,
             me,
             state: machine.state(),
             dial,
             gate: gate.clone(),
+            clocks: clocks.clone(),
+            contact: contact.clone(),
             removal_notice: removal_notice.clone(),
             snapshots,
         };
         let network = Network::new(nodes);
-        let is_unused = is_unused(&mut log).await.map_err(StartError::Log)?;
+        let is_unused = log.is_unused();
         let ended = log.get_log_state().await.map_err(StartError::Log)?;
         let snapshot_entries = config.snapshot_entries;
         let config = config
@@ -178,7 +207,7 @@ impl RaftConsensus {
             me.0,
             Arc::new(config),
             network.clone(),
-            log,
+            log.clone(),
             machine.clone(),
         )
         .await
@@ -190,9 +219,7 @@ impl RaftConsensus {
         tokio::spawn(machine.clone().keep_compact());
         tokio::spawn(machine.clone().persist_state());
         network.attach_metrics(raft.metrics());
-        if is_unused || is_alone(&raft, &machine, me) {
-            gate.open();
-        }
+        let has_nothing_to_ask = is_unused || is_alone(&raft, &machine, me);
         let (proposals, queued) = mpsc::channel(QUEUE_LIMIT);
         let (barriers, asked) = mpsc::channel(QUEUE_LIMIT);
         let this = Arc::new(Self {
@@ -202,6 +229,9 @@ impl RaftConsensus {
             machine,
             network,
             gate,
+            contact,
+            clocks,
+            appending: Arc::default(),
             unknown_voter: UnknownVoter::default(),
             removal_notice,
             election_min,
@@ -213,16 +243,20 @@ impl RaftConsensus {
             in_flight: InFlight::default(),
             threads: Mutex::default(),
         });
+        if stage == Stage::CheckingIn && has_nothing_to_ask {
+            this.set_stage(Stage::Open);
+        }
         tokio::spawn(proposals::run(Arc::clone(&this), queued));
         tokio::spawn(read_index::run(Arc::clone(&this), asked));
         tokio::spawn(reconciler::run(Arc::clone(&this)));
-        tokio::spawn(compaction::run(Arc::clone(&this), snapshot_entries));
+        tokio::spawn(compaction::run(Arc::clone(&this), log, snapshot_entries));
         tokio::spawn(relay::run(Arc::clone(&this)));
         Ok(this)
     }
 
     /// Creates the cluster with this node alone and with these access rules, or goes on where
-    /// an earlier call was cut off. Only for the node that `weir init` made.
+    /// an earlier call was cut off. Only for the node that `weir init` made, and only if it
+    /// [may vote](Self::may_vote): one that has lost its log would found a second cluster.
     pub async fn init_cluster(
         &self,
         settings: Settings,
@@ -286,11 +320,4 @@ async fn wait_for_log_metrics(raft: &Raft, last: Option<LogId>) {
             return;
         }
     }
-}
-
-/// `true` if a log has never been used: no entry, no vote.
-async fn is_unused(log: &mut impl RaftLogStorage<TypeConfig>) -> io::Result<bool> {
-    let last = log.get_log_state().await?.last_log_id;
-    let vote = log.get_log_reader().await.read_vote().await?;
-    Ok(last.is_none() && vote.is_none())
 }

@@ -24,6 +24,7 @@ impl fmt::Display for Proposal {
         let what = match self.command {
             Command::InitCluster { .. } => "init cluster",
             Command::SetRefs { .. } => "set refs",
+            Command::PushRefs { .. } => "push refs",
             Command::RemoveRefs { .. } => "remove refs",
             Command::AddMember { .. } => "add member",
             Command::Announce { .. } => "announce",

@@ -8,16 +8,16 @@ use tokio::sync::watch;
 use super::rules::Rules;
 use crate::{
     blob::Lease,
-    state::{ClusterState, Ref, RefKey},
+    state::{ClusterState, Document, Ref, RefKey},
 };
 
 /// Reads the rules of the agreed state, again when they change. Clones share them.
 #[derive(Clone)]
 pub struct RulesSource {
     state: watch::Receiver<Arc<ClusterState>>,
-    /// With the revision of their document. A blocking mutex: held to read a document, which
+    /// With their document: after a reload from the leader, a revision may have another text. A blocking mutex: held to read a document, which
     /// is short.
-    read: Arc<Mutex<(u64, Arc<Rules>)>>,
+    read: Arc<Mutex<(Document, Arc<Rules>)>>,
 }
 
 impl RulesSource {
@@ -35,12 +35,12 @@ impl RulesSource {
         let state = self.state.borrow();
         let document = &state.retention.rules;
         let mut read = self.read.lock();
-        if read.0 != document.revision {
+        if read.0 != *document {
             let rules = Rules::parse(&document.text).unwrap_or_else(|error| {
                 tracing::error!(%error, "the retention rules cannot be read; everything is kept");
                 Rules::keeping_all()
             });
-            *read = (document.revision, Arc::new(rules));
+            *read = (document.clone(), Arc::new(rules));
         }
         Arc::clone(&read.1)
     }

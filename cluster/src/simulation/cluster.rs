@@ -114,6 +114,7 @@ impl Cluster {
             founds,
             raft: self.raft.clone(),
             store: MemoryStore::new(),
+            clock_error: Arc::default(),
         };
         let node = Node {
             identity: Arc::new(identity),
@@ -190,6 +191,13 @@ impl Cluster {
             "is killed"
         };
         self.recorder.trace(format_args!("node {number} {how}"));
+    }
+
+    /// Changes the volume of a node that does not run.
+    pub(super) fn change_volume(&self, number: usize, change: impl FnOnce(Volume) -> Volume) {
+        if let Some(node) = self.nodes().get_mut(&number) {
+            node.volume = node.volume.take().map(change);
+        }
     }
 
     /// Ends a node for ever.

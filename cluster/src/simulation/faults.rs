@@ -36,7 +36,11 @@ async fn one(cluster: &Cluster) {
                 network.cut(other, node);
             }
         }
-        15..25 => {
+        15..20 => {
+            recorder.trace(format_args!("node {node} refuses calls"));
+            network.firewall(node);
+        }
+        20..25 => {
             recorder.trace(format_args!("nothing reaches node {node}"));
             for other in others {
                 network.cut(other, node);

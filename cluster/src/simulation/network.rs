@@ -50,6 +50,8 @@ struct State {
     connections: Vec<(usize, usize, CancellationToken)>,
     /// Directions in which nothing arrives.
     cuts: BTreeSet<(usize, usize)>,
+    /// Nodes that refuse connections, while their own calls go on.
+    firewalled: BTreeSet<usize>,
     /// Nodes without power: silent until they are started again.
     dark: BTreeSet<usize>,
     /// Additional delay of messages from and to a node, in milliseconds.
@@ -94,6 +96,12 @@ impl Network {
         self.change(|state| state.cuts.extend([(from, to)]));
     }
 
+    /// Refuses calls to a node until [`Self::heal`].
+    pub(super) fn firewall(&self, node: usize) {
+        self.change(|state| state.firewalled.extend([node]));
+        self.reset(node);
+    }
+
     pub(super) fn slow_down(&self, node: usize, millis: u64) {
         self.change(|state| state.slow.extend([(node, millis)]));
     }
@@ -113,6 +121,7 @@ impl Network {
         self.change(|state| {
             state.cuts.clear();
             state.slow.clear();
+            state.firewalled.clear();
         });
     }
 
@@ -185,7 +194,7 @@ impl Network {
         let to: usize = number.parse().ok()?;
         self.pass(from, to).await;
         self.pass(to, from).await;
-        if life.is_cancelled() {
+        if life.is_cancelled() || self.state().firewalled.contains(&to) {
             return None;
         }
         let far = self.state().listeners.get(&to).map(Arc::downgrade)?;

@@ -4,12 +4,12 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
 
-use tokio::{sync::mpsc, task::AbortHandle, time::Instant};
+use tokio::{sync::mpsc, task::AbortHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
@@ -29,8 +29,8 @@ use crate::{
     },
     placement::view,
     raft::{
-        Applied, Barred, Consensus, LogConfig, LogStore, MemoryRows, RaftConfig, RaftConsensus,
-        Setup, StateCache,
+        Applied, Barred, CatchUp, Consensus, LogConfig, LogStore, MemoryRows, RaftConfig,
+        RaftConsensus, Setup, Standing, StateCache, WallClock,
     },
     repair::{Repair, RepairParts},
     replication::Replicated,
@@ -46,7 +46,7 @@ const CLUSTER: ClusterId = ClusterId(42);
 /// short.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 /// Unix second at which a cluster begins: late enough for a retention pass to be due.
-const BEGAN: u64 = 10 * 86_400;
+pub(super) const BEGAN: u64 = 10 * 86_400;
 /// Interval between sweeps for refs whose blobs are gone: again and again in a run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Raft entries between snapshots. Few, so that snapshots are made and sent, and
@@ -54,6 +54,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_ENTRIES: u64 = 80;
 const SEGMENT_BYTES: u64 = 16 << 10;
 const CACHE_BYTES: usize = 8 << 10;
+const SNAPSHOT_BYTES: u64 = 256 << 10;
 
 /// Content of a node's disk.
 #[derive(Clone)]
@@ -62,6 +63,7 @@ pub(super) struct Volume {
     /// A cache: whole after a process has ended, gone after a power cut.
     rows: Applied,
     boots: Vec<u64>,
+    standing: Standing,
 }
 
 impl Volume {
@@ -70,7 +72,31 @@ impl Volume {
             disk: SimDisk::new(),
             rows: Applied::default(),
             boots: Vec::new(),
+            standing: Standing::new(None),
         }
+    }
+
+    /// The volume without its log and applied state.
+    pub(super) fn emptied(self) -> Self {
+        Self {
+            boots: self.boots,
+            standing: Standing::new(Some(CatchUp::LogLost)),
+            ..Self::new()
+        }
+    }
+
+    /// An independent copy of a volume on which no process runs.
+    pub(super) fn copy(&self) -> Self {
+        Self {
+            disk: self
+                .disk
+                .after_power_cut(self.disk.operations(), Keep::Everything),
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn with_standing(self, standing: Standing) -> Self {
+        Self { standing, ..self }
     }
 
     /// The volume as it is now, or as a power cut leaves it.
@@ -86,6 +112,7 @@ impl Volume {
                 false => rows.applied(),
             },
             boots: self.boots.clone(),
+            standing: self.standing,
         }
     }
 }
@@ -98,6 +125,8 @@ pub(super) struct Identity {
     pub(super) founds: Option<Settings>,
     pub(super) raft: RaftConfig,
     pub(super) store: MemoryStore,
+    /// Seconds that its wall clock is ahead.
+    pub(super) clock_error: Arc<AtomicI64>,
 }
 
 /// Configuration of Raft in most runs.
@@ -148,12 +177,19 @@ pub(super) async fn start(
             ..JournalConfig::new("log")
         },
         cache_bytes: CACHE_BYTES,
+        snapshot_bytes: SNAPSHOT_BYTES,
     };
     let log = LogStore::open(Arc::new(volume.disk.clone()), log);
     let log = log.map_err(|error| error.to_string())?;
     let removal_notice = RemovalNotice::default();
     let dial = network.dial(number, life.clone());
+    let (timing, error) = (recorder.clone(), Arc::clone(&identity.clock_error));
+    let clock: WallClock = Arc::new(move || {
+        (BEGAN + timing.elapsed().as_secs()).saturating_add_signed(error.load(Ordering::Relaxed))
+    });
     let setup = Setup {
+        standing: volume.standing,
+        clock: Arc::clone(&clock),
         cluster: CLUSTER,
         me,
         config: identity.raft.clone(),
@@ -177,10 +213,8 @@ pub(super) async fn start(
         view.clone(),
     );
     let (offered, offers) = mpsc::channel(64);
-    let began = Instant::now();
-    let clock = move || BEGAN + began.elapsed().as_secs();
     let retention = Retention::start(RetentionParts {
-        clock: Arc::new(clock),
+        clock: Arc::clone(&clock),
         me,
         local: Arc::clone(&store) as _,
         peers: Arc::clone(&peers) as _,
@@ -306,7 +340,10 @@ impl Process {
     /// a moment, cut off from disk and network.
     pub(super) fn end(self, power_cut: bool) -> Volume {
         self.life.cancel();
-        let left = self.volume.left(&self.rows, power_cut);
+        let mut left = self.volume.left(&self.rows, power_cut);
+        if self.consensus.may_vote() {
+            left.standing = Standing::new(None);
+        }
         for task in &*self.tasks {
             task.abort();
         }
@@ -335,7 +372,7 @@ async fn take_part(
     }
     entered.store(true, Ordering::Relaxed);
     let announcing = async {
-        if let Some(settings) = founds {
+        if let Some(settings) = founds.filter(|_| consensus.may_vote()) {
             while consensus
                 .init_cluster(settings.clone(), String::new(), member.clone())
                 .await

@@ -1,7 +1,7 @@
 //! Recorder of a simulation: its trace, its counts, and the invariants that hold at
 //! every moment.
 
-use std::{collections::BTreeMap, fmt::Write, sync::Arc};
+use std::{collections::BTreeMap, fmt::Write, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -53,6 +53,17 @@ impl Recorder {
 
     pub(super) fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock()
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Forgets leaders and applied states, as a cluster does whose volumes are restored.
+    pub(super) fn forget_history(&self) {
+        let mut record = self.record();
+        record.leaders.clear();
+        record.applied.clear();
     }
 
     /// Adds a line to the trace.

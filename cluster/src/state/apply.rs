@@ -73,7 +73,10 @@ pub fn apply(
             };
             init_cluster(state, cluster, version, settings, access)
         }
-        Command::SetRefs { keys, value } => set_refs(rows, keys, &value, revision)?,
+        Command::SetRefs { keys, value } => {
+            set_refs(rows, keys, &value, value.pushed_at, revision)?
+        }
+        Command::PushRefs { keys, value, now } => set_refs(rows, keys, &value, now, revision)?,
         Command::RemoveRefs {
             refs,
             unless_pinned_at,
@@ -211,11 +214,12 @@ fn raise_version(state: &mut ClusterState, version: ClusterVersion) -> Result<Ch
     })
 }
 
-/// Sets refs, except for those that are pinned at the time of the push.
+/// Sets refs, except for those that are pinned at the Unix second `now`.
 fn set_refs(
     rows: &dyn RefRows,
     keys: Vec<RefKey>,
     value: &RefValue,
+    now: u64,
     revision: u64,
 ) -> Result<Result<Change, Refusal>, Error> {
     if let Err(reason) = check_keys(&keys) {
@@ -225,7 +229,7 @@ fn set_refs(
     let mut changed = BTreeMap::new();
     for key in keys {
         let held = rows.get(&key)?;
-        if !held.is_some_and(|held| held.is_pinned_at(value.pushed_at)) {
+        if !held.is_some_and(|held| held.is_pinned_at(now)) {
             changed.insert(key, Some(row.clone()));
         }
     }

@@ -14,6 +14,14 @@ use crate::{ClusterId, Epoch, NodeId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
+/// The time according to the voters' clocks, in Unix seconds. The bounds are equal unless an even
+/// number of clocks is split evenly; each use takes the one that keeps data longer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClusterTime {
+    pub earliest: u64,
+    pub latest: u64,
+}
+
 /// A change of agreed state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -25,8 +33,16 @@ pub enum Command {
         settings: Settings,
         access: String,
     },
-    /// Points every key at one value, in one step.
+    /// Points every key at one value, in one step, apart from those that are pinned at the value's
+    /// time.
     SetRefs { keys: Vec<RefKey>, value: RefValue },
+    /// The same for a push that happens now: the leader sets its times ([`Self::set_time`]).
+    PushRefs {
+        keys: Vec<RefKey>,
+        value: RefValue,
+        /// Refs stay that are pinned at this Unix second.
+        now: u64,
+    },
     /// Removes refs, each only if it still has the given revision.
     RemoveRefs {
         refs: Vec<(RefKey, u64)>,
@@ -139,10 +155,29 @@ impl Command {
         matches!(
             self,
             Self::SetRefs { .. }
+                | Self::PushRefs { .. }
                 | Self::RemoveRefs { .. }
                 | Self::PinRefs { .. }
                 | Self::TrimRefs { .. }
         )
+    }
+
+    /// Replaces the proposer's idea of the present, before the leader appends the command to the log.
+    pub fn set_time(&mut self, time: ClusterTime) {
+        match self {
+            Self::PushRefs { value, now, .. } => {
+                (value.pushed_at, *now) = (time.latest, time.earliest);
+            }
+            Self::RemoveRefs {
+                unless_pinned_at: Some(now),
+                ..
+            }
+            | Self::TrimRefs {
+                unless_pinned_at: Some(now),
+                ..
+            } => *now = time.earliest,
+            _ => {}
+        }
     }
 
     /// The cluster version from which on it may be proposed, with the fields that it has.
@@ -185,6 +220,7 @@ impl Command {
             | Self::EndPass { .. } => ClusterVersion::RETENTION,
             Self::PurgeResults { .. } => ClusterVersion::ACTION_CACHE,
             Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
+            Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
         }
     }
 
@@ -192,7 +228,9 @@ impl Command {
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         match self {
-            Self::SetRefs { keys, .. } => keys.iter().map(RefKey::text_bytes).sum(),
+            Self::SetRefs { keys, .. } | Self::PushRefs { keys, .. } => {
+                keys.iter().map(RefKey::text_bytes).sum()
+            }
             Self::RemoveRefs { refs, .. }
             | Self::PinRefs { refs, .. }
             | Self::TrimRefs { refs, .. } => refs.iter().map(|(key, _)| key.text_bytes()).sum(),

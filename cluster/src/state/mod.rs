@@ -21,7 +21,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 pub use apply::apply;
-pub use command::{Command, RequestId, Response};
+pub use command::{ClusterTime, Command, RequestId, Response};
 pub use purges::{Purges, ResultFilter};
 pub use refs::{Ref, RefKey, RefKind, RefValue};
 pub use retention::{Pin, Retention};

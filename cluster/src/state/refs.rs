@@ -59,7 +59,7 @@ pub struct RefValue {
     /// Unix second of expiry: from then on the ref is not found any more.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     pub expire_at: Option<u64>,
-    /// The Unix second of the push by the clock of the node that took it; for people.
+    /// Unix second of the push, in cluster time. Retention rules count from it.
     #[serde(rename = "t")]
     pub pushed_at: u64,
     /// The identity that pushed it, as that node knew it; for people.

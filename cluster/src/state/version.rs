@@ -12,7 +12,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, Command};
+use super::{ClusterState, Command, RefKey, RefValue};
 
 /// Cluster version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self(4);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -46,6 +46,10 @@ impl ClusterVersion {
     pub(super) const PRECONDITIONS: Self = Self(3);
     /// Revocation of join tokens.
     pub(super) const REVOCATION: Self = Self(3);
+    /// Pushes whose time the leader sets.
+    pub(super) const CLUSTER_TIME: Self = Self(4);
+    /// The running checksum of the applied log.
+    pub(crate) const CHECKSUMS: Self = Self(4);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {
@@ -75,6 +79,17 @@ impl ClusterState {
     /// The precondition of a command, if the cluster version has a place for it.
     pub fn precondition<T>(&self, value: T) -> Option<T> {
         (self.version >= ClusterVersion::PRECONDITIONS).then_some(value)
+    }
+
+    /// The command for a client's push. Its time is the leader's to set, if the cluster version has
+    /// that.
+    #[must_use]
+    pub fn push(&self, keys: Vec<RefKey>, value: RefValue) -> Command {
+        let now = value.pushed_at;
+        match self.version >= ClusterVersion::CLUSTER_TIME {
+            true => Command::PushRefs { keys, value, now },
+            false => Command::SetRefs { keys, value },
+        }
     }
 
     /// Fails with the reason if a command needs a newer cluster version.

@@ -47,16 +47,17 @@ impl AccessSource {
     #[must_use]
     pub fn follow(mut states: watch::Receiver<Arc<ClusterState>>) -> Self {
         let first = states.borrow_and_update().clone();
-        let mut revision = first.access.revision;
+        // Not its revision: after a reload from the leader, that may have another text.
+        let mut document = first.access.clone();
         let (sender, receiver) = watch::channel(read(&first));
         tokio::spawn(async move {
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
                 let is_known = !matches!(*sender.borrow(), Rules::Unknown);
-                if is_known && state.access.revision == revision {
+                if is_known && state.access == document {
                     continue;
                 }
-                revision = state.access.revision;
+                document = state.access.clone();
                 sender.send_replace(read(&state));
             }
         });

@@ -21,7 +21,7 @@ use weir_cluster::{
 use weir_proto::cluster::{self as proto, RefFilter, RefRow, RemovedRef};
 
 use super::{Admin, to_status};
-use crate::clock::unix_now;
+use crate::clock::cluster_now;
 
 /// Refs that are read at once.
 pub(super) const PAGE_REFS: usize = 2_000;
@@ -62,7 +62,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn new(filter: RefFilter) -> Self {
+    fn new(filter: RefFilter, now: u64) -> Self {
         let glob = |text: String| (!text.is_empty()).then(|| Glob::new(text));
         Self {
             uri: glob(filter.uri),
@@ -73,7 +73,7 @@ impl Filter {
             element: glob(normal_element(&filter.element)),
             keys: filter.keys.into_iter().collect(),
             pinned: filter.pinned,
-            now: unix_now(),
+            now,
             judged: filter.judged,
         }
     }
@@ -114,6 +114,11 @@ impl Filter {
 }
 
 impl Admin {
+    /// The time by which refs expire and pins end.
+    pub(super) fn now(&self) -> u64 {
+        cluster_now(&*self.parts.consensus)
+    }
+
     /// The refs that fit a filter, in the order of their keys, after something was done with
     /// them. Those that are pushed again meanwhile are left alone.
     ///
@@ -127,7 +132,7 @@ impl Admin {
         let opened = consensus.opened().await;
         opened.map_err(to_status)?;
         self.fresh_state().await?;
-        let (admin, filter) = (Arc::clone(self), Arc::new(Filter::new(filter)));
+        let (admin, filter) = (Arc::clone(self), Arc::new(Filter::new(filter, self.now())));
         let pages = stream::try_unfold(None, move |after: Option<RefKey>| {
             let (admin, filter, action) = (Arc::clone(&admin), Arc::clone(&filter), action.clone());
             async move {
@@ -169,7 +174,7 @@ impl Admin {
     /// The refs that were removed, as far as this node remembers, and are not there again. Only
     /// what the filter says of names counts.
     pub(super) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
-        let filter = Filter::new(filter);
+        let filter = Filter::new(filter, self.now());
         self.removed_where(move |key| filter.fits_key(key)).await
     }
 
@@ -216,7 +221,7 @@ impl Admin {
         };
         if matches!(action, Action::Remove { .. }) {
             // A pin that has ended protects nothing, and a pin in the answer says that a ref stays.
-            let now = unix_now();
+            let now = self.now();
             for (_, found, _) in &mut rows {
                 if !found.is_pinned_at(now) {
                     found.pin = None;
@@ -239,7 +244,7 @@ impl Admin {
             let refs = refs.to_vec();
             self.propose(match action {
                 Action::List => break,
-                Action::Remove { why } => state.removal(refs, why, Some(unix_now())),
+                Action::Remove { why } => state.removal(refs, why, Some(self.now())),
                 Action::Pin(pin) => Command::PinRefs {
                     refs,
                     pin: Some(pin.clone()),
@@ -297,7 +302,7 @@ impl Admin {
         let rules = Rules::parse(&text);
         let rules = rules.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let rules = Arc::new(rules);
-        let judged = self.parts.keeper.judge(consensus, &rules, page, unix_now());
+        let judged = self.parts.keeper.judge(consensus, &rules, page, self.now());
         let judged = judged.await.map_err(to_status)?;
         let names = judged.into_iter().map(|kept| {
             let names = kept.by.iter().map(|index| rules.name(index).to_owned());

@@ -9,7 +9,7 @@ use weir_cluster::retention::{rules::Rules, survey::Survey};
 use weir_proto::cluster::PlanRetentionResponse;
 
 use super::{Admin, to_status};
-use crate::{clock::unix_now, status::RetentionPlan};
+use crate::status::RetentionPlan;
 
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;
@@ -35,7 +35,7 @@ impl Admin {
                 admin
                     .parts
                     .keeper
-                    .survey(consensus, parsed.clone(), unix_now(), progress);
+                    .survey(consensus, parsed.clone(), admin.now(), progress);
             let surveyed = tokio::select! {
                 surveyed = surveyed => surveyed,
                 () = sender.closed() => return,
@@ -60,7 +60,7 @@ impl Admin {
         let copies = u64::from(state.settings.replicas).min(state.members.len() as u64);
         let capacity = reports.high_water_bytes() / copies.max(1);
         let plan = RetentionPlan {
-            usage: survey.usage(rules, unix_now()),
+            usage: survey.usage(rules, self.now()),
             kept_bytes: survey.kept_bytes(),
             capacity_bytes: capacity,
             full_in_days: survey.days_until_full(capacity),

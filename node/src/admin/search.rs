@@ -13,7 +13,7 @@ use weir_cluster::{
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
 
 use super::{Admin, refs, to_status};
-use crate::{clock::unix_now, listen::caller::Connection};
+use crate::listen::caller::Connection;
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MOST_REFS: usize = 50;
@@ -92,7 +92,7 @@ impl Admin {
         found: &mut Findings,
     ) -> Result<(), Status> {
         let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
-        let now = unix_now();
+        let now = self.now();
         let fits = |(key, row): &&(RefKey, Ref)| {
             (names(key) || hash.is_some_and(|blob| blob.hash == row.value.digest.hash))
                 && (row.is_pinned_at(now) || !search.pinned)

@@ -15,14 +15,8 @@ impl Admin {
     /// when the access rules change: a token that was removed must not listen on for ever.
     pub(super) fn tail(&self, filter: RequestFilter) -> impl Stream<Item = RequestRow> + use<> {
         let mut states = self.parts.consensus.state();
-        let revision = states.borrow().access.revision;
-        let changed = async move {
-            drop(
-                states
-                    .wait_for(|state| state.access.revision != revision)
-                    .await,
-            )
-        };
+        let access = states.borrow().access.clone();
+        let changed = async move { drop(states.wait_for(|state| state.access != access).await) };
         let requests = BroadcastStream::new(self.parts.metrics.activity.tail());
         requests.take_until(changed).filter_map(move |request| {
             ready(match request {

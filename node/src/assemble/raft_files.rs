@@ -1,22 +1,91 @@
-//! Raft's files at the start of a node, with advice where they are damaged.
+//! Raft's files: opened at the start of a node, with advice where they are damaged, and replaced
+//! when they differ from the cluster's.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use anyhow::{Context, anyhow};
+use arc_swap::ArcSwap;
 use weir_cluster::{
     journal::{JournalError, disk::RealDisk, reserve::ReservedDisk},
     raft::{LogStore, StartError, StateCache},
 };
 
+use crate::data_dir::{self, DataDir, RAFT};
+
 /// Interval at which the disk space reserved for Raft is refilled.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The directory `raft/` of a running node.
+pub(super) struct RaftFiles {
+    data: PathBuf,
+    name: String,
+    disk: ArcSwap<ReservedDisk>,
+    replaced: AtomicU64,
+}
+
+impl RaftFiles {
+    /// Opens the files, and keeps Raft's disk reserve filled from now on.
+    pub(super) async fn open(data: &DataDir) -> anyhow::Result<(Arc<Self>, StateCache, LogStore)> {
+        let name = data.identity().name.clone();
+        let (disk, state_cache, log) = open(&data.subfolder(RAFT)?, &name).await?;
+        let files = Arc::new(Self {
+            data: data.path().to_owned(),
+            name,
+            disk: ArcSwap::from_pointee(disk),
+            replaced: AtomicU64::new(0),
+        });
+        tokio::spawn(Arc::clone(&files).refill_reserve());
+        Ok((files, state_cache, log))
+    }
+
+    pub(super) fn disk(&self) -> Arc<ReservedDisk> {
+        self.disk.load_full()
+    }
+
+    /// Sets log and applied state aside, and opens an empty log. Raft must have stopped.
+    pub(super) async fn replace(&self) -> anyhow::Result<LogStore> {
+        let data = self.data.clone();
+        let moving = move || data_dir::set_aside(&data);
+        let aside = tokio::task::spawn_blocking(moving).await??;
+        tracing::warn!(to = %aside.display(), "the Raft log and the applied state were set aside");
+        let (disk, _, log) = open(&self.data.join(RAFT), &self.name).await?;
+        self.disk.store(Arc::new(disk));
+        self.replaced.fetch_add(1, Relaxed);
+        Ok(log)
+    }
+
+    /// Number of times that the files were replaced.
+    pub(super) fn replaced(&self) -> u64 {
+        self.replaced.load(Relaxed)
+    }
+
+    /// Refills the reserve when the disk has space again.
+    async fn refill_reserve(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(REFILL_INTERVAL).await;
+            let disk = self.disk();
+            // It blocks for one call to the file system.
+            if tokio::task::spawn_blocking(move || disk.refill())
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+    }
+}
+
 /// Opens Raft's disk reserve, the cached cluster state, and the journal. Damage of that is an
 /// error with advice.
-pub(super) async fn open(
-    dir: &Path,
-    name: &str,
-) -> anyhow::Result<(ReservedDisk, StateCache, LogStore)> {
+async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCache, LogStore)> {
     let plain = RealDisk::new(dir);
     let opening = move || -> anyhow::Result<_> {
         let disk = ReservedDisk::open(Arc::new(plain), ReservedDisk::DEFAULT_BYTES)
@@ -62,20 +131,5 @@ pub(super) fn cannot_take_part(error: StartError, name: &str) -> anyhow::Error {
             rejoin_advice(name),
             anyhow::Error::from(damaged)
         ),
-    }
-}
-
-/// Refills the reserve when the disk has space again.
-pub(super) async fn refill_reserve(raft: ReservedDisk) {
-    loop {
-        tokio::time::sleep(REFILL_INTERVAL).await;
-        let raft = raft.clone();
-        // It blocks for one call to the file system.
-        if tokio::task::spawn_blocking(move || raft.refill())
-            .await
-            .is_err()
-        {
-            return;
-        }
     }
 }

@@ -1,55 +1,162 @@
-//! Entry of a started node into its cluster: check-in, founding, and announcement.
+//! Entry of a started node into its cluster: check-in, founding, and announcement; and its
+//! re-entry with an empty log after it has diverged.
 
 use std::{sync::Arc, time::Duration};
 
-use tracing::{info, warn};
+use parking_lot::Mutex;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tracing::{error, info, warn};
 use weir_cluster::{
     Error, NodeId,
-    raft::{Barred, Consensus, DeferredConsensus, RaftConsensus},
+    membership::Start,
+    raft::{
+        Barred, CatchUp, Consensus, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup,
+        Standing, StartError,
+    },
     state::{Command, Member, MemberStatus, Response},
 };
 
-use super::{Starting, raft_files};
+use super::raft_files::{self, RaftFiles};
 use crate::{
     clock::unix_now,
     config::{Addresses, Config},
-    data_dir::{Boots, Founding, Identity, Origin},
+    data_dir::{Boots, DataDir, DataDirError, Founding, Identity, Origin},
     joining::token_name,
 };
 
 /// Pause before a start is announced again, as when the cluster has no leader.
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
 
-/// Takes part until this node cannot or may not; returns the reason.
-pub(super) async fn run(
-    starting: Starting,
-    early: Arc<DeferredConsensus>,
-    identity: Identity,
-    member: Member,
-) -> anyhow::Error {
-    let Starting { boots, raft } = starting;
-    let consensus = match raft.await {
-        Ok(Ok(consensus)) => consensus,
-        Ok(Err(error)) => return raft_files::cannot_take_part(error, &identity.name),
-        Err(error) => return error.into(),
-    };
-    early.started(Arc::clone(&consensus));
-    let start = boots.start().clone();
-    if let Err(barred) = consensus.check_in(&start).await {
-        return barred.into();
+/// The part of a node's start that goes on in the background.
+pub struct Starting {
+    /// A blocking mutex: held while its file is written, by threads that may block.
+    boots: Arc<Mutex<Boots>>,
+    start: Start,
+    files: Arc<RaftFiles>,
+    setup: Setup,
+    raft: JoinHandle<Result<Arc<RaftConsensus>, StartError>>,
+}
+
+/// Records a start of the node, and that it may not vote if it has lost its log.
+pub(super) fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
+    let mut boots = data.begin_boot()?;
+    if log.is_unused() && boots.has_taken_part() {
+        warn!(
+            "the Raft log is gone; this node does not vote until it has reloaded it from the leader"
+        );
+        boots.set_catch_up(Some(CatchUp::LogLost))?;
     }
-    let founding_and_announcing = async {
-        if let Origin::Founder(founding) = identity.origin {
-            while let Err(error) = found(&consensus, &founding, &member).await {
-                info!(%error, "the cluster is not founded yet");
-                tokio::time::sleep(ANNOUNCE_RETRY).await;
+    Ok(boots)
+}
+
+impl Starting {
+    /// Starts Raft in the background.
+    pub(super) fn new(boots: Boots, files: Arc<RaftFiles>, setup: Setup, log: LogStore) -> Self {
+        Self {
+            start: boots.start().clone(),
+            boots: Arc::new(Mutex::new(boots)),
+            files,
+            raft: tokio::spawn(RaftConsensus::start(setup.clone(), log)),
+            setup,
+        }
+    }
+
+    /// Takes part until this node cannot or may not; returns the reason.
+    pub(super) async fn run(
+        mut self,
+        early: Arc<DeferredConsensus>,
+        identity: Identity,
+        member: Member,
+    ) -> anyhow::Error {
+        loop {
+            let consensus = match (&mut self.raft).await {
+                Ok(Ok(consensus)) => consensus,
+                Ok(Err(error)) => return raft_files::cannot_take_part(error, &identity.name),
+                Err(error) => return error.into(),
+            };
+            early.started(Arc::clone(&consensus));
+            match self.take_part(&consensus, &identity, &member).await {
+                Barred::Diverged(divergence) => {
+                    if let Err(error) = self.reload(&consensus, divergence).await {
+                        return error
+                            .context("cannot set aside a state that differs from the leader's");
+                    }
+                }
+                barred @ (Barred::Outdated { .. } | Barred::Superseded { .. }) => {
+                    // The next start may meet only nodes that do not know better.
+                    let refusal = |boots: &mut Boots| boots.set_catch_up(Some(CatchUp::Refused));
+                    if let Err(error) = self.record(refusal).await {
+                        error!(%error, "cannot record the refusal; do not start this node again");
+                    }
+                    return barred.into();
+                }
+                barred => return barred.into(),
             }
         }
-        announce(&consensus, identity.node, &member, boots).await
-    };
-    tokio::select! {
-        error = founding_and_announcing => error,
-        barred = consensus.expelled(&start) => barred.into(),
+    }
+
+    async fn take_part(
+        &self,
+        consensus: &RaftConsensus,
+        identity: &Identity,
+        member: &Member,
+    ) -> Barred {
+        if let Err(barred) = consensus.check_in(&self.start).await {
+            return barred;
+        }
+        let entering = async {
+            if let Origin::Founder(founding) = &identity.origin
+                && consensus.may_vote()
+            {
+                while let Err(error) = found(consensus, founding, member).await {
+                    info!(%error, "the cluster is not founded yet");
+                    tokio::time::sleep(ANNOUNCE_RETRY).await;
+                }
+            }
+            if let Err(barred) = announce(consensus, identity.node, member, &self.start).await {
+                return barred;
+            }
+            if let Err(error) = self.record(Boots::announced).await {
+                warn!(%error, "cannot record that the cluster knows of this start");
+            }
+            consensus.voting().await;
+            if let Err(error) = self.record(|boots| boots.set_catch_up(None)).await {
+                warn!(%error, "cannot record that this node has caught up");
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            barred = entering => barred,
+            barred = consensus.expelled(&self.start) => barred,
+        }
+    }
+
+    /// Sets the state of a diverged node aside, and starts Raft again with an empty log. Blobs are
+    /// served meanwhile, by the leader's members and access rules.
+    async fn reload(&mut self, old: &RaftConsensus, divergence: Divergence) -> anyhow::Result<()> {
+        error!(
+            "{divergence}. Its state is set aside and reloaded from the leader; refs and settings \
+             that only this node had are no longer served. Was its volume restored from a snapshot?"
+        );
+        self.setup.standing = Standing::after(&divergence);
+        let state_cache = self.setup.state_cache.clone();
+        self.setup.state_cache = spawn_blocking(move || state_cache.supersede(&divergence)).await?;
+        self.record(|boots| boots.set_catch_up(Some(CatchUp::LogLost)))
+            .await?;
+        old.shutdown_and_join().await;
+        let log = self.files.replace().await?;
+        self.setup.disk = self.files.disk();
+        self.raft = tokio::spawn(RaftConsensus::start(self.setup.clone(), log));
+        Ok(())
+    }
+
+    /// Changes `boot.json`.
+    async fn record(
+        &self,
+        change: impl FnOnce(&mut Boots) -> Result<(), DataDirError> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        let boots = Arc::clone(&self.boots);
+        Ok(spawn_blocking(move || change(&mut boots.lock())).await??)
     }
 }
 
@@ -99,21 +206,21 @@ pub(super) fn member(config: &Config) -> Member {
     }
 }
 
-/// Announces this start and this node's addresses to the cluster. Returns only if
-/// that is refused: the node may not take part.
+/// Announces this start and this node's addresses to the cluster. If that is refused, the
+/// node may not take part.
 async fn announce(
     consensus: &RaftConsensus,
     me: NodeId,
     member: &Member,
-    mut boots: Boots,
-) -> anyhow::Error {
+    start: &Start,
+) -> Result<(), Barred> {
     let command = Command::Announce {
         id: me,
         peer_address: member.peer_address.clone(),
         client_address: member.client_address.clone(),
         admin_address: member.admin_address.clone(),
-        boot: boots.start().boot,
-        known_boots: boots.start().known_boots.clone(),
+        boot: start.boot,
+        known_boots: start.known_boots.clone(),
     };
     // Not after a barrier: where the leader does not know this node's address
     // yet, nothing new is applied here before it has been told.
@@ -127,9 +234,9 @@ async fn announce(
     };
     if let Some(why) = refusal {
         if consensus.state().borrow().removed.contains(&me) {
-            return Barred::Removed { node: me }.into();
+            return Err(Barred::Removed { node: me });
         }
-        return Barred::Outdated { node: me, why }.into();
+        return Err(Barred::Outdated { node: me, why });
     }
     info!("the cluster knows of this start and this node's addresses");
     if let Some(known) = consensus.state().borrow().members.get(&me)
@@ -139,10 +246,5 @@ async fn announce(
             "zone, host or weight in weir.toml differ from the node table, which takes precedence"
         );
     }
-    // Without this mark the node only keeps more of its older starts in memory.
-    let marked = tokio::task::spawn_blocking(move || boots.announced()).await;
-    if let Ok(Err(error)) = marked {
-        warn!(%error, "cannot record that the cluster knows of this start");
-    }
-    std::future::pending().await
+    Ok(())
 }

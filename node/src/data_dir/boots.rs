@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use weir_cluster::{
     journal::disk::{RealDisk, replace_file},
     membership::Start,
+    raft::CatchUp,
 };
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
@@ -38,6 +39,9 @@ struct KeptBoots {
     announced: u64,
     /// All starts, oldest first.
     boots: Vec<u64>,
+    /// Set while the node may not vote. It is kept here, so that deleting `raft/` does not clear it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    catch_up: Option<CatchUp>,
 }
 
 impl DataDir {
@@ -81,6 +85,26 @@ impl Boots {
     pub fn announced(&mut self) -> Result<(), DataDirError> {
         self.kept.announced = self.start.boot;
         self.write()
+    }
+
+    /// `true` if the cluster has acknowledged some start: the node has had a log.
+    #[must_use]
+    pub fn has_taken_part(&self) -> bool {
+        self.kept.announced != 0
+    }
+
+    /// The reason why the node has to catch up before it votes, if it has to.
+    #[must_use]
+    pub fn catch_up(&self) -> Option<CatchUp> {
+        self.kept.catch_up
+    }
+
+    /// Records that reason, or that there is none any more. Blocks.
+    pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
+        match std::mem::replace(&mut self.kept.catch_up, catch_up) == catch_up {
+            true => Ok(()),
+            false => self.write(),
+        }
     }
 
     fn write(&self) -> Result<(), DataDirError> {

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
     raft::Consensus,
-    state::{Command, Response, refs::RefValue},
+    state::{Response, refs::RefValue},
 };
 
 use super::{
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     access::{Permit, Right},
-    clock::unix_now,
+    clock::cluster_now,
     listen::caller::Caller,
 };
 
@@ -116,13 +116,10 @@ impl Publisher {
             manifest,
             index_only,
             expire_at,
-            pushed_at: unix_now(),
+            pushed_at: cluster_now(&*self.consensus),
             pushed_by: caller.identity(),
         };
-        let set = Command::SetRefs {
-            keys: keys.clone(),
-            value,
-        };
+        let set = self.consensus.state().borrow().push(keys.clone(), value);
         if let Response::Refused { reason } = self.consensus.propose(set).await? {
             return Err(Error::invalid(reason));
         }

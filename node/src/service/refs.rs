@@ -20,7 +20,7 @@ use super::{
     settings::ClusterSettings,
 };
 use crate::{
-    clock::{unix_now, unix_seconds},
+    clock::{cluster_now, unix_seconds},
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup, Lookups},
 };
@@ -150,7 +150,7 @@ impl RefFinder {
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
             };
-            let now = unix_now();
+            let now = cluster_now(&*self.consensus);
             if hidden.contains(&found.revision) || !asked.may_be_shown(&found, now) {
                 continue;
             }

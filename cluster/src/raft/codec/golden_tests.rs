@@ -258,6 +258,11 @@ fn commands_stay_as_they_are() {
             replaces: Some(Box::new(settings())),
         },
         Command::RevokeJoinTokens,
+        Command::PushRefs {
+            keys: vec![key()],
+            value: value(),
+            now: 6,
+        },
     ];
     for command in commands {
         check("command", &command);
@@ -328,6 +333,7 @@ fn snapshot_header() -> SnapshotHeader {
         position: Position {
             last: Some(log_id(4, 5)),
             membership: StoredMembership::new(Some(log_id(1, 1)), membership),
+            checksum: None,
         },
         state: ClusterState {
             cluster: Some(ClusterId(1)),

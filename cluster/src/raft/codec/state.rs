@@ -1,9 +1,12 @@
 //! Forms of Weir's own types: commands, rows, snapshot headers, answers.
 
+use serde::{Deserialize, Serialize};
+
 use super::{Codec, raft_types::LogIdForm};
 use crate::{
     Error,
     raft::{
+        membership::comparison::{Comparison, History},
         rows::{Position, RequestBatch},
         snapshot::SnapshotHeader,
         state_machine::{AgreedState, AnyState},
@@ -43,22 +46,33 @@ plain!(
     ReadIndexAnswer,
     AgreedState,
     AnyState,
+    History,
+    Comparison,
 );
 
 type StoredForm = <StoredMembership as Codec>::OwnedForm;
 
-impl Codec for Position {
-    type Form<'a> = (Option<LogIdForm>, StoredForm);
-    type OwnedForm = (Option<LogIdForm>, StoredForm);
+/// Form of a position. Without a checksum it is the pair that cluster versions before 4 read.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PositionForm(
+    Option<LogIdForm>,
+    StoredForm,
+    #[serde(default, skip_serializing_if = "Option::is_none")] Option<u64>,
+);
 
-    fn form(&self) -> Self::Form<'_> {
-        (self.last.form(), self.membership.form())
+impl Codec for Position {
+    type Form<'a> = PositionForm;
+    type OwnedForm = PositionForm;
+
+    fn form(&self) -> PositionForm {
+        PositionForm(self.last.form(), self.membership.form(), self.checksum)
     }
 
-    fn from_form((last, membership): Self::OwnedForm) -> Result<Self, Error> {
+    fn from_form(PositionForm(last, membership, checksum): PositionForm) -> Result<Self, Error> {
         Ok(Self {
             last: Option::from_form(last)?,
             membership: StoredMembership::from_form(membership)?,
+            checksum,
         })
     }
 }

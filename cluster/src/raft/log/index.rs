@@ -42,6 +42,8 @@ struct Slot {
     log_id: LogId,
     /// The encoded entry's length.
     bytes: usize,
+    /// Sum of the lengths up to and including this entry, from an arbitrary start.
+    end: u64,
     cached: Option<Arc<Entry>>,
     /// Known once it is written.
     position: Option<Position>,
@@ -89,7 +91,9 @@ impl Index {
 
     fn push(&mut self, entry: Entry, bytes: usize, position: Option<Position>) {
         self.cached_bytes += bytes;
+        let start = self.slots.back().map_or(0, |slot| slot.end);
         self.slots.push_back(Slot {
+            end: start + bytes as u64,
             log_id: entry.log_id,
             bytes,
             cached: Some(Arc::new(entry)),
@@ -130,6 +134,15 @@ impl Index {
         }
         self.uncached = self.uncached.saturating_sub(gone);
         self.purged = self.purged.max(Some(upto));
+    }
+
+    /// Index of the last entry that is followed by at least so many bytes of entries; 0 if none is.
+    pub(super) fn last_before(&self, bytes: u64) -> u64 {
+        let end = self.slots.back().map_or(0, |slot| slot.end);
+        let count = self.slots.partition_point(|slot| slot.end + bytes <= end);
+        count
+            .checked_sub(1)
+            .map_or(0, |at| self.slots[at].log_id.index)
     }
 
     /// The oldest segment that holds an entry; `None` if it is not known yet.

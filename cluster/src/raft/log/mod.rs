@@ -60,14 +60,18 @@ pub struct LogConfig {
     /// followers that are nearly up to date. Fewer means more reads. They are counted as
     /// encoded: in memory a push takes three times that.
     pub cache_bytes: usize,
+    /// Bytes of entries after which a snapshot is made, however few entries they are.
+    pub snapshot_bytes: u64,
 }
 
 impl Default for LogConfig {
-    /// The folder `log`, segments of 64 MiB, and 2 MiB in memory, which are some 10,000 pushes.
+    /// The folder `log`, segments of 64 MiB, 2 MiB in memory, which are some 10,000 pushes, and a
+    /// snapshot after 256 MiB, which ordinary pushes do not reach before `raft.snapshot_entries`.
     fn default() -> Self {
         Self {
             journal: JournalConfig::new(PathBuf::from("log")),
             cache_bytes: 2 << 20,
+            snapshot_bytes: 256 << 20,
         }
     }
 }
@@ -80,6 +84,7 @@ pub struct LogStore {
 
 struct Inner {
     journal: Journal,
+    snapshot_bytes: u64,
     /// A blocking mutex: held for short synchronous sections, also by the journal's writer.
     index: Mutex<Index>,
     /// Held from a change of the index until its records are queued, so that
@@ -107,10 +112,18 @@ impl LogStore {
         Ok(Self {
             inner: Arc::new(Inner {
                 journal,
+                snapshot_bytes: config.snapshot_bytes,
                 index: Mutex::new(index),
                 order: tokio::sync::Mutex::new(()),
             }),
         })
+    }
+
+    /// `true` if the log has neither an entry nor a vote.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        let index = self.inner.index();
+        index.last().is_none() && index.vote.is_none()
     }
 
     /// Makes a change and waits until it is durable. `change` updates the index and
@@ -227,7 +240,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start..end, READ_BYTES).await
+        let mut entries = self.read(start..end, READ_BYTES).await?;
+        // openraft may purge what a replication still reads, and would send later entries in its
+        // place. The gap would end Raft on the follower.
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index != start)
+        {
+            entries.clear();
+        }
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -30,6 +30,7 @@ fn open(disk: &SimDisk, segment_bytes: u64) -> Result<LogStore, JournalError> {
             segment_bytes,
         },
         cache_bytes: 300,
+        ..LogConfig::default()
     };
     LogStore::open(Arc::new(disk.clone()), config)
 }
@@ -331,7 +332,11 @@ async fn a_log_is_what_a_vector_would_be() {
             );
             let limited = store.limited_get_log_entries(start, end).await.unwrap();
             assert!(range.starts_with(&limited), "{hint}");
-            assert_eq!(limited.is_empty(), range.is_empty(), "{hint}");
+            // A replication that asks for a purged entry must not get later ones in its place.
+            let has_start = range
+                .first()
+                .is_some_and(|first| first.log_id.index == start);
+            assert_eq!(!limited.is_empty(), has_start, "{hint}");
         }
     }
 }

@@ -3,12 +3,14 @@
 //! ```text
 //!   start ─► nothing to lose, or nobody to ask? ───────────────────► gate opens
 //!      └───► ask every other node ─► removed, or an older copy ─────► Barred
-//!                 ▲        ├───────► the leader, or a majority of
+//!                 ▲        ├───────► the leader has another history ► Barred::Diverged
+//!                 │        ├───────► the leader, or a majority of
 //!                 └─ pause ┘         the voters, has nothing against it ─► gate opens
 //! ```
 //!
-//! Raft itself runs from the beginning, but until the [`Gate`] is open its messages
-//! neither leave this node nor reach it.
+//! Raft itself runs from the beginning, but until the [gate](super::gate) opens its messages
+//! neither leave this node nor reach it. A node that has to catch up first needs the leader's
+//! word; that of a majority is not enough.
 //!
 //! Guarantee: a removed node, and one whose data directory is an older copy of
 //! what it was, do not vote, as long as one of the nodes that answer knows
@@ -29,25 +31,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     time::Duration,
 };
 
 use futures::future::join_all;
 use openraft::ServerState;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use super::leader_liveness::quorum_age;
+use super::{
+    follower::Verdict,
+    gate::{CatchUp, Stage},
+    leader_liveness::quorum_age,
+};
 use crate::{
     NodeId,
     membership::{self, CheckIn, LeaderRecord, Start},
-    raft::{Consensus, consensus::RaftConsensus},
+    raft::{Consensus, consensus::RaftConsensus, state_machine::AgreedState},
     state::UnsupportedVersion,
 };
 
@@ -57,6 +56,9 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// Longest wait of a removed node until others vote in its place.
 const REPLACED_LIMIT: Duration = Duration::from_secs(5);
+/// Longest wait for a comparison with a leader that has answered the check-in, and of the only
+/// member that a node knows for a call from some leader.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Interval of the warning that too few nodes answer.
 const REMINDER: Duration = Duration::from_secs(30);
 
@@ -75,8 +77,34 @@ pub enum Barred {
          and run `weir join`"
     )]
     Outdated { node: NodeId, why: String },
+    #[error(
+        "node {node} was started elsewhere, from a copy of this data directory, and that copy has \
+         taken its place. Keep one of the two: to use this machine again, stop the copy, run \
+         `weir node remove --dead NAME` on another node, choose an empty directory as node.data, \
+         and run `weir join`"
+    )]
+    Superseded { node: NodeId },
+    #[error(
+        "node {node} cannot take part: {why}, but it knows no other node. Put its raft/ directory \
+         back, or its newest data directory. If it was the only node and they are lost, start a \
+         new cluster with `weir init --keep-blobs` and restore a backup"
+    )]
+    Alone { node: NodeId, why: &'static str },
+    /// Raft has to start again on this node, with an empty log.
+    #[error(transparent)]
+    Diverged(Divergence),
     #[error(transparent)]
     Unsupported(#[from] UnsupportedVersion),
+}
+
+/// A confirmed leader's finding that this node has another history.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this node differs from the leader, node {leader}: {why}")]
+pub struct Divergence {
+    pub(super) leader: NodeId,
+    pub(super) why: String,
+    pub(crate) term: u64,
+    pub(crate) agreed: Box<AgreedState>,
 }
 
 impl RaftConsensus {
@@ -91,35 +119,96 @@ impl RaftConsensus {
         )
     }
 
-    /// Checks in with the other nodes. Returns once this node takes part in Raft; an
-    /// error if it may not.
+    /// Checks in with the other nodes. Returns once this node takes part in Raft, though it may
+    /// have to catch up before it is [voting](Self::voting); an error if it may not.
     pub async fn check_in(&self, start: &Start) -> Result<(), Barred> {
         let began = Instant::now();
         let mut reminded = began;
-        while !self.gate.is_open() {
-            let answers = self.check_in_with_all(start).await?;
-            if self.is_admitted(&answers) {
-                self.gate.open();
-                tracing::info!(answers = answers.len(), "checked in with the cluster");
+        while !self.gate.stage().is_connected() {
+            let stage = self.check_in_once(start, began.elapsed()).await?;
+            if stage.is_connected() {
+                self.set_stage(stage);
+                tracing::info!(?stage, "checked in with the cluster");
                 break;
             }
             if reminded.elapsed() > REMINDER {
                 reminded = Instant::now();
-                let (seconds, answers) = (began.elapsed().as_secs(), answers.len());
-                tracing::warn!(
-                    seconds,
-                    answers,
-                    "this node waits for a majority of voters to check in with"
-                );
+                let seconds = began.elapsed().as_secs();
+                match stage.restriction().filter(|_| stage != Stage::CheckingIn) {
+                    Some(why) => {
+                        tracing::warn!(seconds, "{why}; that takes a majority of the other voters")
+                    }
+                    None => tracing::warn!(
+                        seconds,
+                        "this node waits for a majority of voters to check in with"
+                    ),
+                }
             }
             sleep(ROUND_PAUSE).await;
         }
         Ok(())
     }
 
+    /// `false` until this node has checked in and, if it has to, caught up.
+    #[must_use]
+    pub fn may_vote(&self) -> bool {
+        self.gate.stage().votes()
+    }
+
+    /// Waits until this node may vote.
+    pub async fn voting(&self) {
+        self.gate.opened().await;
+    }
+
+    pub(crate) fn set_stage(&self, stage: Stage) {
+        self.gate.set(stage);
+        self.raft.runtime_config().elect(stage.votes());
+    }
+
+    /// One round of the check-in; returns the stage that it leads to.
+    async fn check_in_once(&self, start: &Start, waited: Duration) -> Result<Stage, Barred> {
+        let (stage, nodes) = (self.gate.stage(), self.known_nodes());
+        let last_log_index = match stage {
+            // It is known to be shorter than it was.
+            Stage::AwaitingLeader(CatchUp::LogLost) => u64::MAX,
+            _ => self.metrics().last_log_index.unwrap_or(0),
+        };
+        let mut welcomes = self.check_in_with(start, last_log_index, &nodes).await?;
+        let leader = welcomes.iter().find_map(|(id, leads)| leads.then_some(*id));
+        let verdict = match leader {
+            Some(leader) => Some(self.compare_with(leader, &nodes[&leader]).await?),
+            None => None,
+        };
+        if let (Stage::AwaitingLeader(_), Some(why)) = (stage, stage.restriction()) {
+            let is_alone = nodes.is_empty() && !self.state().borrow().members.is_empty();
+            return match verdict {
+                // By then every election has ended in which it may have voted before its start.
+                Some(Verdict::Same(leader)) if waited > self.liveness_limit => {
+                    Ok(Stage::CatchingUp { term: leader.term })
+                }
+                _ if is_alone && waited > LEADER_WAIT => Err(Barred::Alone { node: self.me, why }),
+                _ => Ok(stage),
+            };
+        }
+        match verdict {
+            Some(Verdict::Disputed(_)) => welcomes.retain(|id, _| Some(*id) != leader),
+            // With a later term from another history, this node would depose the leader.
+            Some(Verdict::NoLeader(_) | Verdict::Unreachable) if waited < LEADER_WAIT => {
+                return Ok(stage);
+            }
+            _ => {}
+        }
+        Ok(match self.is_admitted(&welcomes) {
+            true => Stage::Open,
+            false => stage,
+        })
+    }
+
     /// Waits until this node has been removed from the cluster, and others vote in
-    /// its place; until it turns out to be a copy after all; or until the cluster gets a
-    /// version that this program does not support.
+    /// its place; until it turns out to be a copy, to have a copy in its place, or to differ from the
+    /// leader; or until the cluster gets a version that this program does not support.
+    ///
+    /// A node notices its leader's faults, and ends its catching up, only while this is polled.
     pub async fn expelled(&self, start: &Start) -> Barred {
         let me = self.me;
         let mut states = self.state();
@@ -146,7 +235,7 @@ impl RaftConsensus {
         let told = async {
             loop {
                 self.removal_notice.heard().await;
-                if let Err(barred) = self.check_in_with_all(start).await {
+                if let Err(barred) = self.check_in_again(start, &self.known_nodes()).await {
                     return barred;
                 }
                 sleep(ROUND_PAUSE).await;
@@ -156,6 +245,7 @@ impl RaftConsensus {
             barred = applied => barred,
             barred = told => barred,
             barred = forked => barred,
+            barred = self.watch_leader(start) => barred,
         }
     }
 
@@ -176,22 +266,46 @@ impl RaftConsensus {
         }
     }
 
-    /// Asks every other known node once. Returns those that let this one in, and
-    /// whether each leads.
-    async fn check_in_with_all(&self, start: &Start) -> Result<BTreeMap<NodeId, bool>, Barred> {
+    /// The other nodes that this one knows, with their addresses.
+    pub(super) fn known_nodes(&self) -> BTreeMap<NodeId, String> {
         let metrics = self.metrics();
-        let start = Start {
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            ..start.clone()
-        };
         let nodes = metrics.membership_config.membership().nodes();
         let mut others: BTreeMap<NodeId, String> = nodes
             .map(|(id, node)| (NodeId(*id), node.peer_address.clone()))
             .collect();
+        others.extend(self.contact.caller(self.liveness_limit));
         for (id, member) in &self.state().borrow().members {
             others.insert(*id, member.peer_address.clone());
         }
         others.remove(&self.me);
+        others
+    }
+
+    /// Asks nodes whether this one, which has checked in before, is still a member, and still the
+    /// latest start of its id.
+    pub(super) async fn check_in_again(
+        &self,
+        start: &Start,
+        others: &BTreeMap<NodeId, String>,
+    ) -> Result<(), Barred> {
+        // Its log grows meanwhile, so its length says nothing.
+        match self.check_in_with(start, u64::MAX, others).await {
+            Err(Barred::Outdated { node, .. }) => Err(Barred::Superseded { node }),
+            other => other.map(drop),
+        }
+    }
+
+    /// Asks these nodes once. Returns those that let this one in, and whether each leads.
+    async fn check_in_with(
+        &self,
+        start: &Start,
+        last_log_index: u64,
+        others: &BTreeMap<NodeId, String>,
+    ) -> Result<BTreeMap<NodeId, bool>, Barred> {
+        let start = Start {
+            last_log_index,
+            ..start.clone()
+        };
         let asked = others.iter().map(|(id, address)| {
             let answer = self.network.check_in(*id, address, &start, ANSWER_DEADLINE);
             async move { (*id, answer.await) }
@@ -248,58 +362,5 @@ impl RaftConsensus {
         Some(LeaderRecord {
             acknowledged: acknowledged.map(|log| log.index),
         })
-    }
-}
-
-/// Gate for all of Raft's messages, to and from this node: closed until it has
-/// checked in, and never closed again. Clones are the same gate.
-#[derive(Clone, Default)]
-pub(crate) struct Gate {
-    open: Arc<AtomicBool>,
-}
-
-impl Gate {
-    /// Error message while it is closed.
-    pub(crate) const CLOSED: &str = "the node has not checked in with the cluster yet";
-
-    pub(crate) fn open(&self) {
-        self.open.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn is_open(&self) -> bool {
-        self.open.load(Ordering::Acquire)
-    }
-}
-
-/// Report of a voter that this node, which votes alone, does not know. So this
-/// node's directory is a copy from before the others joined. Clones share it.
-#[derive(Clone)]
-pub(crate) struct UnknownVoter {
-    reported: watch::Sender<Option<NodeId>>,
-}
-
-impl Default for UnknownVoter {
-    fn default() -> Self {
-        let reported = watch::Sender::new(None);
-        Self { reported }
-    }
-}
-
-impl UnknownVoter {
-    pub(crate) fn report(&self, node: NodeId) {
-        self.reported
-            .send_if_modified(|reported| reported.replace(node) != Some(node));
-    }
-
-    /// Waits until one was reported.
-    pub(crate) async fn reported(&self) -> NodeId {
-        let mut reported = self.reported.subscribe();
-        loop {
-            if let Some(node) = *reported.borrow_and_update() {
-                return node;
-            }
-            // The sender is this value.
-            let _ = reported.changed().await;
-        }
     }
 }

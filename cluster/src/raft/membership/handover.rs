@@ -2,10 +2,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{ServerState, async_runtime::WatchReceiver};
+use openraft::{ServerState, async_runtime::WatchReceiver, raft::VoteRequest};
 
 use super::leader_liveness::quorum_age;
-use crate::{NodeId, raft::consensus::RaftConsensus};
+use crate::{
+    NodeId,
+    raft::{
+        consensus::RaftConsensus,
+        types::{CommittedLeaderId, LogId, Vote},
+    },
+};
 
 /// Pause between checks whether a majority is left that could elect another leader.
 const HANDOVER_POLL: Duration = Duration::from_millis(100);
@@ -19,18 +25,44 @@ impl RaftConsensus {
         }
         let voters = metrics.membership_config.membership().voter_ids();
         let others: BTreeSet<u64> = voters.filter(|id| *id != self.me.0).collect();
-        self.hand_over_to(&others).await;
+        if let Some(to) = self.most_current(&others) {
+            self.transfer(to).await;
+        }
     }
 
-    /// Transfers leadership to the one of these voters that has most of the log.
+    /// Transfers leadership to one of these voters, and steps down if none takes it. openraft would
+    /// reject all writes from then on and never call an election, even if no other node can win one.
     pub(crate) async fn hand_over_to(&self, voters: &BTreeSet<u64>) {
+        let term = self.metrics().current_term;
+        let Some(to) = self.most_current(voters) else {
+            return;
+        };
+        self.transfer(to).await;
+        let metrics = self.metrics();
+        if metrics.state != ServerState::Leader || metrics.current_term != term {
+            return;
+        }
+        // openraft has no call to step down, but a vote in the next term has that effect. It counts
+        // only if the successor asks for it, and then its log is checked as usual.
+        let last = metrics.last_log_index;
+        let last = last.map(|index| LogId::new(CommittedLeaderId::new(term), index));
+        let mut request = VoteRequest::new(Vote::new(term + 1, to), last);
+        request.leadership_transfer = true;
+        // An error means that Raft has stopped.
+        let _ = self.raft.vote(request).await;
+    }
+
+    /// The one of these voters that has most of the log.
+    fn most_current(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.metrics();
         let matched = |id: &&u64| {
             let replication = metrics.replication.as_ref()?;
             replication.get(id)?.as_ref().map(|log| log.index)
         };
-        let best = voters.iter().copied().max_by_key(|id| matched(&id));
-        let Some(to) = best else { return };
+        voters.iter().copied().max_by_key(|id| matched(&id))
+    }
+
+    async fn transfer(&self, to: u64) {
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return;
         }

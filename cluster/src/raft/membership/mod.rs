@@ -3,6 +3,10 @@
 //! Policy is [`crate::membership`]; here it is carried out.
 
 pub(crate) mod check_in;
+pub(crate) mod comparison;
+pub(crate) mod contact;
+mod follower;
+pub(crate) mod gate;
 mod handover;
 pub(crate) mod leader_liveness;
 pub(crate) mod reconciler;

@@ -11,16 +11,21 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState, type_config::TypeConfigExt};
+use futures::future::join_all;
+use openraft::{
+    ChangeMembers, Instant as _, RaftMetrics, ServerState, alias::InstantOf,
+    type_config::TypeConfigExt,
+};
 use tokio::time::Instant;
 
 use crate::{
     NodeId, blocking, entropy,
     membership::{Silence, choose_voters, to_remove},
+    peer::VolumeState,
     placement::view::View,
     raft::{
         Consensus,
-        consensus::RaftConsensus,
+        consensus::{LEADER_DEADLINE, RaftConsensus},
         proposals::propose_as_leader,
         transport::messages::ForwardAnswer,
         types::{Proposal, RaftNode, TypeConfig},
@@ -72,6 +77,19 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
                 continue;
             }
         }
+        let complainers = this.contact.complainers(this.election_min);
+        // Fewer could not elect another leader: they would need the vote of this one.
+        if 2 * observed.voters.intersection(&complainers).count() > observed.voters.len() {
+            let mut successors = observed.successors(this.me);
+            successors.retain(|id| complainers.contains(&NodeId(*id)));
+            if !successors.is_empty() {
+                tracing::warn!(
+                    "a majority of voters cannot call this node; handing leadership over"
+                );
+                this.hand_over_to(&successors).await;
+                continue;
+            }
+        }
         if let Err(error) = step(&this, &observed, &mut loop_state).await {
             // Mostly a change of leader or another change under way.
             tracing::debug!(error, "membership does not change yet");
@@ -86,6 +104,8 @@ struct LoopState {
     waiting_since: Option<Instant>,
     /// Start of [`REMOVAL_NOTICE`].
     notice_since: Option<Instant>,
+    /// A change of the voters that waits for a majority of them to respond, and since when.
+    probing: Option<(BTreeSet<NodeId>, InstantOf<TypeConfig>)>,
     silence: Silence,
     last_step: Option<Instant>,
     /// Time of the last search for a member to remove.
@@ -174,11 +194,13 @@ impl Observed {
 
 /// `true` if a node has answered this leader within [`SILENCE_LIMIT`].
 pub(crate) fn is_responsive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
-    let heard = metrics
-        .heartbeat
-        .as_ref()
-        .and_then(|heard| *heard.get(&id)?);
-    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(*at) <= SILENCE_LIMIT)
+    let heard = last_heard(metrics, id);
+    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= SILENCE_LIMIT)
+}
+
+/// When this leader sent the latest message that a node has answered.
+fn last_heard(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<InstantOf<TypeConfig>> {
+    metrics.heartbeat.as_ref()?.get(&id)?.map(|at| *at)
 }
 
 async fn step(
@@ -216,11 +238,25 @@ async fn step(
             wanted.insert(this.me);
         }
     }
-    // Once a change has begun, nothing is agreed without a majority of the new voters.
-    let has_majority = 2 * wanted.difference(&observed.silent).count() > wanted.len();
-    if has_majority && wanted != observed.voters {
-        tracing::info!(voters = ?wanted, "changing the voters");
-        return change_voters(this, &wanted).await;
+    let probing = loop_state
+        .probing
+        .take()
+        .filter(|(voters, _)| *voters == wanted);
+    if wanted != observed.voters {
+        // Once a change has begun, nothing is agreed without a majority of the new voters, and
+        // some may have died a moment ago. Only responses to later heartbeats count.
+        let since = probing.map_or_else(TypeConfig::now, |(_, since)| since);
+        let metrics = this.metrics();
+        let responded = |id: &&NodeId| **id == this.me || last_heard(&metrics, id.0) > Some(since);
+        if 2 * wanted.iter().filter(responded).count() > wanted.len() {
+            tracing::info!(voters = ?wanted, "changing the voters");
+            return change_voters(this, &wanted).await;
+        }
+        loop_state.probing = Some((wanted, since));
+        if TypeConfig::now().saturating_duration_since(since) < this.liveness_limit {
+            // Voters first, so that the first epoch does not begin with a single one.
+            return Ok(());
+        }
     }
     let removed_learners = observed.removed_learners();
     if removed_learners.is_empty() {
@@ -241,7 +277,7 @@ async fn step(
         let changed = this.raft.change_membership(change, true).await;
         return changed.map(drop).map_err(|error| error.to_string());
     }
-    if let Some(id) = member_to_remove(this.me, observed, loop_state).await {
+    if let Some(id) = member_to_remove(this, observed, loop_state).await {
         return remove(this, observed, id, loop_state.silence.of(id)).await;
     }
     activate(this, observed, &mut loop_state.waiting_since).await
@@ -274,7 +310,7 @@ impl Observed {
 
 /// The dead member to remove now, if any.
 async fn member_to_remove(
-    me: NodeId,
+    this: &RaftConsensus,
     observed: &Observed,
     loop_state: &mut LoopState,
 ) -> Option<NodeId> {
@@ -286,9 +322,25 @@ async fn member_to_remove(
     }
     loop_state.last_search = Some(Instant::now());
     let (state, silence) = (Arc::clone(&observed.state), loop_state.silence.clone());
-    let looking = move || to_remove(&View::from_state(me, &state, None), &silence);
+    let (me, unusable) = (this.me, unusable_volumes(this, observed).await);
+    let looking = move || to_remove(&View::from_state(me, &state, None), &silence, &unusable);
     // An error only when the runtime shuts down.
     blocking::run(looking).await.ok().flatten()
+}
+
+/// Members that take part in Raft but do not report a working volume. This node is asked over the
+/// network like the others.
+async fn unusable_volumes(this: &RaftConsensus, observed: &Observed) -> BTreeSet<NodeId> {
+    let members = observed.state.members.keys().copied();
+    let reports = members
+        .filter(|id| !observed.silent.contains(id))
+        .map(async |id| {
+            let report = this.network.report(id, LEADER_DEADLINE).await;
+            let volume = report.map(|report| report.volume);
+            let works = matches!(volume, Ok(VolumeState::Ok | VolumeState::Refusing));
+            (!works).then_some(id)
+        });
+    join_all(reports).await.into_iter().flatten().collect()
 }
 
 /// Removes a member that has been dead for as long as the settings allow.
@@ -306,7 +358,7 @@ async fn remove(
         request: RequestId(entropy::random()),
         command: Command::Remove { id, force: true },
     };
-    match propose_as_leader(&this.raft, vec![proposal]).await {
+    match propose_as_leader(&this.raft, &this.clocks, vec![proposal]).await {
         ForwardAnswer::Done(_) => Ok(()),
         ForwardAnswer::NotLeader(_) => Err("this node leads no more".into()),
         ForwardAnswer::Failed(cause) => Err(cause),

@@ -28,6 +28,7 @@ use crate::{
     peer::trace_context,
     raft::{
         Raft,
+        clock::Clocks,
         consensus::{LEADER_DEADLINE, RaftConsensus, Waiter},
         transport::messages::{ForwardAnswer, Forwarded},
         types::Proposal,
@@ -116,7 +117,9 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
             .collect();
         let answer = match hint.take().or_else(|| this.probable_leader()) {
             None => ForwardAnswer::NotLeader(None),
-            Some(id) if id == this.me.0 => propose_as_leader(&this.raft, proposals).await,
+            Some(id) if id == this.me.0 => {
+                propose_as_leader(&this.raft, &this.clocks, proposals).await
+            }
             Some(id) => match this.network.forward(id, &proposals, LEADER_DEADLINE).await {
                 Ok(answer) => answer,
                 Err(error) => ForwardAnswer::Failed(error.to_string()),
@@ -127,7 +130,7 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
                 let mut lost = Vec::new();
                 let last = answers.iter().filter_map(Forwarded::index).max();
                 if let Some(last) = last {
-                    this.wait_applied(last).await;
+                    this.machine.wait_applied(last).await;
                 }
                 // Should there be fewer answers, the rest is sent again.
                 let mut answers = answers.into_iter();
@@ -155,9 +158,17 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
     }
 }
 
-/// Writes a batch to the log of this node, if it leads.
+/// Writes a batch to the log of this node, if it leads, with the cluster time.
 #[tracing::instrument(level = "debug", skip_all, fields(entries = proposals.len()))]
-pub(crate) async fn propose_as_leader(raft: &Raft, proposals: Vec<Proposal>) -> ForwardAnswer {
+pub(crate) async fn propose_as_leader(
+    raft: &Raft,
+    clocks: &Clocks,
+    mut proposals: Vec<Proposal>,
+) -> ForwardAnswer {
+    let time = clocks.as_leader(raft.voter_ids());
+    for proposal in &mut proposals {
+        proposal.command.set_time(time);
+    }
     let mut answers = Vec::with_capacity(proposals.len());
     let mut results = match raft.client_write_many(proposals).await {
         Ok(results) => results,

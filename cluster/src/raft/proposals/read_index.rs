@@ -52,7 +52,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
             };
             match answer {
                 ReadIndexAnswer::Index(index) => {
-                    this.wait_applied(index).await;
+                    this.machine.wait_applied(index).await;
                     for waiter in waiters.drain(..) {
                         let _ = waiter.send(Ok(()));
                     }

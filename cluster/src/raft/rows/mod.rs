@@ -46,6 +46,8 @@ pub(crate) use key_codec::{decode_key, encode_key};
 pub(crate) struct Position {
     pub(crate) last: Option<LogId>,
     pub(crate) membership: StoredMembership,
+    /// Running checksum of the log up to there; none before the cluster version has one.
+    pub(crate) checksum: Option<u64>,
 }
 
 impl Position {

@@ -42,7 +42,7 @@ pub(crate) fn position(index: u64) -> Position {
             leader_id: CommittedLeaderId { term: 1 },
             index,
         }),
-        membership: StoredMembership::default(),
+        ..Position::default()
     }
 }
 

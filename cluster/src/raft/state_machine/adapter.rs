@@ -27,8 +27,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.shared.applied_state();
-        let Position { last, membership } =
-            applied.as_ref().ok_or_else(being_rebuilt)?.position.clone();
+        let Position {
+            last, membership, ..
+        } = applied.as_ref().ok_or_else(being_rebuilt)?.position.clone();
         Ok((last, membership))
     }
 

@@ -8,7 +8,12 @@ use std::{io, ops::Range, sync::Arc};
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
 
-use super::{RemovedRefsSink, dedup::AppliedRequests, state_cache::StateCache};
+use super::{
+    RemovedRefsSink,
+    dedup::AppliedRequests,
+    state_cache::StateCache,
+    trail::{self, Checkpoint},
+};
 use crate::{
     Error,
     raft::{
@@ -63,6 +68,8 @@ pub(crate) struct AppliedState {
     pub(crate) position: Position,
     recent: AppliedRequests,
     pub(crate) state: Arc<ClusterState>,
+    /// Of the entries that were applied last, up to the position.
+    pub(super) checkpoints: Vec<Checkpoint>,
 }
 
 impl AppliedState {
@@ -98,8 +105,10 @@ impl AppliedState {
 
     /// Reads the state that these rows hold.
     pub(crate) fn of(rows: Arc<dyn RowStore>) -> io::Result<Self> {
+        let position = rows.position()?;
         Ok(Self {
-            position: rows.position()?,
+            checkpoints: Checkpoint::of(&position).into_iter().collect(),
+            position,
             recent: AppliedRequests::restore(rows.recent()?),
             state: Arc::new(rows.state()?),
             rows,
@@ -130,8 +139,10 @@ impl AppliedState {
             rows: &*self.rows,
             batch: Batch::default(),
         };
-        let mut answers = Vec::new();
-        for Entry { log_id, payload } in entries {
+        let (mut answers, mut checkpoints) = (Vec::new(), Vec::new());
+        for entry in entries {
+            let checksum = position.checksum.map(|sum| trail::advance(sum, &entry));
+            let Entry { log_id, payload } = entry;
             let index = log_id.index;
             position.last = Some(log_id);
             answers.push(match payload {
@@ -158,6 +169,8 @@ impl AppliedState {
                     }
                 }
             });
+            position.checksum = checksum.or_else(|| trail::begin(&state));
+            checkpoints.extend(Checkpoint::of(&position));
         }
         let mut batch = overlay.batch;
         if let Some(last) = &position.last {
@@ -167,6 +180,7 @@ impl AppliedState {
         before_change(&batch)?;
         self.rows.write(&batch, &position)?;
         self.position = position;
+        self.checkpoints = checkpoints;
         self.recent.advance(batch.requests, &batch.forget);
         if changed {
             self.state = Arc::new(state);

@@ -20,6 +20,7 @@ mod rebuild;
 mod state_cache;
 #[cfg(test)]
 mod tests;
+mod trail;
 
 use std::{io, path::Path, sync::Arc};
 
@@ -40,10 +41,12 @@ use crate::{
 };
 use applied::EntryReader;
 use rebuild::{being_rebuilt, warn_of_lost_rows};
+use trail::Trail;
 
 pub(crate) use applied::{AppliedState, LogHistory, log_history};
 pub use state_cache::StateCache;
 pub(crate) use state_cache::{AgreedState, AnyState};
+pub(crate) use trail::Checkpoint;
 
 /// Refs that were removed in one step, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,6 +89,8 @@ pub(crate) struct Shared {
     state_cache: StateCache,
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
+    /// A blocking mutex: held for short synchronous sections.
+    trail: Mutex<Trail>,
     removed_refs: RemovedRefsSink,
 }
 
@@ -121,6 +126,9 @@ impl StateMachine {
                 log = history.last,
                 "applied state is ahead of the log on this disk; making it anew"
             );
+            // It was committed all the same, and tells a node without a log who its peers are.
+            let state_cache = &history.state_cache;
+            state_cache.publish(snapshots.disk(), index, &applied.state);
             // The old ones hold a lock.
             drop(applied);
             applied = AppliedState::restore(&*stores, &snapshots)?;
@@ -134,6 +142,7 @@ impl StateMachine {
             compaction_due: Notify::new(),
             state_cache: history.state_cache,
             applied: watch::Sender::new(0),
+            trail: Mutex::default(),
             removed_refs: history.removed_refs,
             applied_state: Mutex::new(None),
         };
@@ -152,6 +161,16 @@ impl StateMachine {
     /// Index of the last entry applied, and its changes.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
+    }
+
+    pub(crate) async fn wait_applied(&self, index: u64) {
+        // The sender lives as long as the state machine, which we hold.
+        let _ = self.applied().wait_for(|applied| *applied >= index).await;
+    }
+
+    /// The checkpoint of an applied entry, or else the nearest one that is still known.
+    pub(crate) fn checkpoint_near(&self, index: u64) -> Option<Checkpoint> {
+        self.shared.trail.lock().nearest(index)
     }
 
     pub(crate) fn get_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
@@ -281,6 +300,7 @@ impl Shared {
         // State first: whoever waits for an index then finds its state.
         let index = applied.position.index();
         self.publish_state(index, &applied.state);
+        self.trail.lock().extend(&applied.checkpoints);
         self.applied.send_replace(index);
     }
 

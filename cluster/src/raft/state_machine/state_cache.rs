@@ -18,7 +18,10 @@ use tokio::sync::watch;
 
 use crate::{
     journal::disk::{Disk, read_exact_at, replace_file},
-    raft::codec::{decode, encode},
+    raft::{
+        Divergence,
+        codec::{decode, encode},
+    },
     state::{ClusterState, ClusterVersion},
 };
 
@@ -32,11 +35,27 @@ const PREFIX_BYTES: usize = 5;
 #[derive(Clone, Default)]
 pub struct StateCache {
     pub(crate) state: watch::Sender<Arc<ClusterState>>,
-    /// Index of the entry that the state follows from. A blocking mutex: held while a
-    /// small file is written, by threads that may block.
-    published: Arc<Mutex<u64>>,
+    /// A blocking mutex: held while a small file is written, by threads that may block.
+    published: Arc<Mutex<Published>>,
     /// Index that the file follows from.
     written: Arc<Mutex<u64>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Published {
+    /// Index of the entry that the state follows from.
+    index: u64,
+    /// `true` once another cache publishes the state.
+    is_superseded: bool,
+}
+
+impl Published {
+    fn at(index: u64) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self {
+            index,
+            is_superseded: false,
+        }))
+    }
 }
 
 impl StateCache {
@@ -46,7 +65,7 @@ impl StateCache {
         Ok(match read(disk) {
             Ok(AgreedState { index, state }) => Self {
                 state: watch::Sender::new(Arc::new(state)),
-                published: Arc::new(Mutex::new(index)),
+                published: Published::at(index),
                 written: Arc::new(Mutex::new(index)),
             },
             Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
@@ -59,15 +78,30 @@ impl StateCache {
         })
     }
 
+    /// Publishes the leader's state in place of one that has diverged from it, although that may be
+    /// a step back. Returns the cache for the next start of Raft: this one accepts nothing any more.
+    /// Blocks.
+    #[must_use]
+    pub fn supersede(&self, divergence: &Divergence) -> Self {
+        let AgreedState { index, state } = AgreedState::clone(&divergence.agreed);
+        self.published.lock().is_superseded = true;
+        self.state.send_replace(Arc::new(state));
+        Self {
+            state: self.state.clone(),
+            published: Published::at(index),
+            written: Arc::default(),
+        }
+    }
+
     /// Publishes the state as of an entry, unless a newer one was published: after a
     /// start entries are applied again. Blocks where a new epoch begins, to write it
     /// down.
     pub(crate) fn publish(&self, disk: &dyn Disk, index: u64, state: &Arc<ClusterState>) {
         let mut published = self.published.lock();
-        if index < *published {
+        if index < published.index || published.is_superseded {
             return;
         }
-        *published = index;
+        published.index = index;
         let before = self.state.borrow().clone();
         if Arc::ptr_eq(&before, state) || before == *state {
             return;
@@ -82,7 +116,10 @@ impl StateCache {
     /// Writes the newest state to the file. Blocks.
     pub(crate) fn persist(&self, disk: &dyn Disk) {
         let published = self.published.lock();
-        let (index, state) = (*published, self.state.borrow().clone());
+        if published.is_superseded {
+            return;
+        }
+        let (index, state) = (published.index, self.state.borrow().clone());
         drop(published);
         self.write_file(disk, index, &state);
     }

@@ -58,6 +58,10 @@ impl RaftApi for DeferredService {
         self.raft()?.agreed_state(request).await
     }
 
+    async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        self.raft()?.compare(request).await
+    }
+
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         self.raft()?.read_index(request).await
     }

@@ -1,5 +1,6 @@
 //! Raft over gRPC: [`Network`] sends messages, [`Service`] answers them.
 
+mod admission;
 mod deferred_service;
 pub(crate) mod messages;
 mod network;
@@ -18,3 +19,12 @@ pub(crate) const MESSAGE_LIMIT_BYTES: usize = 64 << 20;
 /// Metadata key of [`Network`]'s entries: milliseconds since a majority answered the
 /// leader that sends them; [`u64::MAX`] if none ever has.
 pub(crate) const QUORUM_KEY: &str = "weir-quorum-ms";
+
+/// Metadata key of heartbeats: the leader's peer address.
+const ADDRESS_KEY: &str = "weir-address";
+
+/// Metadata key of all responses: the responder's wall clock, in Unix seconds.
+const CLOCK_KEY: &str = "weir-clock";
+
+/// Metadata key of responses to entries, if the follower cannot call the leader.
+const CANNOT_CALL_KEY: &str = "weir-cannot-call";

@@ -17,10 +17,12 @@ use openraft::{RaftNetworkFactory, alias::WatchReceiverOf};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 use tonic::{Code, Request, Response, Status};
-use weir_proto::cluster::{Payload as Message, peer_client::PeerClient, raft_client::RaftClient};
+use weir_proto::cluster::{
+    Payload as Message, ReportRequest, peer_client::PeerClient, raft_client::RaftClient,
+};
 
 use super::{
-    MESSAGE_LIMIT_BYTES,
+    CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES,
     messages::{Empty, ForwardAnswer, ReadIndexAnswer},
     peer::Peer,
 };
@@ -28,14 +30,20 @@ use crate::{
     ClusterId, Error, NodeId,
     membership::{CheckIn, Start},
     peer::{
-        check_in_answer, check_in_message,
+        Report, check_in_answer, check_in_message,
         dial::{Channel, Dial},
-        identity::{RemovalNotice, is_misdirected, stamp},
+        identity::{self, RemovalNotice, is_misdirected, stamp},
         link::Link,
+        report_of,
     },
     raft::{
+        clock::Clocks,
         codec::{self, Codec},
-        membership::check_in::Gate,
+        membership::{
+            comparison::{Comparison, History},
+            contact::Contact,
+            gate::{Gate, Stage},
+        },
         snapshot::Snapshots,
         state_machine::AgreedState,
         types::{Proposal, RaftNode, TypeConfig},
@@ -56,6 +64,8 @@ pub(crate) struct NetworkParts {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) dial: Dial,
     pub(crate) gate: Gate,
+    pub(crate) clocks: Clocks,
+    pub(crate) contact: Contact,
     pub(crate) removal_notice: RemovalNotice,
     pub(crate) snapshots: Snapshots,
 }
@@ -89,8 +99,7 @@ impl Network {
         let _ = self.shared.metrics.set(metrics);
     }
 
-    /// Checks in with another node. The only message that leaves while the gate is
-    /// closed.
+    /// Checks in with another node, also while the gate is closed.
     pub(crate) async fn check_in(
         &self,
         to: NodeId,
@@ -103,6 +112,38 @@ impl Network {
             PeerClient::new(channel).check_in(request).await
         });
         Ok(check_in_answer(asked.await?))
+    }
+
+    /// Asks a node to compare this node's history with its own, also while the gate is closed.
+    /// [`Error::Unsupported`] if its version cannot.
+    pub(crate) async fn compare(
+        &self,
+        to: NodeId,
+        address: &str,
+        history: &History,
+        deadline: Duration,
+    ) -> Result<Comparison, Error> {
+        let data = codec::encode(history).into();
+        let asked = self.send(
+            to.0,
+            address,
+            deadline,
+            Message { data },
+            |channel, request| async { client(channel).compare(request).await },
+        );
+        codec::decode(&asked.await?.data)
+    }
+
+    /// Asks a member for its status report.
+    pub(crate) async fn report(&self, to: NodeId, deadline: Duration) -> Result<Report, Error> {
+        let asked = self.send(
+            to.0,
+            "",
+            deadline,
+            ReportRequest {},
+            |channel, request| async { PeerClient::new(channel).report(request).await },
+        );
+        Ok(report_of(asked.await?))
     }
 
     /// Forwards proposals to the probable leader.
@@ -202,18 +243,20 @@ impl Network {
     where
         F: Future<Output = Result<Response<Message>, Status>>,
     {
-        let nodes = &self.shared.nodes;
-        if !nodes.gate.is_open() {
-            let (node, cause) = (nodes.me, Gate::CLOSED.to_owned());
-            return Err(Error::Unreachable { node, cause });
-        }
+        self.require(Stage::is_connected)?;
         self.send(to, first_address, deadline, message, |channel, request| {
-            let client = RaftClient::new(channel)
-                .max_decoding_message_size(MESSAGE_LIMIT_BYTES)
-                .max_encoding_message_size(MESSAGE_LIMIT_BYTES);
-            send(client, request)
+            send(client(channel), request)
         })
         .await
+    }
+
+    /// Fails unless the stage of the gate fulfils a condition.
+    pub(crate) fn require(&self, holds: impl Fn(Stage) -> bool) -> Result<(), Error> {
+        let nodes = &self.shared.nodes;
+        nodes.gate.require(holds).map_err(|why| Error::Unreachable {
+            node: nodes.me,
+            cause: why.into(),
+        })
     }
 
     /// Sends a message over the node's connection, within a deadline.
@@ -236,7 +279,18 @@ impl Network {
             let mut request = Request::new(message);
             stamp(&mut request, nodes.cluster, nodes.me, node);
             match send(connection.channel.clone(), request).await {
-                Ok(answer) => Ok(answer.into_inner()),
+                Ok(answer) => {
+                    if let Some(clock) = identity::value(answer.metadata(), CLOCK_KEY) {
+                        nodes.clocks.record(to, clock);
+                    }
+                    if answer.metadata().contains_key(CANNOT_CALL_KEY) {
+                        nodes.contact.record_complaint(node);
+                    }
+                    Ok(answer.into_inner())
+                }
+                Err(status) if status.code() == Code::Unimplemented => Err(Error::Unsupported(
+                    format!("node {node}: {}", status.message()),
+                )),
                 Err(status) => {
                     nodes.removal_notice.listen(&status);
                     if is_misdirected(&status) {
@@ -254,6 +308,12 @@ impl Network {
             Err(Error::Unreachable { node, cause })
         })
     }
+}
+
+fn client(channel: Channel) -> RaftClient<Channel> {
+    RaftClient::new(channel)
+        .max_decoding_message_size(MESSAGE_LIMIT_BYTES)
+        .max_encoding_message_size(MESSAGE_LIMIT_BYTES)
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {

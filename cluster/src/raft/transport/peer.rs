@@ -17,16 +17,16 @@ use openraft::{
     },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
 
-use super::{QUORUM_KEY, messages::Empty, network::Network};
+use super::{ADDRESS_KEY, QUORUM_KEY, messages::Empty, network::Network};
 use crate::{
     Error,
     peer::dial::Channel,
     raft::{
         codec::Codec,
-        membership::leader_liveness::quorum_age,
+        membership::{gate::Stage, leader_liveness::quorum_age},
         snapshot::{Snapshot, SnapshotData},
         types::{TypeConfig, Vote},
     },
@@ -70,6 +70,14 @@ impl Peer {
             .all(|voter| voter != self.to)
     }
 
+    /// This node's peer address, if this client sends heartbeats.
+    fn own_address(&self) -> Option<AsciiMetadataValue> {
+        self.next_heartbeat?;
+        let nodes = &self.network.shared.nodes;
+        let state = nodes.state.borrow();
+        state.members.get(&nodes.me)?.peer_address.parse().ok()
+    }
+
     async fn call<M: Codec, A: Codec, F>(
         &self,
         message: &M,
@@ -88,7 +96,9 @@ impl Peer {
 
 pub(super) fn rpc_error(error: Error) -> RpcError {
     match error {
-        Error::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        Error::Unreachable { .. } | Error::Unsupported(_) => {
+            RPCError::Unreachable(Unreachable::new(&error))
+        }
         error => RPCError::Network(NetworkError::new(&error)),
     }
 }
@@ -114,6 +124,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 let age_ms = age.map_or(u64::MAX, |age| age.as_millis() as u64);
                 message.metadata_mut().insert(QUORUM_KEY, age_ms.into());
             }
+            if let Some(address) = self.own_address() {
+                message.metadata_mut().insert(ADDRESS_KEY, address);
+            }
             async move { peer.append_entries(message).await }
         })
         .await
@@ -124,6 +137,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.network.require(Stage::votes).map_err(rpc_error)?;
         self.call(
             &request,
             option.soft_ttl(),
@@ -137,6 +151,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.network.require(Stage::votes).map_err(rpc_error)?;
         self.call(
             &request,
             option.soft_ttl(),

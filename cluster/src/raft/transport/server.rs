@@ -1,9 +1,6 @@
 //! Raft's gRPC service: answers the messages of other nodes.
 //!
-//! A message that means another node or another cluster is refused before it
-//! is read: an address may be reused, and a vote for the wrong node is how a
-//! cluster splits. So is one from a node that was removed, and any at all while
-//! this node has not checked in ([`crate::raft::membership::check_in`]).
+//! [`super::admission`] decides which of them reach Raft.
 
 use std::{
     io::{self, ErrorKind},
@@ -11,24 +8,19 @@ use std::{
     time::Duration,
 };
 
-use openraft::{
-    ServerState,
-    async_runtime::WatchReceiver,
-    raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest},
-    storage::Snapshot as RaftSnapshot,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{RwLock, Semaphore, watch},
     time::timeout,
 };
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
+use tonic::{Request, Response, Status, Streaming};
 use weir_proto::cluster::{
     Payload as Message, SnapshotChunk,
     raft_server::{Raft as RaftApi, RaftServer},
 };
 
 use super::{
-    MESSAGE_LIMIT_BYTES, QUORUM_KEY,
+    ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY,
     messages::{Empty, StreamHeader},
 };
 use crate::{
@@ -36,14 +28,18 @@ use crate::{
     peer::identity,
     raft::{
         Raft,
+        clock::Clocks,
         codec::{self, Codec},
         membership::{
-            check_in::{Gate, UnknownVoter},
+            comparison::History,
+            contact::{Contact, FollowerFault},
+            gate::{Gate, Stage, UnknownVoter},
             leader_liveness::LeaderLiveness,
         },
         proposals::{in_flight::InFlight, propose_as_leader, read_index::read_index_as_leader},
+        snapshot::Snapshot,
         state_machine::StateMachine,
-        types::{Proposal, TypeConfig},
+        types::{Proposal, TypeConfig, Vote},
     },
     state::ClusterState,
 };
@@ -66,6 +62,11 @@ pub struct Service {
     pub(crate) gate: Gate,
     pub(crate) unknown_voter: UnknownVoter,
     pub(crate) liveness: LeaderLiveness,
+    pub(crate) liveness_limit: Duration,
+    pub(crate) contact: Contact,
+    pub(crate) clocks: Clocks,
+    /// Shared while entries are appended, exclusive while a snapshot is installed.
+    pub(crate) appending: Arc<RwLock<()>>,
     pub(crate) in_flight: InFlight,
     pub(crate) receiving: Arc<Semaphore>,
 }
@@ -77,60 +78,38 @@ pub(crate) fn into_server<S: RaftApi>(service: S) -> RaftServer<S> {
 }
 
 impl Service {
-    fn admit(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        identity::check(metadata, self.cluster, self.me)?;
-        // A removed node that still votes is admitted: if it leads, its messages
-        // are needed until others vote in its place.
-        let refusal = identity::check_sender(metadata, &self.state.borrow().removed);
-        if let (Err(status), Some(from)) = (refusal, identity::sender(metadata))
-            && !self.votes(from)
-        {
-            return Err(status);
-        }
-        // Not UNAVAILABLE: the connection is good and should be kept.
-        let closed = || Status::aborted(Gate::CLOSED);
-        self.gate.is_open().then_some(()).ok_or_else(closed)
-    }
-
-    fn votes(&self, node: NodeId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        membership.voter_ids().any(|id| id == node.0)
-    }
-
-    /// Admits a message that only voters send. A node that votes alone gets none.
-    fn admit_voter(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        self.admit(metadata)?;
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        let Some(from) = identity::sender(metadata) else {
-            return Ok(());
-        };
-        if !membership.voter_ids().eq([self.me.0]) || from == self.me {
-            return Ok(());
-        }
-        let known = membership.get_node(&from.0).is_some()
-            || self.state.borrow().members.contains_key(&from);
-        // What was agreed before it led alone may not be applied yet.
-        let term = metrics.last_applied.map(|last| last.leader_id.term);
-        let leads = metrics.state == ServerState::Leader && term == Some(metrics.current_term);
-        if leads && !known {
-            self.unknown_voter.report(from);
-        }
-        let what = format!("node {} votes alone, and knows of no other voter", self.me);
-        Err(Status::aborted(what))
-    }
-
-    fn read_from_voter<M: Codec>(&self, request: Request<Message>) -> Result<M, Status> {
-        self.admit_voter(request.metadata())?;
-        decode(request)
-    }
-
     fn read<M: Codec>(&self, request: Request<Message>) -> Result<M, Status> {
         self.admit(request.metadata())?;
         decode(request)
+    }
+
+    fn answer<A: Codec>(&self, answer: &A) -> Result<Response<Message>, Status> {
+        let data = codec::encode(answer).into();
+        let mut response = Response::new(Message { data });
+        let clock = self.clocks.own().into();
+        response.metadata_mut().insert(CLOCK_KEY, clock);
+        Ok(response)
+    }
+
+    /// Hands a snapshot to Raft while nothing else happens to the log. openraft panics if it applies
+    /// entries between accepting a snapshot and installing it, which it does while earlier writes
+    /// are pending; and it acknowledges a snapshot that it does not need before those are on disk.
+    async fn install(
+        self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
+        let _alone = self.appending.write().await;
+        // Raft responds to an empty message when all earlier writes are on disk.
+        let flush = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        self.raft.append_entries(flush).await.map_err(stopped)?;
+        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
+        installed.map_err(stopped)
     }
 }
 
@@ -146,11 +125,6 @@ fn not_read(error: Error) -> Status {
     }
 }
 
-fn answer<A: Codec>(answer: &A) -> Result<Response<Message>, Status> {
-    let data = codec::encode(answer).into();
-    Ok(Response::new(Message { data }))
-}
-
 /// Error of a node on which Raft has stopped, or cannot go on.
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("raft on this node has stopped: {error}"))
@@ -159,22 +133,42 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 #[tonic::async_trait]
 impl RaftApi for Service {
     async fn vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read_from_voter(request)?;
-        answer(&self.raft.vote(request).await.map_err(stopped)?)
+        self.admit_candidate(request.metadata())?;
+        let request: VoteRequest<TypeConfig> = decode(request)?;
+        self.answer(&self.raft.vote(request).await.map_err(stopped)?)
     }
 
     async fn pre_vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read_from_voter(request)?;
-        answer(&self.raft.pre_vote(request).await.map_err(stopped)?)
+        self.admit_candidate(request.metadata())?;
+        let request: VoteRequest<TypeConfig> = decode(request)?;
+        self.answer(&self.raft.pre_vote(request).await.map_err(stopped)?)
     }
 
     async fn append_entries(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let (metadata, _, message) = request.into_parts();
+        self.admit_sender(&metadata)?;
+        let leader = identity::sender(&metadata);
+        if let (Some(leader), Some(address)) = (leader, identity::value(&metadata, ADDRESS_KEY)) {
+            self.contact.called_by(leader, address);
+        }
+        self.admit_voter(&metadata)?;
+        let request: AppendEntriesRequest<TypeConfig> =
+            codec::decode(&message.data).map_err(not_read)?;
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        self.admit_leader(&request.vote, entries.chain(request.prev_log_id))?;
         // Absent from versions that do not send it: they are trusted.
-        let age_ms = identity::value(request.metadata(), QUORUM_KEY).unwrap_or(0);
-        let request: AppendEntriesRequest<TypeConfig> = self.read_from_voter(request)?;
+        let age_ms = identity::value(&metadata, QUORUM_KEY).unwrap_or(0);
         self.liveness
             .record(&request.vote, Duration::from_millis(age_ms));
-        answer(&self.raft.append_entries(request).await.map_err(stopped)?)
+        let appending = self.appending.read().await;
+        let appended = self.raft.append_entries(request).await.map_err(stopped)?;
+        drop(appending);
+        let mut response = self.answer(&appended)?;
+        let fault = leader.and_then(|leader| self.contact.fault_with(leader));
+        if fault == Some(FollowerFault::CannotCall) {
+            response.metadata_mut().insert(CANNOT_CALL_KEY, 1.into());
+        }
+        Ok(response)
     }
 
     async fn transfer_leader(
@@ -182,11 +176,12 @@ impl RaftApi for Service {
         request: Request<Message>,
     ) -> Result<Response<Message>, Status> {
         let request: TransferLeaderRequest<TypeConfig> = self.read(request)?;
+        self.require(Stage::votes)?;
         let outcome = self.raft.handle_transfer_leader(request).await;
         outcome
             .map_err(stopped)?
             .map_err(|error| Status::aborted(error.to_string()))?;
-        answer(&Empty::new())
+        self.answer(&Empty::new())
     }
 
     async fn install_snapshot(
@@ -219,16 +214,14 @@ impl RaftApi for Service {
             .map_err(not_taken)?;
         drop(turn);
         self.admit_voter(&metadata)?;
-        let snapshot = RaftSnapshot {
+        self.admit_leader(&head.vote, last)?;
+        let snapshot = Snapshot {
             meta: head.meta,
             snapshot: received,
         };
-        let outcome: SnapshotResponse<TypeConfig> = self
-            .raft
-            .install_full_snapshot(head.vote, snapshot)
-            .await
-            .map_err(stopped)?;
-        answer(&outcome)
+        // In a task of its own, since it has to keep entries out even if the sender gives up.
+        let installing = tokio::spawn(self.clone().install(head.vote, snapshot));
+        self.answer(&installing.await.map_err(stopped)??)
     }
 
     async fn forward(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -239,22 +232,28 @@ impl RaftApi for Service {
                 "{count} proposals in one message, at most {FORWARDED_LIMIT} are taken"
             )));
         }
-        let raft = self.raft.clone();
-        let writing = |proposals| async move { propose_as_leader(&raft, proposals).await };
-        answer(&self.in_flight.write(proposals, writing).await)
+        let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
+        let writing = |proposals| async move { propose_as_leader(&raft, &clocks, proposals).await };
+        self.answer(&self.in_flight.write(proposals, writing).await)
     }
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let _nothing: Empty = self.read(request)?;
-        answer(&read_index_as_leader(&self.raft).await)
+        self.answer(&read_index_as_leader(&self.raft).await)
+    }
+
+    async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let history: History = self.read(request)?;
+        self.answer(&self.compare_history(&history).await)
     }
 
     async fn agreed_state(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let _nothing: Empty = self.read(request)?;
+        self.require(Stage::serves_refs)?;
         let machine = self.machine.clone();
         let agreed = blocking(move || machine.agreed()).await?;
         let agreed = agreed.ok_or_else(|| Status::aborted("applied state is being rebuilt"))?;
-        answer(&agreed)
+        self.answer(&agreed)
     }
 }
 

@@ -149,6 +149,48 @@ fn spreading_voters_over_zones_never_costs_the_majority() {
 }
 
 #[test]
+fn voters_that_died_a_moment_ago_are_not_counted_on() {
+    check(|cluster| async move {
+        cluster.begin(5).await;
+        let node = raft_of(&cluster, 0);
+        until("all vote", async || node.roles().voters.len() == 5).await;
+        sleep(Duration::from_secs(2)).await;
+        cluster.end(2, false);
+        cluster.end(4, false);
+        let relabel = Command::Relabel {
+            id: id_of(&cluster, 1),
+            zone: "z0".into(),
+            host: "moved".into(),
+            weight: 1,
+        };
+        node.propose(relabel).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        node.propose(set_ref("after", 1).1).await.unwrap();
+    });
+}
+
+#[test]
+fn a_node_that_was_away_while_all_others_were_replaced_comes_back() {
+    check(|cluster| async move {
+        cluster.begin(5).await;
+        cluster.end(4, false);
+        for dead in 0..4 {
+            cluster.retire(dead);
+            let new = id_of(&cluster, replace(&cluster, dead).await);
+            let other = raft_of(&cluster, cluster.running()[0]);
+            until("the new node votes", async || {
+                other.roles().voters.contains(&new)
+            })
+            .await;
+            sleep(Duration::from_secs(2)).await;
+        }
+        cluster.start(4).await;
+        let returned = cluster.process(4).expect("it runs");
+        until("it takes part", async || returned.has_announced()).await;
+    });
+}
+
+#[test]
 fn a_follower_that_is_removed_ends_and_is_refused_by_the_others() {
     check(|cluster| async move {
         cluster.begin(3).await;

@@ -6,6 +6,8 @@
 //! itself, does not vote).
 
 mod calls;
+mod histories;
+mod leaders;
 mod members;
 
 use std::{sync::Arc, time::Duration};

@@ -15,7 +15,7 @@ use crate::{
     journal::disk::{Disk, RealDisk},
     peer::dial::plain,
     raft::{
-        Consensus, LogStore, RaftConsensus, Setup, StateCache,
+        Consensus, LogStore, RaftConsensus, Setup, Standing, StateCache,
         rows::tests::{key, value},
         snapshot::SnapshotHeader,
         types::{CommittedLeaderId, LogId, SnapshotMeta, Vote},
@@ -37,6 +37,8 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         cluster: CLUSTER,
         me: ME,
         config: Default::default(),
+        standing: Standing::new(None),
+        clock: Arc::new(|| 0),
         state_cache: StateCache::load(&*disk).unwrap(),
         removed_refs: Arc::new(|_| {}),
         disk,

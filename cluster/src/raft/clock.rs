@@ -1,0 +1,145 @@
+//! Cluster time: the median of the voters' wall clocks.
+//!
+//! Every response between Raft nodes carries the responder's clock, so a leader knows a majority
+//! of them from its election on. It writes the median into each command that depends on the
+//! time, and tells it to its followers.
+//!
+//! The tempting alternative, the leader's own clock, lets one machine with the wrong year end
+//! every timed pin as soon as it is elected. Cluster time is not forced to be monotonic either:
+//! one jump into the future could then never be corrected.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::state::ClusterTime;
+
+/// Source of this node's wall clock, in Unix seconds.
+pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// Difference up to which this node's own clock is used. Readings of other clocks are rounded and
+/// late, so a good own clock is the more exact one.
+const TOLERANCE_SECONDS: u64 = 5;
+
+/// This node's clock, and the latest readings of others. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Clocks {
+    me: u64,
+    own: WallClock,
+    // A blocking mutex: held for map operations only.
+    readings: Arc<Mutex<Readings>>,
+}
+
+#[derive(Default)]
+struct Readings {
+    /// A node that has died still counts: its last reading runs on.
+    nodes: BTreeMap<u64, Reading>,
+    /// Cluster time as a leader reported it.
+    leader: Option<Reading>,
+}
+
+/// A reading of another clock, advanced by this node's monotonic clock.
+#[derive(Clone, Copy)]
+struct Reading {
+    unix_seconds: u64,
+    at: Instant,
+}
+
+impl Reading {
+    fn new(unix_seconds: u64) -> Self {
+        let at = Instant::now();
+        Self { unix_seconds, at }
+    }
+
+    fn now(self, own: u64) -> u64 {
+        let now = self
+            .unix_seconds
+            .saturating_add(self.at.elapsed().as_secs());
+        match now.abs_diff(own) <= TOLERANCE_SECONDS {
+            true => own,
+            false => now,
+        }
+    }
+}
+
+impl Clocks {
+    pub(crate) fn new(me: u64, own: WallClock) -> Self {
+        let readings = Arc::default();
+        Self { me, own, readings }
+    }
+
+    pub(crate) fn own(&self) -> u64 {
+        (self.own)()
+    }
+
+    pub(crate) fn record(&self, node: u64, unix_seconds: u64) {
+        let reading = Reading::new(unix_seconds);
+        self.readings.lock().nodes.insert(node, reading);
+    }
+
+    pub(crate) fn record_leader(&self, cluster_time: u64) {
+        self.readings.lock().leader = Some(Reading::new(cluster_time));
+    }
+
+    /// Cluster time on a follower; none before a leader has reported it.
+    pub(crate) fn as_follower(&self) -> Option<u64> {
+        let leader = self.readings.lock().leader;
+        leader.map(|reading| reading.now(self.own()))
+    }
+
+    /// Cluster time on the leader of these voters.
+    pub(crate) fn as_leader(&self, voters: impl Iterator<Item = u64>) -> ClusterTime {
+        let own = self.own();
+        let readings = self.readings.lock();
+        let others = voters.filter(|id| *id != self.me);
+        let others = others.filter_map(|id| Some(readings.nodes.get(&id)?.now(own)));
+        let mut times: Vec<u64> = others.chain([own]).collect();
+        times.sort_unstable();
+        ClusterTime {
+            earliest: times[(times.len() - 1) / 2],
+            latest: times[times.len() / 2],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const NOW: u64 = 1_000_000;
+
+    fn time(own: u64, others: &[u64]) -> (u64, u64) {
+        let clocks = Clocks::new(0, Arc::new(move || own));
+        for (id, clock) in (1..).zip(others) {
+            clocks.record(id, *clock);
+        }
+        // No voter.
+        clocks.record(9, 0);
+        let time = clocks.as_leader(0..5);
+        (time.earliest, time.latest)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_wrong_clock_does_not_move_cluster_time() {
+        for wrong in [0, 2 * NOW] {
+            assert_eq!(time(wrong, &[NOW, NOW]), (NOW, NOW));
+            assert_eq!(time(NOW, &[wrong, NOW]), (NOW, NOW));
+            assert_eq!(time(wrong, &[NOW, NOW, NOW]), (NOW, NOW));
+            let either = (wrong.min(NOW), wrong.max(NOW));
+            assert_eq!(time(NOW, &[wrong]), either);
+        }
+        assert_eq!(time(NOW, &[NOW - 2, NOW - 1]), (NOW, NOW), "tolerance");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_with_a_wrong_clock_keeps_the_leaders_time() {
+        let clocks = Clocks::new(0, Arc::new(|| 0));
+        assert_eq!(clocks.as_follower(), None);
+        clocks.record_leader(NOW);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(clocks.as_follower(), Some(NOW + 60));
+    }
+}

@@ -1,0 +1,254 @@
+//! The loop of a node that does not lead: once a second it compares its history with the
+//! leader's.
+//!
+//! That one call shows whether the node has diverged ([`super::comparison`]), whether it can call
+//! the leader and keeps up with it ([`super::contact`]), and whether it has caught up and may vote
+//! again ([`super::gate`]). It also brings the cluster time. A node that hears from no leader asks
+//! the voters whether another process has taken its place.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::ServerState;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    check_in::{Barred, Divergence},
+    comparison::{Comparison, History, LeaderStatus},
+    contact::FollowerFault,
+    gate::Stage,
+};
+use crate::{
+    Error, NodeId,
+    membership::Start,
+    raft::{
+        Consensus,
+        consensus::{LEADER_DEADLINE, RaftConsensus},
+    },
+    state::apply::is_next_boot,
+};
+
+/// Pause between two comparisons, and the pause while something is wrong.
+const INTERVAL: Duration = Duration::from_secs(1);
+const SHORT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time for which calls to the leader fail, or nothing is applied, before that is a fault. With
+/// the interval, two deadlines and an election it stays below ten seconds.
+const FAULT_LIMIT: Duration = Duration::from_secs(3);
+
+/// Time for which voters have to name this node as their leader, which it never was, before it
+/// concludes that another process is. They also do so for a moment after a leader's restart.
+const TWIN_LIMIT: Duration = Duration::from_secs(5);
+
+/// Result of a comparison that does not end this node's part in Raft.
+pub(super) enum Verdict {
+    Same(LeaderStatus),
+    /// The leader runs a version that does not compare.
+    Unsupported,
+    Disputed(String),
+    /// The node responded, but is no confirmed leader. A majority follows this node, if any.
+    NoLeader(Option<u64>),
+    Unreachable,
+}
+
+/// Memory of the loop.
+#[derive(Default)]
+struct Watch {
+    /// The leader that calls fail to reach, and since when.
+    failing: Option<(NodeId, Instant)>,
+    /// The applied index at which this node stands although the leader is further, and since when.
+    stuck: Option<(u64, Instant)>,
+    /// The index that this node needs before it votes again.
+    target: Option<u64>,
+    has_led: bool,
+    /// Since when voters name this node as their leader.
+    named_since: Option<Instant>,
+}
+
+impl RaftConsensus {
+    /// Runs the loop until this node may not take part any more.
+    pub(super) async fn watch_leader(&self, start: &Start) -> Barred {
+        let mut watch = Watch::default();
+        loop {
+            if let Err(barred) = self.watch_once(start, &mut watch).await {
+                return barred;
+            }
+            let is_calm = self.may_vote() && watch.failing.is_none();
+            sleep(if is_calm { INTERVAL } else { SHORT_INTERVAL }).await;
+        }
+    }
+
+    async fn watch_once(&self, start: &Start, watch: &mut Watch) -> Result<(), Barred> {
+        let announced = self
+            .state()
+            .borrow()
+            .members
+            .get(&self.me)
+            .map(|me| me.boot);
+        // While it catches up, it passes starts that its directory has long forgotten.
+        if self.may_vote()
+            && announced.is_some_and(|boot| !is_next_boot(boot, start.boot, &start.known_boots))
+        {
+            return Err(Barred::Superseded { node: self.me });
+        }
+        let metrics = self.metrics();
+        watch.has_led |= metrics.state == ServerState::Leader;
+        let live = self.liveness.live_leader(&metrics, self.liveness_limit);
+        let leader = live.map(|id| (id, String::new()));
+        match leader.or_else(|| self.contact.caller(self.liveness_limit)) {
+            Some((leader, address)) if leader != self.me && metrics.running_state.is_ok() => {
+                watch.named_since = None;
+                let fault = self.check_leader(leader, &address, watch).await?;
+                if self
+                    .contact
+                    .set_fault(fault.clone().map(|fault| (leader, fault)))
+                {
+                    match fault {
+                        Some(fault) => tracing::warn!(%leader, "{fault}"),
+                        None => tracing::info!(%leader, "the node follows the leader again"),
+                    }
+                }
+                Ok(())
+            }
+            leader => {
+                (watch.failing, watch.stuck) = (None, None);
+                self.contact.set_fault(None);
+                match leader {
+                    Some(_) => Ok(()),
+                    None => self.look_for_twin(start, watch).await,
+                }
+            }
+        }
+    }
+
+    /// Compares with the leader once; returns the fault that this node has with it.
+    async fn check_leader(
+        &self,
+        leader: NodeId,
+        address: &str,
+        watch: &mut Watch,
+    ) -> Result<Option<FollowerFault>, Barred> {
+        let began = Instant::now();
+        let failing = watch.failing.take().filter(|(id, _)| *id == leader);
+        Ok(match self.compare_with(leader, address).await? {
+            Verdict::Same(status) => {
+                self.finish_catch_up(status, watch);
+                let applied = self.last_applied();
+                let stuck = watch.stuck.filter(|(index, _)| *index == applied);
+                watch.stuck = (applied < status.applied).then(|| stuck.unwrap_or((applied, began)));
+                let is_stuck = watch
+                    .stuck
+                    .is_some_and(|(_, at)| at.elapsed() > FAULT_LIMIT);
+                is_stuck.then_some(FollowerFault::NotApplying)
+            }
+            Verdict::Unreachable => {
+                let (_, since) = *watch.failing.insert(failing.unwrap_or((leader, began)));
+                (since.elapsed() > FAULT_LIMIT).then_some(FollowerFault::CannotCall)
+            }
+            Verdict::Disputed(why) => Some(FollowerFault::Disputed(why)),
+            Verdict::Unsupported | Verdict::NoLeader(_) => None,
+        })
+    }
+
+    /// Lets this node vote again once it has applied, and has on disk, all that a confirmed leader
+    /// had. That includes every entry that it may have acknowledged before it lost them.
+    fn finish_catch_up(&self, leader: LeaderStatus, watch: &mut Watch) {
+        if !matches!(self.gate.stage(), Stage::CatchingUp { .. }) {
+            return;
+        }
+        // Each is enough, and a new leader's log may be shorter.
+        let target = watch.target.unwrap_or(u64::MAX).min(leader.last_index);
+        watch.target = Some(target);
+        let flushed = self.last_flushed().map_or(0, |last| last.index);
+        if self.last_applied().min(flushed) >= target {
+            tracing::info!(
+                target,
+                "the node has caught up with the leader, and may vote again"
+            );
+            self.set_stage(Stage::Open);
+        }
+    }
+
+    /// Asks the voters whether a copy of this node has started since, or leads them.
+    async fn look_for_twin(&self, start: &Start, watch: &mut Watch) -> Result<(), Barred> {
+        let membership = self.metrics().membership_config;
+        let mut voters = self.known_nodes();
+        voters.retain(|id, _| membership.voter_ids().any(|voter| voter == id.0));
+        let comparing = voters.iter().map(|(id, at)| self.compare_with(*id, at));
+        let (again, verdicts) = tokio::join!(
+            biased;
+            self.check_in_again(start, &voters),
+            join_all(comparing)
+        );
+        again?;
+        let verdicts: Vec<_> = verdicts.into_iter().collect::<Result<_, _>>()?;
+        let names_me =
+            |verdict: &Verdict| matches!(verdict, Verdict::NoLeader(Some(id)) if *id == self.me.0);
+        let is_named = !watch.has_led && verdicts.iter().any(names_me);
+        watch.named_since = is_named.then(|| watch.named_since.unwrap_or_else(Instant::now));
+        match watch.named_since {
+            Some(since) if since.elapsed() > TWIN_LIMIT + self.liveness_limit => {
+                let why = "another process leads the cluster under its id".into();
+                Err(Barred::Outdated { node: self.me, why })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares this node's history with that of another. If a leader finds a difference, this
+    /// node stops serving refs and taking part in Raft.
+    pub(super) async fn compare_with(
+        &self,
+        node: NodeId,
+        address: &str,
+    ) -> Result<Verdict, Barred> {
+        let metrics = self.metrics();
+        let vote = metrics.vote.leader_id;
+        let history = History {
+            leader: metrics
+                .vote
+                .committed
+                .then_some((vote.term, vote.voted_for)),
+            last_term: self.last_flushed().map_or(0, |last| last.leader_id.term),
+            applied: self.machine.checkpoint_near(u64::MAX),
+            confirm: !self.gate.stage().serves_refs(),
+        };
+        let asked = self
+            .network
+            .compare(node, address, &history, LEADER_DEADLINE);
+        Ok(match asked.await {
+            Ok(Comparison::Same(status)) => {
+                self.clocks.record_leader(status.time);
+                Verdict::Same(status)
+            }
+            Ok(Comparison::Differs {
+                why,
+                term,
+                voters,
+                agreed,
+            }) => {
+                // A copy from when the leader voted alone confirms itself, and must not make the
+                // nodes that have the cluster's history give it up.
+                let own: Vec<u64> = metrics.membership_config.voter_ids().collect();
+                let shared = own.iter().filter(|id| voters.contains(id)).count();
+                if !own.is_empty() && 2 * shared <= own.len() {
+                    return Ok(Verdict::Disputed(why));
+                }
+                self.set_stage(Stage::Diverged);
+                return Err(Barred::Diverged(Divergence {
+                    leader: node,
+                    why,
+                    term,
+                    agreed,
+                }));
+            }
+            Ok(Comparison::NotLeader(leader)) => Verdict::NoLeader(leader),
+            Ok(Comparison::Unconfirmed) => Verdict::NoLeader(None),
+            Err(Error::Unsupported(_)) => Verdict::Unsupported,
+            Err(error) => {
+                tracing::debug!(%node, %error, "cannot compare with another node");
+                Verdict::Unreachable
+            }
+        })
+    }
+}

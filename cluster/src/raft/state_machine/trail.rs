@@ -1,0 +1,118 @@
+//! Running checksum of the applied log, and its recent values.
+//!
+//! Raft takes two entries with the same term and index for the same entry, and never looks at
+//! what a node has applied. Restored volumes break both assumptions. The checksum covers every
+//! entry since the cluster reached [`ClusterVersion::CHECKSUMS`], and the cluster state at that
+//! entry; before that version only terms can be compared.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    raft::{codec, rows::Position, types::Entry},
+    state::{ClusterState, ClusterVersion},
+};
+
+/// Most checkpoints that are kept, in 256 KiB. A follower that is further behind is compared
+/// when it has caught up.
+const CHECKPOINTS: usize = 8_192;
+
+/// An applied entry, and the checksum of the log up to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    pub(crate) term: u64,
+    pub(crate) index: u64,
+    pub(crate) checksum: Option<u64>,
+}
+
+impl Checkpoint {
+    /// None before the first entry.
+    pub(crate) fn of(position: &Position) -> Option<Self> {
+        position.last.map(|last| Self {
+            term: last.leader_id.term,
+            index: last.index,
+            checksum: position.checksum,
+        })
+    }
+}
+
+/// The checksum after one more entry.
+pub(super) fn advance(checksum: u64, entry: &Entry) -> u64 {
+    hash(checksum, &codec::encode(entry))
+}
+
+/// The first checksum; none until the cluster version has checksums.
+pub(super) fn begin(state: &ClusterState) -> Option<u64> {
+    (state.version >= ClusterVersion::CHECKSUMS).then(|| hash(0, &codec::encode(state)))
+}
+
+fn hash(before: u64, bytes: &[u8]) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&before.to_le_bytes()).update(bytes);
+    let mut checksum = [0; 8];
+    hasher.finalize_xof().fill(&mut checksum);
+    u64::from_le_bytes(checksum)
+}
+
+/// Checkpoints of the latest applied entries, without gaps.
+#[derive(Default)]
+pub(crate) struct Trail(VecDeque<Checkpoint>);
+
+impl Trail {
+    /// Adds checkpoints. One that does not follow the last, as after a snapshot, restarts the trail.
+    pub(crate) fn extend(&mut self, checkpoints: &[Checkpoint]) {
+        for next in checkpoints {
+            if self.last().is_some_and(|last| last.index + 1 != next.index) {
+                self.0.clear();
+            }
+            if self.0.len() == CHECKPOINTS {
+                self.0.pop_front();
+            }
+            self.0.push_back(*next);
+        }
+    }
+
+    pub(crate) fn last(&self) -> Option<Checkpoint> {
+        self.0.back().copied()
+    }
+
+    /// The checkpoint of an entry, or else the nearest one.
+    pub(crate) fn nearest(&self, index: u64) -> Option<Checkpoint> {
+        let offset = index.saturating_sub(self.0.front()?.index);
+        self.0.get(offset as usize).copied().or_else(|| self.last())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checkpoints(indices: std::ops::Range<u64>) -> Vec<Checkpoint> {
+        let checkpoint = |index| Checkpoint {
+            term: 1,
+            index,
+            checksum: None,
+        };
+        indices.map(checkpoint).collect()
+    }
+
+    #[test]
+    fn the_trail_is_bounded_and_has_no_gaps() {
+        let mut trail = Trail::default();
+        let nearest = |trail: &Trail, index| trail.nearest(index).map(|found| found.index);
+        assert_eq!(nearest(&trail, 0), None);
+        let end = 10 + CHECKPOINTS as u64;
+        trail.extend(&checkpoints(0..end));
+        let found = [3, 10, 500, end + 7].map(|index| nearest(&trail, index));
+        assert_eq!(found, [10, 10, 500, end - 1].map(Some));
+        trail.extend(&checkpoints(50_000..50_002));
+        assert_eq!(nearest(&trail, 500), Some(50_000));
+    }
+
+    /// Nodes of different versions compare checksums: another value makes all followers reload.
+    #[test]
+    fn checksums_stay_as_they_are() {
+        assert_eq!(hash(7, b"entry"), 3_929_399_673_257_802_862);
+    }
+}
