@@ -1,11 +1,17 @@
 //! `weir serve`: runs a node.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 
 use super::{ConfigArgs, create::Create, create_files_for_owner_alone};
-use crate::{serve, telemetry::Telemetry};
+use crate::{
+    serve,
+    telemetry::{self, Telemetry},
+};
+
+/// Longest wait at the exit for blocking work that is left, which may hang on a disk.
+const BLOCKING_WORK_LIMIT: Duration = Duration::from_secs(2);
 
 /// Run a node until Ctrl-C or SIGTERM
 ///
@@ -49,6 +55,9 @@ impl Serve {
         };
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();
-        served.map(|()| ExitCode::SUCCESS)
+        runtime.shutdown_timeout(BLOCKING_WORK_LIMIT);
+        // The caller would print the error directly, and wait for a blocked standard error.
+        telemetry::finish_log(served.as_ref().err());
+        Ok(served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
     }
 }

@@ -2,10 +2,16 @@
 //!
 //! ERROR means that a human must look. The expected end of Raft, when this process
 //! stops, is no error.
+//!
+//! Nothing in a serving node writes to standard error directly, since that may block: events,
+//! panics and the final error all go through one [`LogQueue`].
 
 use std::{
-    io,
+    backtrace::{Backtrace, BacktraceStatus},
+    io, panic,
     sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
 };
 
 use tracing::{Level, Metadata, level_filters::LevelFilter, subscriber::Interest};
@@ -16,11 +22,57 @@ use tracing_subscriber::{
     layer::Filter,
 };
 
-use super::BoxedLayer;
+use super::{BoxedLayer, log_queue::LogQueue};
 use crate::config::{LogConfig, LogFormat};
 
 /// `true` once Raft is being stopped.
 static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
+
+static QUEUE: LogQueue = LogQueue::new();
+
+/// Longest wait for standard error before the process ends.
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+
+/// Log lines that were dropped since the start, because standard error was blocked or failed.
+#[must_use]
+pub fn dropped_log_lines() -> u64 {
+    QUEUE.dropped()
+}
+
+/// Starts the thread that writes the log, and sends panic messages through it.
+pub(super) fn start_writer() -> io::Result<()> {
+    let report = |dropped| {
+        tracing::warn!(
+            dropped,
+            "log lines were dropped: standard error was blocked"
+        );
+    };
+    thread::Builder::new()
+        .name("log".into())
+        .spawn(move || QUEUE.write_to(io::stderr(), report))?;
+    panic::set_hook(Box::new(|panic| {
+        let thread = thread::current();
+        let mut text = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            text += &format!("\n{backtrace}");
+        }
+        write_line(&text);
+        // A release build aborts next.
+        flush();
+    }));
+    Ok(())
+}
+
+/// Queues a line that is no event, whatever the filter and the format are.
+pub(super) fn write_line(text: &str) {
+    QUEUE.push(format!("{text}\n").as_bytes());
+}
+
+/// Waits until the queued lines are written, for [`FLUSH_LIMIT`] at most.
+pub(super) fn flush() {
+    QUEUE.flush(FLUSH_LIMIT);
+}
 
 /// The log as configured. The variable `WEIR_LOG` replaces the configured filter.
 pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
@@ -28,7 +80,7 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
         .or_else(|_| EnvFilter::try_new(&config.filter))
         .unwrap_or_else(|_| EnvFilter::new("info"))
         .and(but_the_end_of_raft(&RAFT_ENDS));
-    let layer = fmt::layer().with_writer(io::stderr);
+    let layer = fmt::layer().with_writer(|| &QUEUE);
     match config.format {
         LogFormat::Text => layer.with_ansi(false).with_filter(filter).boxed(),
         LogFormat::Json => layer.json().with_filter(filter).boxed(),

@@ -13,6 +13,7 @@
 pub mod activity;
 mod blob_sizes;
 mod log;
+mod log_queue;
 mod metered_store;
 pub mod metrics;
 mod request_names;
@@ -22,7 +23,11 @@ mod traces;
 use tracing_subscriber::{Layer, Registry, layer::SubscriberExt, util::SubscriberInitExt};
 
 use self::traces::Traces;
-pub use self::{log::raft_ends, metered_store::MeteredStore, traces::TraceConfig};
+pub use self::{
+    log::{dropped_log_lines, raft_ends},
+    metered_store::MeteredStore,
+    traces::TraceConfig,
+};
 use crate::config::Config;
 
 /// A consumer of events and spans, with a filter of its own.
@@ -41,7 +46,10 @@ impl Telemetry {
         let mut layers = vec![log::layer(&config.log)];
         layers.extend(traces.as_ref().map(Traces::layer));
         // An error means that the process logs already, as in tests.
-        let _ = tracing_subscriber::registry().with(layers).try_init();
+        let installed = tracing_subscriber::registry().with(layers).try_init();
+        if installed.is_ok() {
+            log::start_writer()?;
+        }
         Ok(Self { traces })
     }
 
@@ -51,4 +59,13 @@ impl Telemetry {
             traces.stop();
         }
     }
+}
+
+/// Writes the remaining log lines, and then the error with which the process ends, if any.
+/// Blocks, for a second at most.
+pub(crate) fn finish_log(error: Option<&anyhow::Error>) {
+    if let Some(error) = error {
+        log::write_line(&format!("weir: {error:#}"));
+    }
+    log::flush();
 }
