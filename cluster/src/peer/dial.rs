@@ -1,10 +1,17 @@
-//! Connection setup between nodes: transport settings and the hook for TLS.
+//! Connection setup between nodes: name lookup, transport settings and the hook for TLS.
+
+mod resolver;
 
 use std::{sync::Arc, time::Duration};
 
-use futures::{FutureExt, future::BoxFuture};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, select_ok},
+};
+use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
+use self::resolver::Resolver;
 use super::http2::{BETWEEN_NODES, FRAME_BYTES};
 
 /// Interval of HTTP/2 keepalive pings on idle connections, and the time for their
@@ -13,8 +20,14 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// Deadline for opening a connection, also where a channel replaces one that was closed. That
 /// attempt may go to an address that nobody has any more, since the node came back with another:
-/// without a deadline, calls would wait for minutes.
-pub(super) const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+/// without a deadline, calls would wait for minutes. The name lookup is not part of it.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Head start of each address of a name before the next one is tried too (RFC 8305).
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
+
+/// Most addresses of a name that are tried.
+const ADDRESSES_MAX: u32 = 8;
 
 /// A connection.
 #[cfg(not(all(test, tokio_unstable)))]
@@ -41,7 +54,7 @@ fn channel(opened: tonic::transport::Channel) -> Channel {
 }
 
 /// Function that opens a connection to an address (`host:port`), or says why it
-/// cannot.
+/// cannot. It returns within seconds: callers set no deadline.
 pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Channel, String>> + Send + Sync>;
 
 /// Opens connections without TLS.
@@ -53,14 +66,45 @@ pub fn plain() -> Dial {
 /// Opens connections with the settings that a function gives for an address: those of
 /// [`endpoint`], with TLS.
 pub fn by(settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static) -> Dial {
+    resolving(Resolver::system(), settings)
+}
+
+fn resolving(
+    resolver: Arc<Resolver>,
+    settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static,
+) -> Dial {
+    let settings = Arc::new(settings);
     Arc::new(move |address| {
-        let endpoint = settings(&address);
+        let (resolver, settings) = (Arc::clone(&resolver), Arc::clone(&settings));
         async move {
-            let opened = endpoint?.connect().await;
-            opened.map(channel).map_err(|error| root_cause(&error))
+            // Requests carry the name, for proxies that route by it.
+            let origin = settings(&address)?.uri().clone();
+            let mut attempts = Vec::new();
+            for (turn, found) in (0..ADDRESSES_MAX).zip(resolver.resolve(&address).await?) {
+                let endpoint = settings(&found.to_string())?.origin(origin.clone());
+                attempts.push(connect(endpoint, turn).boxed());
+            }
+            Ok(select_ok(attempts).await?.0)
         }
         .boxed()
     })
+}
+
+/// Connects to the address that is at this place among those of its name.
+async fn connect(endpoint: Endpoint, turn: u32) -> Result<Channel, String> {
+    if turn > 0 {
+        sleep(NEXT_ADDRESS_DELAY * turn).await;
+    }
+    let opened = async { endpoint.connect().await.map_err(|error| root_cause(&error)) };
+    within_deadline(opened).await.map(channel)
+}
+
+/// Limits an attempt to connect to [`CONNECT_DEADLINE`].
+pub(crate) async fn within_deadline<T>(
+    attempt: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let outcome = timeout(CONNECT_DEADLINE, attempt).await;
+    outcome.unwrap_or_else(|_| Err(format!("no connection within {CONNECT_DEADLINE:?}")))
 }
 
 /// Transport settings of connections between nodes.
@@ -90,13 +134,32 @@ mod tests {
     use tokio::{
         net::{TcpListener, TcpSocket, TcpStream},
         runtime::Builder,
-        time::timeout,
     };
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::{Code, service::Routes};
     use weir_proto::cluster::{ReportRequest, peer_client::PeerClient};
 
     use super::*;
+    use crate::{NodeId, peer::link::Link};
+
+    #[tokio::test]
+    async fn a_lookup_slower_than_the_connect_deadline_only_delays_a_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let found = [closed.local_addr().unwrap(), listener.local_addr().unwrap()];
+        let server = BETWEEN_NODES.server().add_routes(Routes::default());
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        let resolver = Resolver::new(move |_| {
+            let slow = sleep(CONNECT_DEADLINE + Duration::from_millis(200));
+            slow.map(move |()| Ok(found.to_vec())).boxed()
+        });
+        let dial = resolving(resolver, |address| endpoint(&format!("http://{address}")));
+        let link = Link::new(NodeId(1), "node.test:8981".into());
+        let mut client = PeerClient::new(link.connection(&dial).await.unwrap().channel);
+        let answer = client.report(ReportRequest {}).await.unwrap_err();
+        assert_eq!(answer.code(), Code::Unimplemented);
+    }
 
     /// A pod that comes back has another address, and the old one answers nothing, not even a
     /// refusal.

@@ -11,9 +11,9 @@ use std::{
 
 use parking_lot::Mutex;
 use rand::Rng;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use super::dial::{CONNECT_DEADLINE, Channel, Dial};
+use super::dial::{Channel, Dial};
 use crate::{Error, NodeId, entropy};
 
 /// Connections to each peer: one stream of blobs does not fill a long link, and
@@ -113,9 +113,8 @@ impl Link {
             return Ok(connection.clone());
         }
         self.fail_fast()?;
-        let dialled = timeout(CONNECT_DEADLINE, dial(self.address.clone())).await;
-        let cause = match dialled {
-            Ok(Ok(channel)) => {
+        let cause = match dial(self.address.clone()).await {
+            Ok(channel) => {
                 *self.refusal.lock() = Refusal::default();
                 let opened = Connection {
                     channel,
@@ -129,8 +128,7 @@ impl Link {
                     ..opened
                 });
             }
-            Ok(Err(cause)) => cause,
-            Err(_) => format!("no connection within {CONNECT_DEADLINE:?}"),
+            Err(cause) => cause,
         };
         let cause = format!("{}: {cause}", self.address);
         self.refused(&cause);

@@ -12,7 +12,10 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
     version::TLS13,
 };
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{
     Code, Status,
@@ -82,7 +85,9 @@ fn refusal(status: Status) -> JoinError {
 
 /// Connects to a node; returns its certificate, too, which nobody has verified.
 async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
-    let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await;
+    // Outside the deadline: the resolver has its own, and one silent name server takes as long.
+    let found: Vec<_> = lookup_host(address).await?.collect();
+    let connected = timeout(CONNECT_LIMIT, TcpStream::connect(&*found)).await;
     let stream = connected.context("no answer")??;
     let shaken = timeout(CONNECT_LIMIT, shake_hands(stream)).await;
     let stream = shaken.context("no TLS handshake")?.context(

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tokio::{
-    net::TcpStream,
+    net::{TcpStream, lookup_host},
     time::{sleep, timeout},
 };
 use tonic::Status;
@@ -17,11 +17,28 @@ const TRIES: u32 = 3;
 const TRY_LIMIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(300);
 
+/// Deadline of the name lookup, apart from that of the connection. The new node waits 30 s.
+const LOOKUP_LIMIT: Duration = Duration::from_secs(12);
+
 /// Connects to the peer address that a new node advertises.
 pub(super) async fn check(address: &str) -> Result<(), Status> {
-    let mut why = String::new();
+    let (mut why, mut found) = (String::new(), Vec::new());
     for _ in 0..TRIES {
-        match timeout(TRY_LIMIT, TcpStream::connect(address)).await {
+        if found.is_empty() {
+            let Ok(lookup) = timeout(LOOKUP_LIMIT, lookup_host(address)).await else {
+                why = format!("no answer from DNS in {} s", LOOKUP_LIMIT.as_secs());
+                break;
+            };
+            match lookup {
+                Ok(addresses) => found.extend(addresses),
+                Err(error) => {
+                    why = error.to_string();
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            }
+        }
+        match timeout(TRY_LIMIT, TcpStream::connect(&*found)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => why = error.to_string(),
             Err(_) => why = format!("no answer in {} s", TRY_LIMIT.as_secs()),
