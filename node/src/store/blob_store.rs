@@ -128,12 +128,19 @@ impl LocalStore {
         }
         let core = self.core.clone();
         if digest.size > SMALL_BLOB_BYTES {
-            let open = blocking(move || OpenFile::open(core, &digest)).await??;
+            let open = self
+                .core
+                .read(move || OpenFile::open(core, &digest))
+                .await??;
             return Ok(open.stream(range));
         }
         let bytes = match read::read_cached(&core, &digest) {
             Some(bytes) => bytes,
-            None => blocking(move || read::read_small(&core, &digest)).await??,
+            None => {
+                self.core
+                    .read(move || read::read_small(&core, &digest))
+                    .await??
+            }
         };
         let bytes = bytes.slice(range.start as usize..range.end as usize);
         debug_assert!(bytes.len() <= CHUNK_BYTES);
@@ -165,7 +172,7 @@ impl LocalStore {
                     .map(|it| read::read_small(&core, it))
                     .collect()
             };
-            let read: Result<Vec<_>, _> = blocking(read).await;
+            let read: Result<Vec<_>, _> = self.core.read(read).await;
             let read = read.unwrap_or_else(|error| vec![Err(error); small.len()]);
             for (index, answer) in small.into_iter().zip(read) {
                 answers[index] = answer;
@@ -207,7 +214,10 @@ impl LocalStore {
                 "blob {digest} is too large for a file"
             )));
         };
-        core.refresh_limit();
+        // Even this call blocks on a network mount that hangs.
+        let refreshed = core.clone();
+        let refresh = core.read(move || refreshed.refresh_limit());
+        core.volume.unless_stalled(refresh).await?;
         if len > core.volume.limit() {
             return Err(core.no_space(len));
         }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use futures::TryFutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use weir_cluster::results::ResultEvents;
+use weir_cluster::{Error, results::ResultEvents};
 
 use super::{
     StoreConfig,
+    blob_store::blocking,
     eviction::{
         candidates::CandidateList, horizon::Horizon, shares::Shares, statistics::Statistics,
     },
@@ -17,9 +19,16 @@ use super::{
     maintenance::Maintenance,
     quarantine::Quarantine,
     scrub::Scrub,
-    segments::{Segments, queue::Queue},
+    segments::{
+        Segments,
+        queue::{self, Queue},
+    },
     volume::Volume,
 };
+
+/// Reads that wait for the disk at once. With [`WRITES_AT_ONCE`] this leaves 64 of Tokio's 512
+/// blocking threads to the rest of the node, however long the disk hangs.
+const READS_AT_ONCE: usize = 192;
 
 pub(super) struct Core {
     pub(super) config: StoreConfig,
@@ -46,6 +55,7 @@ pub(super) struct Core {
     pub(super) checkpointing: Mutex<()>,
     /// Limits concurrent writes of large uploads.
     pub(super) writes: Arc<Semaphore>,
+    reads: Arc<Semaphore>,
 }
 
 impl Core {
@@ -70,7 +80,29 @@ impl Core {
             results: ResultEvents::default(),
             checkpointing: Mutex::new(()),
             writes: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
+            reads: Arc::new(Semaphore::new(READS_AT_ONCE)),
         }
+    }
+
+    /// Runs a read of the disk on a blocking thread. A stalled volume is still read, as a frozen
+    /// file system can be, but nobody waits for a turn then.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = match self.reads.clone().try_acquire_owned() {
+            Ok(turn) => turn,
+            Err(_) => {
+                let turn = self.reads.clone().acquire_owned();
+                let turn = turn.map_err(|_| queue::stopped());
+                self.volume.unless_stalled(turn).await?
+            }
+        };
+        blocking(move || {
+            let _turn = turn;
+            read()
+        })
+        .await
     }
 
     /// Adapts the space for blobs to the free space of the volume.

@@ -20,6 +20,7 @@
 //!   `Error::Exhausted`;
 //! - the first write or sync that fails fences the volume: later writes fail
 //!   with `Error::Fenced`, reads go on;
+//! - while the disk hangs, writes fail in the same way instead of waiting (see `stall`);
 //! - the index can be rebuilt from the files alone;
 //! - all replicas are verified once per interval, if one is set (see `scrub`);
 //! - everything is done in the folder that was opened, and the volume is fenced
@@ -48,6 +49,7 @@ mod quarantine;
 mod recovery;
 mod scrub;
 mod segments;
+mod stall;
 #[cfg(test)]
 mod tests;
 mod volume;
@@ -128,10 +130,12 @@ impl LocalStore {
         let appender = core.clone();
         let maintenance = core.clone();
         let scrub = core.clone();
+        let stall = core.volume.stall.clone();
         let threads = vec![
             spawn("store-maintain", move || maintenance::run(&maintenance))?,
             spawn("store-scrub", move || scrub::run(&scrub))?,
             spawn("store-append", move || appender::run(appender))?,
+            spawn("store-watchdog", move || stall.run())?,
         ];
         Ok(Arc::new(Self {
             core,
@@ -139,15 +143,17 @@ impl LocalStore {
         }))
     }
 
-    /// Status report: blobs, space, health of the volume, progress of scrubbing.
+    /// Status report: blobs, space, health of the volume, progress of scrubbing. Never waits
+    /// for the disk.
     #[must_use]
     pub fn report(&self) -> Report {
         let volume = &self.core.volume;
         let (blobs, bytes) = self.core.index.counts().totals();
-        let (state, why) = match (volume.fenced(), volume.refuses()) {
-            (Some(why), _) => (VolumeState::Fenced, why.to_owned()),
-            (None, Some(why)) => (VolumeState::Refusing, why),
-            (None, None) => (VolumeState::Ok, String::new()),
+        let (state, why) = match (volume.fenced(), volume.stalled(), volume.refuses()) {
+            (Some(why), ..) => (VolumeState::Fenced, why.to_owned()),
+            (_, Some(why), _) => (VolumeState::Stalled, why),
+            (.., Some(why)) => (VolumeState::Refusing, why),
+            _ => (VolumeState::Ok, String::new()),
         };
         let now = self.core.clock.now();
         let usage = self
@@ -160,6 +166,7 @@ impl LocalStore {
             capacity_bytes: volume.capacity(),
             volume: state,
             why,
+            oldest_write_ms: volume.stall.oldest().as_millis() as u64,
             usage,
             version: env!("CARGO_PKG_VERSION").into(),
             scrub: self.scrub_report(),
@@ -210,6 +217,7 @@ impl LocalStore {
             join(maintenance);
         }
         self.core.queue.stop(drain);
+        self.core.volume.stall.stop();
         threads.for_each(join);
         running
     }

@@ -5,6 +5,7 @@
 //!   any more, reads go on. The tempting alternative, to sync again, reports
 //!   success for pages that the kernel has already dropped.
 //! - A lack of space is no fault: it refuses the write that asked for the space.
+//! - A disk that hangs stalls the volume: writes are rejected until it responds.
 //! - Everything is done in the folder that was opened. If its path leads
 //!   elsewhere one day, the volume is fenced.
 
@@ -27,7 +28,10 @@ use weir_cluster::{
     journal::disk::{Disk, is_full, is_process_limit},
 };
 
-use super::{Capacity, StoreConfig};
+use super::{
+    Capacity, StoreConfig,
+    stall::{StallDetector, WatchedDisk},
+};
 
 /// Age up to which a refused write counts as the state of the volume.
 const REFUSAL: Duration = Duration::from_secs(20);
@@ -35,6 +39,7 @@ const REFUSAL: Duration = Duration::from_secs(20);
 /// Volume under a store.
 pub(super) struct Volume {
     pub(super) disk: Arc<dyn Disk>,
+    pub(super) stall: Arc<StallDetector>,
     configured: Capacity,
     /// The capacity in bytes, as of the last [`Self::refresh_limit`]; 0 before.
     capacity: AtomicU64,
@@ -73,8 +78,11 @@ pub(super) struct Reservation {
 impl Volume {
     pub(super) fn new(disk: Arc<dyn Disk>, config: &StoreConfig) -> Self {
         let reserve = config.reserve_bytes();
+        let stall = Arc::new(StallDetector::default());
+        let detector = stall.clone();
         Self {
-            disk,
+            disk: Arc::new(WatchedDisk { disk, detector }),
+            stall,
             configured: config.capacity,
             capacity: AtomicU64::new(0),
             capacity_max: config.capacity_max(),
@@ -87,7 +95,7 @@ impl Volume {
         }
     }
 
-    /// Fails if the volume is fenced or the store closed.
+    /// Fails if the volume is fenced or stalled, or the store closed.
     pub(super) fn check_writable(&self) -> Result<(), Error> {
         if let Some(why) = self.fenced.get() {
             return Err(Error::Fenced(why.clone()));
@@ -95,7 +103,30 @@ impl Volume {
         if self.is_closed() {
             return Err(Error::Fenced("the store is closed".into()));
         }
-        Ok(())
+        self.stalled().map_or(Ok(()), |why| Err(Error::Fenced(why)))
+    }
+
+    /// Reason why the volume is stalled, if it is.
+    pub(super) fn stalled(&self) -> Option<String> {
+        self.stall.is_stalled().then(|| self.stall_text())
+    }
+
+    /// Waits for something that needs the disk; fails as soon as the volume is stalled. Work
+    /// that was handed over already may still happen then.
+    pub(super) async fn unless_stalled<T>(
+        &self,
+        wait: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            outcome = wait => outcome,
+            () = self.stall.stalled() => Err(Error::Fenced(self.stall_text())),
+        }
+    }
+
+    fn stall_text(&self) -> String {
+        let seconds = self.stall.oldest().as_secs();
+        format!("the disk does not respond: a write has been pending for {seconds} s")
     }
 
     /// Reason why the volume is fenced, if it is.

@@ -27,7 +27,7 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub use image::Keep;
 use image::{Image, Inode, Operation, parent};
@@ -44,6 +44,7 @@ const DEFAULT_CAPACITY: u64 = 1 << 40;
 pub struct SimDisk {
     // A blocking mutex: no operation waits for anything while it is held.
     state: Arc<Mutex<State>>,
+    thawed: Arc<Condvar>,
 }
 
 struct State {
@@ -62,6 +63,8 @@ struct State {
     /// Most files on the disk.
     files_max: usize,
     read_only: bool,
+    /// `true` while changes wait.
+    frozen: bool,
     /// `true` while every write fails as on a full disk.
     full: bool,
     /// Number of folders that can still be opened, to be synced.
@@ -97,6 +100,7 @@ impl SimDisk {
             unreadable: BTreeMap::new(),
             files_max: usize::MAX,
             read_only: false,
+            frozen: false,
             full: false,
             handles: u64::MAX,
             bytes_read: 0,
@@ -104,6 +108,7 @@ impl SimDisk {
         };
         Self {
             state: Arc::new(Mutex::new(state)),
+            thawed: Arc::default(),
         }
     }
 
@@ -186,6 +191,19 @@ impl SimDisk {
     /// in itself does.
     pub fn make_read_only(&self) {
         self.state.lock().read_only = true;
+    }
+
+    /// Blocks every change, as `fsfreeze` does, or lets them go on. Reads still work.
+    pub fn set_frozen(&self, frozen: bool) {
+        self.state.lock().frozen = frozen;
+        self.thawed.notify_all();
+    }
+
+    /// The state for a change, once the disk is not frozen.
+    fn changing(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        self.thawed.wait_while(&mut state, |state| state.frozen);
+        state
     }
 
     /// Flips bits of one byte of a file at rest, unseen by any sync. Bytes that
@@ -304,7 +322,7 @@ impl Disk for SimDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = self.state.lock();
+        let mut state = self.changing();
         state.need_writable()?;
         state.need_dir(parent(path))?;
         if state.now.names.contains_key(path) || state.now.has_dir(path) {
@@ -322,7 +340,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
+        let mut state = self.changing();
         state.need_writable()?;
         state.now.lookup(from)?;
         state.need_dir(parent(to))?;
@@ -332,7 +350,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
+        let mut state = self.changing();
         state.need_writable()?;
         state.now.lookup(path)?;
         let path = path.to_owned();
@@ -341,7 +359,7 @@ impl Disk for SimDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
+        let mut state = self.changing();
         let missing: Vec<PathBuf> = path
             .ancestors()
             .filter(|dir| !state.now.has_dir(dir))
@@ -374,7 +392,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.state.lock();
+        let mut state = self.changing();
         state.need_dir(dir)?;
         if state.handles == 0 {
             return Err(rustix::io::Errno::MFILE.into());
@@ -421,19 +439,16 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.disk
-            .state
-            .lock()
-            .write(self.file, offset, data.to_vec())
+        self.disk.changing().write(self.file, offset, data.to_vec())
     }
 
     fn write_parts_at(&self, parts: &[io::IoSlice<'_>], offset: u64) -> io::Result<()> {
         let data = parts.iter().flat_map(|part| part.iter().copied()).collect();
-        self.disk.state.lock().write(self.file, offset, data)
+        self.disk.changing().write(self.file, offset, data)
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
+        let mut state = self.disk.changing();
         let fault = count_down(&mut state.sync_fails_in);
         let (file, failed) = (self.file, fault.is_err());
         state.perform(Operation::Sync { file, failed });
@@ -441,13 +456,13 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.state.lock();
+        let mut state = self.disk.changing();
         let len = len.max(state.file_len(self.file));
         state.set_len(self.file, len)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.disk.state.lock().set_len(self.file, len)
+        self.disk.changing().set_len(self.file, len)
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -32,7 +32,8 @@ impl Core {
             if let Some(reservation) = self.volume.reserve(bytes, limit) {
                 return Ok(reservation);
             }
-            self.maintenance.free_space(bytes, room).await?;
+            let freed = self.maintenance.free_space(bytes, room);
+            self.volume.unless_stalled(freed).await?;
         }
         Err(self.no_space(bytes))
     }

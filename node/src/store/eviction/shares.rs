@@ -88,7 +88,8 @@ impl Core {
         {
             return Ok(());
         }
-        self.maintenance.free_space(bytes, Room::OfShares).await
+        let freed = self.maintenance.free_space(bytes, Room::OfShares);
+        self.volume.unless_stalled(freed).await
     }
 
     /// Looks for what may go of these namespaces.

@@ -14,7 +14,7 @@ use weir_cluster::{
 };
 
 use super::trailer::{self, Trailer};
-use crate::store::{blob_store::blocking, core::Core, quarantine::Defect};
+use crate::store::{core::Core, quarantine::Defect};
 
 /// Parts of a stream that are read from the disk at once, so that it reads ahead of what is sent.
 const PARTS_AHEAD: usize = 4;
@@ -117,7 +117,7 @@ impl OpenFile {
             async move {
                 match open.read_cached(&part) {
                     Some(bytes) => Ok(bytes),
-                    None => blocking(move || open.read(part)).await?,
+                    None => open.core.clone().read(move || open.read(part)).await?,
                 }
             }
         });

@@ -13,6 +13,7 @@ use std::{mem::take, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::{FutureExt, TryFutureExt};
 use tokio::{
     runtime::Handle,
     sync::OwnedSemaphorePermit,
@@ -97,7 +98,7 @@ impl LargeUpload {
         let Some(written) = &mut self.written else {
             return Err(Error::Internal("write after the end of an upload".into()));
         };
-        let joined = written.await;
+        let joined = self.core.volume.unless_stalled(written.map(Ok)).await?;
         self.written = None;
         joined.map_err(|error| self.broken(&error))?
     }
@@ -121,9 +122,15 @@ impl LargeUpload {
     /// Waits for the last sync. Its error is told once: another sync of the file would succeed.
     async fn end_sync(&mut self) -> Result<(), Error> {
         match self.synced.take() {
-            Some(synced) => synced.await.map_err(|error| self.broken(&error))?,
+            Some(synced) => self.join(synced).await,
             None => Ok(()),
         }
+    }
+
+    /// Waits for work on a blocking thread.
+    async fn join(&self, work: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+        let joined = self.core.volume.unless_stalled(work.map(Ok)).await?;
+        joined.map_err(|error| self.broken(&error))?
     }
 
     fn broken(&self, error: &JoinError) -> Error {
@@ -133,8 +140,10 @@ impl LargeUpload {
 
 /// Waits until fewer than [`WRITES_AT_ONCE`] writes are under way.
 async fn turn(core: &Core) -> Result<OwnedSemaphorePermit, Error> {
-    let turn = core.writes.clone().acquire_owned().await;
-    turn.map_err(|_| queue::stopped())
+    core.volume.check_writable()?;
+    let turn = core.writes.clone().acquire_owned();
+    let turn = turn.map_err(|_| queue::stopped());
+    core.volume.unless_stalled(turn).await
 }
 
 #[async_trait]
@@ -160,7 +169,7 @@ impl Upload for LargeUpload {
             pieces.iter().try_for_each(|piece| writing.write(piece))?;
             writing.commit()
         });
-        committed.await.map_err(|error| self.broken(&error))?
+        self.join(committed).await
     }
 }
 
@@ -170,9 +179,12 @@ impl Drop for LargeUpload {
         if let Some(written) = self.written.take()
             && let Ok(runtime) = Handle::try_current()
         {
+            let writes = self.core.writes.clone();
             runtime.spawn(async move {
                 let writing = written.await;
-                spawn_blocking(move || drop(writing));
+                // The removal is a write: on a disk that hangs it holds its thread.
+                let turn = writes.acquire_owned().await;
+                spawn_blocking(move || drop((writing, turn)));
             });
         }
     }

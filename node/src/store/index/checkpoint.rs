@@ -60,6 +60,9 @@ const LARGE: usize = 56;
 /// Bytes of a retention pass, the last part of an entry.
 const PASS: usize = 4;
 
+/// Bytes after which a checkpoint is synced. One sync of gigabytes would look like a stall.
+const SYNC_BYTES: u64 = 16 << 20;
+
 /// Header of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
@@ -130,10 +133,14 @@ fn write_file(core: &Core, path: &Path, head: &Head) -> io::Result<()> {
     let file = core.volume.disk.create(path)?;
     file.allocate(size(&core.index))?;
     file.write_at(&head.encode(), 0)?;
-    let mut at = HEADER as u64;
+    let (mut at, mut synced) = (HEADER as u64, 0);
     each_section(&core.index, head, |section| {
         file.write_at(section, at)?;
         at += section.len() as u64;
+        if at - synced >= SYNC_BYTES {
+            file.sync()?;
+            synced = at;
+        }
         Ok(())
     })?;
     file.set_len(at)?;

@@ -35,7 +35,7 @@ impl Core {
         blobs: Vec<(impl Into<VerifiedPieces>, Source)>,
     ) -> Vec<Result<(), Error>> {
         let permit = match self.volume.check_writable() {
-            Ok(()) => self.queue.permit().await,
+            Ok(()) => self.volume.unless_stalled(self.queue.permit()).await,
             Err(error) => Err(error),
         };
         let permit = match permit {
@@ -76,7 +76,8 @@ impl Core {
         if let (Ok(()), Some(reservation)) = (&outcome, reservation) {
             // A record has no mark of a retention pass.
             let marks: Vec<_> = records.iter().filter_map(NewRecord::mark).collect();
-            outcome = self.queue.put(records, reservation, permit).await;
+            let written = self.queue.put(records, reservation, permit);
+            outcome = self.volume.unless_stalled(written).await;
             if outcome.is_ok() {
                 outcome = self.persist_leases(&marks).await;
             }

@@ -172,7 +172,8 @@ impl Inventory for LocalStore {
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
         let core = self.core.clone();
         let blobs = blobs.to_vec();
-        blocking(move || drop_all(&core, &blobs)).await?
+        let dropped = blocking(move || drop_all(&core, &blobs));
+        self.core.volume.unless_stalled(dropped).await?
     }
 }
 

@@ -20,8 +20,18 @@ use crate::store::{Durability, core::Core, index::Renewal};
 
 impl Core {
     /// Writes renewed leases to the journal; returns when they are durable, as far
-    /// as this store is.
+    /// as this store is. Fails while the volume is stalled.
     pub(crate) async fn persist_leases(&self, renewals: &[Renewal]) -> Result<(), Error> {
+        if renewals.is_empty() {
+            return Ok(());
+        }
+        if let Some(why) = self.volume.stalled() {
+            return Err(Error::Fenced(why));
+        }
+        self.volume.unless_stalled(self.save_leases(renewals)).await
+    }
+
+    async fn save_leases(&self, renewals: &[Renewal]) -> Result<(), Error> {
         if self.volume.fenced().is_some() {
             // Nothing is evicted from it any more.
             return Ok(());
@@ -38,9 +48,9 @@ impl Core {
         Ok(())
     }
 
-    /// [`Self::persist_leases`] on a thread that may block.
+    /// [`Self::persist_leases`] on a thread that may block, also for the length of a stall.
     pub(crate) fn persist_leases_blocking(&self, renewals: &[Renewal]) -> Result<(), Error> {
-        futures::executor::block_on(self.persist_leases(renewals))
+        futures::executor::block_on(self.save_leases(renewals))
     }
 
     /// Queues renewed leases to be written within seconds: for reads, which promise

@@ -49,7 +49,7 @@ impl Core {
     /// Stores small blobs through the appender; returns when they are durable.
     pub(crate) async fn append(&self, blobs: Vec<impl Into<VerifiedPieces>>) -> Result<(), Error> {
         self.volume.check_writable()?;
-        let permit = self.queue.permit().await?;
+        let permit = self.volume.unless_stalled(self.queue.permit()).await?;
         let now = self.clock.now();
         let grant = self.index.grant(now);
         let records: Vec<_> = blobs
@@ -66,6 +66,7 @@ impl Core {
         let namespace = records[0].digest.space.namespace;
         self.admit_to_share(namespace, bytes).await?;
         let reservation = self.admit(bytes, Source::Put).await?;
-        self.queue.put(records, reservation, permit).await
+        let written = self.queue.put(records, reservation, permit);
+        self.volume.unless_stalled(written).await
     }
 }

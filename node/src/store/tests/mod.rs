@@ -24,6 +24,7 @@ mod ranges;
 mod results;
 mod retention;
 mod scrub;
+mod stall;
 mod unknown;
 mod volume;
 mod year;
