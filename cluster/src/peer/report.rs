@@ -1,9 +1,11 @@
 //! Status report of a node, for peers and operators: volume, repair and scrub.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::Traffic;
-use crate::state::ClusterVersion;
+use crate::{NodeId, state::ClusterVersion};
 
 /// Status report of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -29,6 +31,10 @@ pub struct Report {
     /// Reason why it takes no part in Raft: it neither votes nor takes pushes of refs.
     /// Empty if it does.
     pub raft_trouble: String,
+    /// `true` if it knows no leader that a majority follows.
+    pub leaderless: bool,
+    /// Members that did not answer its last poll, each with the error.
+    pub unreachable: BTreeMap<NodeId, String>,
     /// Times since the start that its applied state was set aside and loaded from the leader.
     pub state_reloads: u64,
     /// Log lines that were dropped since the start, because standard error was blocked.
@@ -123,6 +129,9 @@ pub struct RepairReport {
     /// Blobs that the node owns and lacks, and their bytes, as far as known.
     pub lacking_blobs: u64,
     pub lacking_bytes: u64,
+    /// Blobs that the node owns and others hold, but that it does not fetch, because its full
+    /// store would evict them again. A lower bound; they do not count as lacking.
+    pub declined_blobs: u64,
     /// Blobs that the node holds for others, and their bytes.
     pub surplus_blobs: u64,
     pub surplus_bytes: u64,

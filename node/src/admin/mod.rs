@@ -17,6 +17,7 @@ mod dashboard;
 mod degraded;
 mod history;
 mod join_tokens;
+mod links;
 mod member_reports;
 mod members;
 mod metrics;
@@ -55,7 +56,7 @@ use weir_cluster::{
     ClusterId, Error, NodeId,
     journal::disk::Disk,
     peer::{
-        Peers,
+        Peers, Report,
         server::{ReportSource, ScrubTrigger},
     },
     placement::view::View,
@@ -67,6 +68,7 @@ use weir_proto::cluster::admin_server::AdminServer;
 use self::{
     degraded::Tracker,
     history::{History, Period},
+    links::Links,
     member_reports::MemberReports,
     service::AdminService,
 };
@@ -81,6 +83,9 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for each member of a large cluster, so that a node's idle traffic does not grow.
 const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
+/// Attempts between two polls to reach the members that did not answer, so that this node stops
+/// reporting them as unreachable soon after they are back.
+const RETRIES_PER_POLL: u32 = 5;
 
 /// Most traffic history that a crash costs.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
@@ -113,6 +118,7 @@ pub struct AdminParts {
 pub struct Admin {
     parts: AdminParts,
     tracker: Tracker,
+    links: Links,
     // A blocking mutex: never held across an await.
     history: Mutex<History>,
     // A blocking mutex: held to take or put a pointer, never across an await.
@@ -128,6 +134,7 @@ impl Admin {
             history: Mutex::new(History::load(&*parts.history_folder)),
             parts,
             tracker: Tracker::default(),
+            links: Links::default(),
             last: Mutex::new(None),
         });
         tokio::spawn(poll_in_background(Arc::downgrade(&this)));
@@ -150,6 +157,17 @@ impl Admin {
             .with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
+    }
+
+    /// This node's report for its peers: [`AdminParts::report`], and whom the node can reach.
+    #[must_use]
+    pub fn peer_report(self: &Arc<Self>) -> ReportSource {
+        let admin = Arc::clone(self);
+        Arc::new(move || Report {
+            leaderless: admin.parts.consensus.roles().leader.is_none(),
+            unreachable: admin.links.unreachable(),
+            ..(admin.parts.report)()
+        })
     }
 
     /// The cluster as this node sees it now.
@@ -179,6 +197,7 @@ impl Admin {
     /// Asks every member for its report, and keeps the answers.
     async fn poll_members(&self) -> Arc<MemberReports> {
         let reports = Arc::new(MemberReports::collect(&self.parts).await);
+        self.links.record(&reports);
         let weaker = degraded::promises(&reports);
         self.tracker.record(Instant::now(), &weaker);
         *self.last.lock() = Some(Arc::clone(&reports));
@@ -209,9 +228,9 @@ fn to_status(error: Error) -> Status {
     grpc::status::from_error(&error)
 }
 
-async fn poll_in_background(admin: Weak<Admin>) {
+async fn poll_in_background(weak: Weak<Admin>) {
     let (started, mut saved) = (Instant::now(), Instant::now());
-    while let Some(admin) = admin.upgrade() {
+    while let Some(admin) = weak.upgrade() {
         let reports = admin.poll_members().await;
         let (now, watched) = (unix_now(), started.elapsed().as_secs());
         for (node, report) in reports.answers() {
@@ -225,7 +244,16 @@ async fn poll_in_background(admin: Weak<Admin>) {
         }
         drop(admin);
         let members = reports.members().len() as u32;
-        tokio::time::sleep(POLL_INTERVAL.max(POLL_INTERVAL_EACH * members)).await;
+        let interval = POLL_INTERVAL.max(POLL_INTERVAL_EACH * members);
+        let retries = async {
+            loop {
+                tokio::time::sleep(interval / RETRIES_PER_POLL).await;
+                let Some(admin) = weak.upgrade() else { return };
+                admin.links.retry(&admin.parts).await;
+            }
+        };
+        // The timeout is the pause until the next poll.
+        let _ = tokio::time::timeout(interval, retries).await;
     }
 }
 

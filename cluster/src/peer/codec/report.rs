@@ -6,6 +6,7 @@ use weir_proto::cluster::{
 };
 
 use crate::{
+    NodeId,
     peer::{CertificateReport, RepairReport, Report, ScrubReport, Traffic, Usage, VolumeState},
     state::ClusterVersion,
 };
@@ -18,6 +19,7 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         VolumeState::Stalled => volume::State::Stalled,
         VolumeState::Fenced | VolumeState::Unknown => volume::State::Fenced,
     };
+    let unreachable = report.unreachable.into_iter();
     ReportResponse {
         blobs: report.blobs,
         bytes: report.bytes,
@@ -40,6 +42,10 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         unkept_pushes: report.unkept_pushes,
         withdrawn_refs: report.withdrawn_refs,
         raft_trouble: report.raft_trouble,
+        leaderless: report.leaderless,
+        unreachable: unreachable
+            .map(|(NodeId(node), cause)| report_response::Unreachable { node, cause })
+            .collect(),
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
         up_seconds: report.up_seconds,
@@ -49,6 +55,7 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         repair: Some(report_response::Repair {
             lacking_blobs: repair.lacking_blobs,
             lacking_bytes: repair.lacking_bytes,
+            declined_blobs: repair.declined_blobs,
             surplus_blobs: repair.surplus_blobs,
             surplus_bytes: repair.surplus_bytes,
             fetched_bytes: repair.fetched_bytes,
@@ -88,6 +95,7 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
     let scrub = message.scrub.unwrap_or_default();
     let volume = message.volume.unwrap_or_default();
     let traffic = message.traffic.unwrap_or_default();
+    let unreachable = message.unreachable.into_iter();
     Report {
         blobs: message.blobs,
         bytes: message.bytes,
@@ -116,6 +124,10 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         unkept_pushes: message.unkept_pushes,
         withdrawn_refs: message.withdrawn_refs,
         raft_trouble: message.raft_trouble,
+        leaderless: message.leaderless,
+        unreachable: unreachable
+            .map(|peer| (NodeId(peer.node), peer.cause))
+            .collect(),
         state_reloads: message.state_reloads,
         dropped_log_lines: message.dropped_log_lines,
         up_seconds: message.up_seconds,
@@ -125,6 +137,7 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         repair: RepairReport {
             lacking_blobs: repair.lacking_blobs,
             lacking_bytes: repair.lacking_bytes,
+            declined_blobs: repair.declined_blobs,
             surplus_blobs: repair.surplus_blobs,
             surplus_bytes: repair.surplus_bytes,
             fetched_bytes: repair.fetched_bytes,
