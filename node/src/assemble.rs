@@ -217,19 +217,6 @@ impl Node {
             scrubbing.scrub_now();
             comparing.wake();
         });
-        let checking = Arc::clone(&consensus);
-        let peer = PeerService::new(PeerParts {
-            cluster,
-            me,
-            local: Arc::clone(&store) as _,
-            view: view.clone(),
-            report: Arc::clone(&report),
-            offered,
-            check_in: Arc::new(move |node, start| checking.answer_check_in(node, start)),
-            scrub: Arc::clone(&scrub),
-            foreground,
-            results: store.result_events(),
-        });
         let client_ca = match config.tls.is_issued() {
             true => ca.public_pem().to_owned(),
             false => String::new(),
@@ -248,13 +235,26 @@ impl Node {
             me,
             cluster,
             consensus: Arc::clone(&consensus) as _,
-            view,
+            view: view.clone(),
             peers,
             report,
-            scrub,
+            scrub: Arc::clone(&scrub),
             readiness: Arc::clone(&readiness),
             metrics: metrics.clone(),
             client_ca,
+        });
+        let checking = Arc::clone(&consensus);
+        let peer = PeerService::new(PeerParts {
+            cluster,
+            me,
+            local: Arc::clone(&store) as _,
+            view,
+            report: admin.peer_report(),
+            offered,
+            check_in: Arc::new(move |node, start| checking.answer_check_in(node, start)),
+            scrub,
+            foreground,
+            results: store.result_events(),
         });
         let joining = JoiningService {
             admin: Arc::clone(&admin),
