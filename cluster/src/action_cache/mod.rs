@@ -6,7 +6,7 @@
 //! evicted as all blobs are, and the newest that anybody has wins.
 //!
 //! ```text
-//!   get:  ask the owners ──► the newest of a quorum ──► on W owners? else write it there ──► answer
+//!   get:  ask the owners ──► the newest of a read quorum ──► copy it to W owners, if they take it ──► answer
 //!   put:  ask the owners ──► its version + 1 ──► write to W owners ──► answer
 //! ```
 //!
@@ -14,7 +14,9 @@
 //!
 //! - an update that was acknowledged is not followed by the answer of before it: readers and
 //!   writers meet in each live epoch (`quorum`);
-//! - once an answer was given, no reader gets an older one: it is on W owners by then;
+//! - a read needs R−W+1 owners that respond, and none that can write;
+//! - once an answer was given, no reader gets an older one, if W owners could store it. If they
+//!   could not, the record of an update that was never acknowledged may be seen and vanish again;
 //! - of two updates at the same time one wins, the same everywhere.
 //!
 //! Not promised: that a version outlives the eviction of its copies. Older versions were used
@@ -25,10 +27,11 @@ mod quorum;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 pub use self::find::ClusterPage;
@@ -37,7 +40,10 @@ use crate::{
     Epoch, Error, Keyspace, NodeId,
     blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
     peer::{EpochFenced, Peers},
-    placement::view::{self, View},
+    placement::{
+        NODE_LIMIT,
+        view::{self, View},
+    },
     replication::{doubt, shortfall},
     results::{ResultEvents, version_of},
     words::key::{ActionKey, RECORD_HEAD_BYTES},
@@ -53,6 +59,10 @@ const VIEW_PATIENCE: Duration = Duration::from_millis(500);
 /// Wait of an update for the owners beyond a quorum. One of them may have a record that the
 /// others have evicted: numbered without it, the update would lose to it.
 const REST_PATIENCE: Duration = Duration::from_millis(100);
+/// Wait of a read for owners that did not respond to their last call. They may be back.
+const UNREACHABLE_PATIENCE: Duration = Duration::from_millis(200);
+/// Wait of a read for the copies that it makes. They go on in the background after that.
+const WRITE_BACK_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The action cache of a cluster. Cheap to clone.
 #[derive(Clone)]
@@ -66,6 +76,39 @@ struct Parts {
     peers: Arc<dyn Peers>,
     view: watch::Receiver<Arc<View>>,
     events: ResultEvents,
+    /// Peers whose last call got no response. A blocking mutex: held for set operations only.
+    unreachable: Mutex<HashSet<NodeId>>,
+}
+
+impl Parts {
+    /// Asks a peer for its newest record, and notes whether it responded.
+    async fn ask_peer(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        space: Keyspace,
+        action: ActionKey,
+    ) -> Result<Option<Verified>, Error> {
+        let newest = self.peers.newest_result(node, epoch, space, action).await;
+        let mut unreachable = self.unreachable.lock();
+        if !matches!(newest, Err(Error::Unreachable { .. })) {
+            unreachable.remove(&node);
+        } else if unreachable.len() < NODE_LIMIT {
+            unreachable.insert(node);
+        }
+        newest
+    }
+
+    /// `true` if the quorum cannot be met without peers that did not respond last time.
+    fn needs_unreachable(&self, quorum: &JointQuorum) -> bool {
+        let unreachable = self.unreachable.lock();
+        if unreachable.is_empty() {
+            return false;
+        }
+        let mut nodes = quorum.nodes();
+        nodes.retain(|node| !unreachable.contains(node));
+        !quorum.is_met_by(&nodes)
+    }
 }
 
 /// Answers of the owners of an action.
@@ -91,13 +134,14 @@ impl ActionCache {
             peers,
             view,
             events,
+            unreachable: Mutex::default(),
         };
         Self {
             parts: Arc::new(parts),
         }
     }
 
-    /// The newest record of an action beside the blobs of `space`, on W owners by now.
+    /// The newest record of an action beside the blobs of `space`.
     ///
     /// Fails if too few owners answer to be sure of it: that is a miss as well.
     pub async fn get(&self, space: Keyspace, action: ActionKey) -> Result<Option<Bytes>, Error> {
@@ -138,7 +182,14 @@ impl ActionCache {
             }
             let view = views.borrow_and_update().clone();
             let quorum = JointQuorum::of(&view, action.slot());
-            let found = self.ask(&view, &quorum, space, action, new.is_some()).await;
+            let asking = self.ask(&view, &quorum, space, action, new.is_some());
+            let found = if new.is_none() && self.parts.needs_unreachable(&quorum) {
+                let silence = |_| Err(shortfall("read action result", 1, 0, Vec::new()));
+                let found = timeout(UNREACHABLE_PATIENCE, asking).await;
+                found.unwrap_or_else(silence)
+            } else {
+                asking.await
+            };
             let mut stored = match found {
                 Ok(found) => {
                     self.settle(&view, &quorum, space, action, found, &new)
@@ -199,7 +250,7 @@ impl ActionCache {
                 let parts = Arc::clone(&self.parts);
                 call(node, view.is_alone(), async move {
                     if node != parts.me {
-                        return parts.peers.newest_result(node, epoch, space, action).await;
+                        return parts.ask_peer(node, epoch, space, action).await;
                     }
                     let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
                     own.newest_result(space, action).await
@@ -232,7 +283,8 @@ impl ActionCache {
         ))
     }
 
-    /// Has W owners hold the newest record, or a newer one with these bytes.
+    /// Has W owners hold a newer record with these bytes; without any, copies the newest one to
+    /// as many as take it.
     async fn settle(
         &self,
         view: &View,
@@ -242,23 +294,22 @@ impl ActionCache {
         found: Found,
         new: &Option<Bytes>,
     ) -> Result<Option<Verified>, Error> {
-        let Found {
-            newest,
-            mut holders,
-        } = found;
-        let record = match new {
-            None => newest,
-            Some(bytes) => {
-                holders.clear();
-                let version = newest.map_or(0, |newest| version_of(&newest.digest()));
-                Some(record(space, action, version.saturating_add(1), bytes))
-            }
-        };
-        if let Some(record) = &record {
-            self.write(view, quorum, record, holders, new.is_some())
-                .await?;
+        let Found { newest, holders } = found;
+        if let Some(bytes) = new {
+            let version = newest.map_or(0, |newest| version_of(&newest.digest()));
+            let record = record(space, action, version.saturating_add(1), bytes);
+            self.write(view, quorum, &record, Vec::new(), true).await?;
+            return Ok(Some(record));
         }
-        Ok(record)
+        if let Some(record) = &newest {
+            let copying = self.write(view, quorum, record, holders, false);
+            match timeout(WRITE_BACK_PATIENCE, copying).await {
+                Ok(Ok(())) => {}
+                Ok(Err(stale @ Error::StaleEpoch { .. })) => return Err(stale),
+                outcome => tracing::debug!(?outcome, "a record stays below its write quorum"),
+            }
+        }
+        Ok(newest)
     }
 
     /// Writes a record to the owners beside those that hold it, until W have it.

@@ -78,6 +78,48 @@ async fn a_minority_of_owners_answers_nothing() {
     }
 }
 
+/// One of its two holders is down, and the third owner is full.
+#[tokio::test(start_paused = true)]
+async fn a_read_needs_no_owner_that_can_write() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    cache.put(space, ACTION, "old".into()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    network.stores[&node(3)].set_limit(Some(0));
+    cache.put(space, ACTION, "new".into()).await.unwrap();
+    network.down(node(2));
+    assert_eq!(cache.get(space, ACTION).await.unwrap().unwrap(), "new");
+}
+
+/// Once W owners have taken a record that was read, nobody reads the one before it.
+#[tokio::test(start_paused = true)]
+async fn a_read_copies_the_record_of_an_unfinished_update() {
+    let network = Network::new(&["a", "b", "c"]);
+    let space = Keyspace::SHARED;
+    let unfinished = record(space.results(), ACTION, 1, b"new");
+    network.stores[&node(1)].put_batch(vec![unfinished]).await;
+    let first = cache(&network, 1).get(space, ACTION).await.unwrap();
+    network.down(node(1));
+    let second = cache(&network, 2).get(space, ACTION).await.unwrap();
+    assert_eq!([first.unwrap(), second.unwrap()], ["new", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_owners_delay_only_the_first_miss() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let silent = Faults {
+        silent: true,
+        ..Faults::default()
+    };
+    (2..=3).for_each(|id| network.fault(node(id), silent));
+    cache.get(space, ACTION).await.unwrap_err();
+    let second = timeout(2 * UNREACHABLE_PATIENCE, cache.get(space, ACTION)).await;
+    assert!(matches!(second, Ok(Err(Error::NoQuorum(_)))), "{second:?}");
+    network.peers.heal();
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
+}
+
 /// A refusal says that nothing has happened, so no later read may find the record.
 #[tokio::test(start_paused = true)]
 async fn an_update_is_refused_only_if_no_owner_had_room() {
@@ -112,7 +154,7 @@ fn faults(rng: &mut StdRng) -> Faults {
     }
 }
 
-/// Whatever fails: who begins after an answer gets the same or a newer one.
+/// Whatever fails: who begins after an acknowledged update gets its record or a newer one.
 async fn run(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let network = Network::with(&["a", "b", "c", "a", "b"], 4, 3, 2);
@@ -130,21 +172,22 @@ async fn run(seed: u64) {
             let cache = cache(&network, rng.random_range(1..=5));
             let record = Bytes::from(format!("{step} {call}"));
             let new = rng.random_bool(0.5).then_some(record);
-            async move { cache.exchange(space, ACTION, new).await }
+            async move { (new.is_some(), cache.exchange(space, ACTION, new).await) }
         });
         let mut seen = Vec::new();
-        for outcome in join_all(calls.collect::<Vec<_>>()).await {
+        for (is_update, outcome) in join_all(calls.collect::<Vec<_>>()).await {
             match outcome {
-                Ok(record) => seen.push(record.map_or([0; 32], |record| record.digest().hash)),
+                Ok(record) => seen.push((is_update, record.map_or([0; 32], |it| it.digest().hash))),
                 Err(Error::NoQuorum(_) | Error::StaleEpoch { .. }) => {}
                 Err(error) => panic!("seed {seed} step {step}: {error}"),
             }
         }
-        for hash in &seen {
+        for (_, hash) in &seen {
             assert!(*hash >= newest, "seed {seed} step {step}: it went back");
         }
         answered += seen.len();
-        newest = seen.into_iter().max().unwrap_or(newest).max(newest);
+        let updates = seen.into_iter().filter(|(is_update, _)| *is_update);
+        newest = updates.map(|(_, hash)| hash).fold(newest, Ord::max);
     }
     assert!(answered > 10, "seed {seed}: {answered} answers say nothing");
 }

@@ -15,7 +15,14 @@
 //! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
 //!   asked for what is undecided, in one further round. Where an owner is known
 //!   to be dead that is done at once.
+//! - after [`STRAGGLER_PATIENCE`]: a blob that a quorum of nodes has responded
+//!   for, and one of them lacks, is missing. An owner whose disk hangs is not
+//!   worth waiting for, since "missing" only costs an upload.
 //! - on cancel: messages under way finish.
+//!
+//! [`copies`] runs the same search for readers, to whom one copy is enough.
+
+pub(super) mod copies;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -44,6 +51,9 @@ const MESSAGE_DIGESTS: usize = 128 << 10;
 /// Silence after which the next node is asked as well.
 const HEDGE: Duration = Duration::from_millis(500);
 
+/// Wait for a silent owner whose copy would complete the quorum of a blob.
+const STRAGGLER_PATIENCE: Duration = Duration::from_secs(2);
+
 pub(super) async fn find_missing(
     shared: &Arc<Shared>,
     digests: &[Digest],
@@ -57,27 +67,41 @@ pub(super) async fn find_missing(
         .chunks(MESSAGE_DIGESTS)
         .zip((0_u32..).step_by(MESSAGE_DIGESTS))
     {
-        let found = find_slice(shared, slice, lease).await?;
+        let conclude = |search: Search<'_>| search.conclude();
+        let found = find_slice(shared, slice, lease, Goal::Quorum, conclude).await?;
         missing.extend(found.into_iter().map(|index| first + index));
     }
     Ok(missing)
 }
 
-async fn find_slice(
+async fn find_slice<T>(
     shared: &Arc<Shared>,
     digests: &[Digest],
     lease: Lease,
-) -> Result<Vec<u32>, Error> {
+    goal: Goal,
+    conclude: fn(Search<'_>) -> Result<T, Error>,
+) -> Result<T, Error> {
     let mut view = shared.view();
-    for _ in 0..REFRESH_LIMIT {
-        match Search::new(shared, &view, digests, lease).run().await {
-            Err(stale @ Error::StaleEpoch { ours, .. }) => {
+    let mut refreshes = 0;
+    loop {
+        let search = Search::new(shared, &view, digests, lease, goal);
+        match search.run().await.and_then(conclude) {
+            Err(stale @ Error::StaleEpoch { ours, .. }) if refreshes < REFRESH_LIMIT => {
+                refreshes += 1;
                 view = shared.view_at_least(ours).await.ok_or(stale)?;
             }
             outcome => return outcome,
         }
     }
-    Search::new(shared, &view, digests, lease).run().await
+}
+
+/// What a search waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// A write quorum of copies.
+    Quorum,
+    /// The same while nodes respond promptly; after that one copy is enough.
+    AnyCopy,
 }
 
 /// A question to one node.
@@ -106,6 +130,12 @@ impl Tally {
     fn is_present(&self) -> bool {
         self.quorum.status(std::iter::empty()) == QuorumStatus::Reached
     }
+
+    /// `true` if enough nodes have responded for a quorum, and too few of them have a copy.
+    fn is_likely_missing(&self) -> bool {
+        let need = self.quorum.size().acks();
+        usize::from(self.answers) >= need && self.quorum.acks() < need
+    }
 }
 
 type Answer = (usize, Result<Vec<u32>, Error>);
@@ -116,6 +146,7 @@ struct Search<'a> {
     view: &'a View,
     digests: &'a [Digest],
     lease: Lease,
+    goal: Goal,
     tallies: Vec<Tally>,
     undecided: usize,
     messages: Vec<Message>,
@@ -128,7 +159,13 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn new(shared: &'a Arc<Shared>, view: &'a View, digests: &'a [Digest], lease: Lease) -> Self {
+    fn new(
+        shared: &'a Arc<Shared>,
+        view: &'a View,
+        digests: &'a [Digest],
+        lease: Lease,
+        goal: Goal,
+    ) -> Self {
         let (answered, answers) = mpsc::unbounded_channel();
         let tally = |digest: &Digest| Tally {
             quorum: Quorum::new(view.quorum_size(*digest)),
@@ -143,6 +180,7 @@ impl<'a> Search<'a> {
             view,
             digests,
             lease,
+            goal,
             undecided: tallies.iter().filter(|t| t.decided.is_none()).count(),
             tallies,
             messages: Vec::new(),
@@ -153,7 +191,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn run(mut self) -> Result<Vec<u32>, Error> {
+    async fn run(mut self) -> Result<Self, Error> {
         let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for (index, digest) in (0..).zip(self.digests) {
             if self.tallies[index as usize].decided.is_none() {
@@ -168,12 +206,21 @@ impl<'a> Search<'a> {
                 self.ask_others(message);
             }
         }
-        let hedge_at = Instant::now() + HEDGE;
-        let mut hedged = false;
+        let started = Instant::now();
+        let (mut hedged, mut is_late) = (false, false);
         while self.undecided > 0 && self.messages.iter().any(|message| message.open) {
+            let can_stop = match self.goal {
+                Goal::Quorum => is_late && self.undecided().all(Tally::is_likely_missing),
+                Goal::AnyCopy => is_late || self.has_enough_for_a_read(hedged),
+            };
+            if can_stop {
+                break;
+            }
+            let wait = if hedged { STRAGGLER_PATIENCE } else { HEDGE };
             tokio::select! {
                 Some(answer) = self.answers.recv() => self.take(answer)?,
-                () = sleep_until(hedge_at), if !hedged => {
+                () = sleep_until(started + wait), if !is_late => {
+                    is_late = hedged;
                     hedged = true;
                     let silent = |index: &usize| self.messages[*index].open;
                     for message in (0..self.messages.len()).filter(silent).collect::<Vec<_>>() {
@@ -182,7 +229,11 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        self.conclude()
+        Ok(self)
+    }
+
+    fn undecided(&self) -> impl Iterator<Item = &Tally> {
+        self.tallies.iter().filter(|tally| tally.decided.is_none())
     }
 
     /// Sends one message to each node.
@@ -304,7 +355,9 @@ impl<'a> Search<'a> {
             // Zones of the others do not matter: waiting for them changes
             // nothing but the time.
             let answered = tally.open == 0 || tally.open == tally.dead && acks >= need;
-            if spread || answered || acks + usize::from(tally.open) < need {
+            let is_lost = acks + usize::from(tally.open) < need;
+            // A reader still wants to hear of the first copy.
+            if spread || answered || is_lost && (self.goal == Goal::Quorum || acks > 0) {
                 tally.decided = Some(spread || tally.is_present());
                 self.undecided -= 1;
             }

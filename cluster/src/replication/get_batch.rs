@@ -36,6 +36,8 @@ const MESSAGE_DIGESTS: usize = 10_000;
 const HEDGE: Duration = Duration::from_millis(500);
 /// The same for the own store. Longer, or a disk that is only busy would double the reads.
 const OWN_HEDGE: Duration = Duration::from_secs(2);
+/// The same while the own store has just lost such a race: its disk may hang.
+const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
 
 /// Delay before the blobs that some nodes lack are asked for elsewhere, so that
 /// they go in one message to each of the next nodes. Without it each answer would
@@ -61,17 +63,24 @@ pub(super) async fn get_batch(
     answers
 }
 
-/// Reads all blobs from other nodes after [`OWN_HEDGE`]; none unless they have all.
+/// Reads all blobs from other nodes if the own store is silent; none unless they have all.
 async fn without_own(
     shared: &Arc<Shared>,
     view: &View,
     digests: &[Digest],
 ) -> Option<Vec<Result<Bytes, Error>>> {
-    sleep(OWN_HEDGE).await;
-    let (node, cause) = (shared.me, format!("silent for {OWN_HEDGE:?}"));
+    sleep(SLOW_OWN_HEDGE).await;
+    if !shared.latencies.distance(view, shared.me).recently_failed {
+        sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
+    }
+    let (node, cause) = (shared.me, "its disk does not respond".to_owned());
     let mut answers = vec![Err(Error::Unreachable { node, cause }); digests.len()];
     elsewhere(shared, view, digests, &mut answers).await;
-    answers.iter().all(Result::is_ok).then_some(answers)
+    if !answers.iter().all(Result::is_ok) {
+        return None;
+    }
+    shared.latencies.failed(shared.me);
+    Some(answers)
 }
 
 /// Asks other nodes for the blobs that this node could not read.

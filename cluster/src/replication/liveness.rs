@@ -31,6 +31,9 @@ const PROBE_DEAD_AFTER: Duration = Duration::from_millis(200);
 /// Interval between probes of a dead node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time for which a response shows that a node is reachable.
+const HEARD_FOR: Duration = Duration::from_secs(2);
+
 /// Liveness of every peer that was called.
 #[derive(Default)]
 pub(super) struct Liveness {
@@ -50,6 +53,16 @@ impl Liveness {
     /// `true` if a node is known not to answer anything.
     pub(super) fn is_dead(&self, node: NodeId) -> bool {
         self.nodes.lock().get(&node).is_some_and(|peer| peer.dead)
+    }
+
+    /// Number of these nodes that have not responded within [`HEARD_FOR`], asked or not.
+    pub(super) fn count_unheard(&self, among: impl Iterator<Item = NodeId>) -> usize {
+        let (now, nodes) = (Instant::now(), self.nodes.lock());
+        let is_heard = |node: &NodeId| {
+            let last_answer = nodes.get(node).and_then(|peer| peer.last_answer);
+            last_answer.is_some_and(|at| now < at + HEARD_FOR)
+        };
+        among.filter(|node| !is_heard(node)).count()
     }
 
     /// Records an answer of a node, whatever it said.

@@ -30,6 +30,7 @@
 //! | `put` | finish behind the answer; dropped when too far behind | a stand-in takes over if all that was sent is still at hand | uploads are aborted |
 //! | `put_batch` | finish behind the answer | a stand-in is sent the blobs | the batch goes on |
 //! | `find_missing` | finish behind the answer (they renew leases) | the next node in ring order is asked | as stragglers |
+//! | `find_copies` | as `find_missing`, but not waited for once each blob was seen | as `find_missing` | as stragglers |
 //! | `size_of` | dropped | everybody else who may hold the blob is asked | all are dropped |
 //! | `get`, `get_batch` | dropped | the next candidate is asked, from the offset reached | all are dropped |
 
@@ -50,11 +51,13 @@ mod shortfall;
 mod size_of;
 #[cfg(test)]
 pub(crate) mod tests;
+mod writable;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+pub use find_missing::copies::Copies;
 use latency::Latencies;
 use liveness::Liveness;
 use parking_lot::Mutex;
@@ -64,7 +67,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::Instrument;
 
 use crate::{
-    BlobHash, Digest, Error, NodeId,
+    BlobHash, Digest, Error, Keyspace, NodeId,
     blob::{BlobStore, BlobStream, ByteRange, Lease, Put, Verified},
     peer::{Foreground, Peers},
     placement::view::View,
@@ -143,6 +146,34 @@ impl Replicated {
     #[must_use]
     pub fn foreground(&self) -> Foreground {
         self.shared.foreground.clone()
+    }
+
+    /// Finds out which blobs have at least one copy, and renews the leases of all copies on
+    /// their owners. Unlike `find_missing`, it needs no quorum.
+    pub async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Copies {
+        let span = self.span("find_copies");
+        find_missing::copies::find_copies(&self.shared, digests, lease)
+            .instrument(span)
+            .await
+    }
+
+    /// `true` if a blob that had a write quorum of copies is still within reach: fewer than
+    /// that many other nodes have been silent for the last seconds. Sends no message.
+    #[must_use]
+    pub fn reaches_every_quorum(&self) -> bool {
+        let view = self.shared.view();
+        let members = view.state().members.keys().copied();
+        let peers = members.filter(|node| *node != self.shared.me);
+        self.shared.liveness.count_unheard(peers) < view.write_quorum()
+    }
+
+    /// Checks that enough nodes would accept an upload to this keyspace now. The error is the
+    /// one that the upload would get: [`Error::Exhausted`] if the cluster is only full.
+    pub async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {
+        let span = self.span("check_writable");
+        writable::check_writable(&self.shared, space)
+            .instrument(span)
+            .await
     }
 
     fn span(&self, verb: &'static str) -> tracing::Span {

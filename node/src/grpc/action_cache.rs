@@ -21,6 +21,7 @@ use weir_proto::reapi::{
 };
 
 use super::{
+    admission::with_permit,
     arguments::digest_function,
     method::{self, ResponseFuture},
 };
@@ -109,7 +110,7 @@ async fn get(
         files: message.inline_output_files,
     };
     match results.get(&caller, action.into(), &inline).await? {
-        Some(result) => Ok(tonic::Response::new(Encoded(result))),
+        Some((result, permit)) => Ok(with_permit(Encoded(result), permit)),
         None => Err(Status::not_found(format!("no result of action {action}"))),
     }
 }

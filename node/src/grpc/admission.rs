@@ -19,23 +19,20 @@ use weir_cluster::blob::SMALL_BLOB_BYTES;
 
 use super::{framing::GrpcFraming, method::method_name};
 use crate::listen::admission::{
-    Limits, call_memory::CallMemory, calls::counted, memory_budget::MemoryPermit,
+    LIST_WEIGHT, Limits, call_memory::CallMemory, calls::counted, memory_budget::MemoryPermit,
     request::AdmittedBody, response::attach_permit,
 };
 
 /// The methods whose request has lists of names, which are checked after they are decoded.
-const LIST_METHODS: [&str; 6] = [
+const LIST_METHODS: [&str; 7] = [
     "FetchBlob",
     "FetchDirectory",
     "PushBlob",
     "PushDirectory",
     "UpdateReference",
     "GetActionResult",
+    "UpdateActionResult",
 ];
-
-/// Weight of such a request in the budget: an empty entry takes two bytes on the wire and up to 48
-/// in memory, of which the budget expects 16.
-const LIST_WEIGHT: u64 = 4;
 
 /// A service with admission control.
 #[derive(Clone)]

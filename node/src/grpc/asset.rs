@@ -7,7 +7,10 @@ use weir_proto::asset::Qualifier;
 
 use crate::{
     listen::instance::{InstanceScope, is_unprintable},
-    service::{publish::Published, refs::RefNames},
+    service::{
+        publish::Published,
+        refs::{Found, Hit, RefNames},
+    },
 };
 
 pub(crate) mod fetch;
@@ -27,6 +30,9 @@ const QUALIFIER_BYTES: usize = 1_024;
 
 /// Response metadata key with the reason why a push was not kept.
 const NOT_KEPT: &str = "weir-not-kept";
+
+/// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
+const UNCONFIRMED: &str = "weir-unconfirmed";
 
 /// Checks the arguments of a call that name refs.
 ///
@@ -54,6 +60,22 @@ fn ref_names<'a>(
         qualifiers: check_qualifiers(qualifiers)?,
     };
     Ok((scope, names))
+}
+
+/// The hit of a lookup, or NOT_FOUND with this message.
+pub(super) fn hit(found: Found, miss: &'static str) -> Result<Hit, Status> {
+    match found {
+        Found::Hit(hit) => Ok(hit),
+        Found::Miss => Err(Status::not_found(miss)),
+        Found::Unconfirmed(reason) => {
+            let reason = reason.name();
+            let message = format!("{miss} that can be served now ({reason}); see `weir status`");
+            let mut status = Status::not_found(message);
+            let reason = MetadataValue::from_static(reason);
+            status.metadata_mut().insert(UNCONFIRMED, reason);
+            Err(status)
+        }
+    }
 }
 
 /// The answer to a push.

@@ -12,7 +12,7 @@ use weir_proto::buildstream::v2::{
 
 use super::{
     arguments::caller,
-    asset::{answer, check_uri},
+    asset::{answer, check_uri, hit},
 };
 use crate::{
     access::Right,
@@ -56,8 +56,8 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
     ) -> Result<Response<GetReferenceResponse>, Status> {
         let caller = caller(&request, &request.get_ref().instance_name)?;
         let key = [request.into_inner().key];
-        let hit = self.finder.find(&caller, &ref_names(&key)?, None).await?;
-        let hit = hit.ok_or_else(|| Status::not_found("no reference under this key"))?;
+        let found = self.finder.find(&caller, &ref_names(&key)?, None).await?;
+        let hit = hit(found, "no reference under this key")?;
         Ok(Response::new(GetReferenceResponse {
             digest: Some(reapi_digest::to_wire(hit.value.digest)),
         }))
@@ -88,8 +88,8 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         let caller = caller(&request, &request.get_ref().instance_name)?;
-        Ok(Response::new(StatusResponse {
-            allow_updates: caller.check(Right::Push).is_ok(),
-        }))
+        let allow_updates =
+            caller.check(Right::Push).is_ok() && self.publisher.probe(&caller).await.is_ok();
+        Ok(Response::new(StatusResponse { allow_updates }))
     }
 }

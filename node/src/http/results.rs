@@ -1,5 +1,7 @@
 //! Action results over HTTP: `/ac/HASH`, as Protobuf or as JSON.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http::{
@@ -14,7 +16,13 @@ use weir_proto::reapi::ActionResult;
 use super::{
     HttpCache, blobs::READ_ONLY, program, refusal::Refusal, upload_body::UploadBody, whole,
 };
-use crate::{listen::caller::Caller, service::action_results::Inline};
+use crate::{
+    listen::{
+        admission::{LIST_WEIGHT, response::hold_permit},
+        caller::Caller,
+    },
+    service::action_results::{Inline, check_entries},
+};
 
 /// Largest upload: a result with some room.
 const BODY_BYTES: u64 = 4 << 20;
@@ -30,14 +38,15 @@ impl HttpCache {
         headers: &HeaderMap,
     ) -> Result<Response<Body>, Refusal> {
         let found = self.results.get(caller, action, &Inline::default()).await?;
-        let result = found.ok_or_else(|| {
+        let (result, permit) = found.ok_or_else(|| {
             let text = format!("no result of action {action}");
             Refusal::new(StatusCode::NOT_FOUND, text)
         })?;
-        let mut response = match names_json(headers, &ACCEPT) {
-            true => whole(StatusCode::OK, JSON, self.json.write(result)?),
-            false => whole(StatusCode::OK, "application/x-protobuf", result),
+        let (kind, result) = match names_json(headers, &ACCEPT) {
+            true => (JSON, self.json.write(result)?.into()),
+            false => ("application/x-protobuf", result),
         };
+        let mut response = whole(StatusCode::OK, kind, hold_permit(result, Arc::new(permit)));
         let headers = response.headers_mut();
         headers.insert(VARY, ACCEPT.into());
         // It may be replaced, or lose a blob.
@@ -60,6 +69,7 @@ impl HttpCache {
             true => self.json.read(&content)?,
             false => content,
         };
+        check_entries(&result)?;
         ActionResult::decode(result.clone()).map_err(no_result)?;
         let tool = program(headers);
         self.results.update(caller, action, result, tool).await?;
@@ -77,7 +87,7 @@ async fn read(body: &mut UploadBody) -> Result<Bytes, Refusal> {
     if length > BODY_BYTES {
         return Err(too_large());
     }
-    body.reserve(length);
+    body.reserve(length * LIST_WEIGHT);
     let mut content = BytesMut::new();
     while let Some(data) = body.next().await? {
         if (content.len() + data.len()) as u64 > BODY_BYTES {

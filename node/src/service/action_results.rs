@@ -1,7 +1,7 @@
 //! Action cache: results of actions, by the hash of the action and the instance. The size of an
 //! action is no part of its name, since HTTP clients do not tell it.
 //!
-//! A result is answered only if every blob that it names is present, now with a renewed lease:
+//! A result is answered only if every blob that it names is readable, now with a renewed lease:
 //! some clients fail a build, and others go on with empty files, when one is missing. Whatever
 //! is in doubt is a miss, after which clients run the action.
 
@@ -23,14 +23,16 @@ use super::{
     Error,
     closure_builder::ClosureBuilder,
     publish::refuse,
-    reapi_digest, result_bytes,
-    result_finder::{Finding, ResultFinder, outputs},
+    reapi_digest,
+    record_reads::{RECORD_BYTES, RecordReads},
+    result_bytes,
+    result_finder::{Finding, ResultFinder, memory_bytes, outputs},
 };
 use crate::{
     access::{Denied, Permit, Right},
     clock::unix_now,
-    listen::caller::Caller,
-    telemetry::metrics::{Cache, Lookup, Lookups},
+    listen::{admission::memory_budget::MemoryPermit, caller::Caller},
+    telemetry::metrics::{Cache, Lookup},
 };
 
 /// Largest answer with contents inside; clients take messages up to 4 MiB.
@@ -40,6 +42,10 @@ const RESULT_BYTES: usize = ANSWER_BYTES;
 /// Room in a record for all but the result.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
+/// Limit of the files, directories and symlinks of a result. Decoded, each takes some 200 bytes,
+/// even if it has two on the wire. [`RESULT_BYTES`] hold fewer than half as many real files.
+const RESULT_ENTRIES: usize = 100_000;
+
 /// Longest name of a program that is kept.
 const TOOL_BYTES: usize = 256;
 
@@ -48,7 +54,7 @@ const TOOL_BYTES: usize = 256;
 pub(crate) struct ActionResults {
     finder: ResultFinder,
     closures: ClosureBuilder,
-    lookups: Lookups,
+    reads: RecordReads,
 }
 
 /// Contents that a client wants inside the answer, to spare a call for each.
@@ -60,12 +66,18 @@ pub(crate) struct Inline {
     pub(crate) files: Vec<String>,
 }
 
+impl Inline {
+    fn is_empty(&self) -> bool {
+        !self.stdout && !self.stderr && self.files.is_empty()
+    }
+}
+
 impl ActionResults {
-    pub(super) fn new(finder: ResultFinder, closures: ClosureBuilder, lookups: Lookups) -> Self {
+    pub(super) fn new(finder: ResultFinder, closures: ClosureBuilder, reads: RecordReads) -> Self {
         Self {
             finder,
             closures,
-            lookups,
+            reads,
         }
     }
 
@@ -74,21 +86,27 @@ impl ActionResults {
         self.finder.clone()
     }
 
-    /// The result of an action, encoded; none if it is not known or lacks a blob.
+    /// The result of an action, encoded, with the permit for its memory; none if it is not known
+    /// or lacks a blob.
     #[instrument(level = "debug", skip_all, fields(%caller, %action))]
     pub(crate) async fn get(
         &self,
         caller: &Caller,
         action: BlobHash,
         inline: &Inline,
-    ) -> Result<Option<Bytes>, Error> {
-        caller.check_pull()?;
-        let action = action.within(caller.keyspace());
-        let found = self.finder.find(caller.instance(), action).await;
-        let (outcome, result) = match found {
-            Ok(Finding::Complete { result, .. }) => (Lookup::Hit, Some(result)),
-            Ok(Finding::Absent | Finding::Removed { .. }) => (Lookup::Absent, None),
-            Ok(Finding::Incomplete { blob, .. }) => {
+    ) -> Result<Option<(Bytes, MemoryPermit)>, Error> {
+        let found = match caller.check_pull() {
+            Ok(()) => {
+                let lookup = self.find(caller, action.within(caller.keyspace()), inline);
+                self.reads.leaderless.limit_lookup(lookup).await
+            }
+            Err(error @ Denied::NoRules) => Err(error.into()),
+            Err(denied) => return Err(denied.into()),
+        };
+        let (outcome, hit) = match found {
+            Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Some((result, permit))),
+            Ok((Finding::Absent | Finding::Removed { .. }, _)) => (Lookup::Absent, None),
+            Ok((Finding::Incomplete { blob, .. }, _)) => {
                 tracing::debug!(%blob, "a result lacks a blob");
                 (Lookup::Incomplete, None)
             }
@@ -97,12 +115,45 @@ impl ActionResults {
                 (Lookup::Unreachable, None)
             }
         };
-        self.lookups.count(Cache::Actions, outcome);
-        let Some(result) = result else {
+        self.reads.lookups.count(Cache::Actions, outcome);
+        let Some((result, mut permit)) = hit else {
             return Ok(None);
         };
-        let filled = self.fill(result, action.space, inline).await;
-        filled.map(Some).map_err(malformed)
+        let filled = self.fill(result, caller.keyspace(), inline).await;
+        let filled = filled.map_err(malformed)?;
+        permit.shrink_to(filled.len() as u64);
+        Ok(Some((filled, permit)))
+    }
+
+    /// Finds a result within the memory budget. If it needs more than was reserved, the lookup
+    /// starts again with a larger permit: no call may wait for memory while it holds some.
+    async fn find(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        inline: &Inline,
+    ) -> Result<(Finding, MemoryPermit), Error> {
+        let contents_bytes = if inline.is_empty() {
+            0
+        } else {
+            ANSWER_BYTES as u64
+        };
+        let mut reserved = RECORD_BYTES;
+        loop {
+            let mut permit = self
+                .reads
+                .reserve(caller, reserved + contents_bytes)
+                .await?;
+            let record = self.finder.newest(caller.instance(), action).await?;
+            let needed = record.as_ref().map_or(0, memory_bytes);
+            if needed <= reserved {
+                permit.shrink_to(needed + contents_bytes);
+                let finding = self.finder.check(record, action, &self.reads.readable);
+                return Ok((finding.await?, permit));
+            }
+            // At least doubled, so that updates in between cannot keep it going.
+            reserved = needed.max(2 * reserved);
+        }
     }
 
     /// Adds the contents that the client wants, as long as the answer stays small. What cannot
@@ -113,7 +164,7 @@ impl ActionResults {
         space: Keyspace,
         inline: &Inline,
     ) -> Result<Bytes, prost::DecodeError> {
-        if !inline.stdout && !inline.stderr && inline.files.is_empty() {
+        if inline.is_empty() {
             return result_bytes::with_metadata(result);
         }
         let message = ActionResult::decode(result.clone())?;
@@ -145,6 +196,7 @@ impl ActionResults {
         let digests: Vec<_> = digests
             .chain(files.iter().map(|(_, digest)| *digest))
             .collect();
+        drop(message);
         let read = self.finder.store.get_batch(&digests).await;
         let mut read = read.into_iter().map(Result::ok);
         let mut answer = result;
@@ -175,6 +227,7 @@ impl ActionResults {
         result: Bytes,
         tool: String,
     ) -> Result<Bytes, Error> {
+        check_entries(&result)?;
         let answer = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
         let permit = caller.permit(Right::Push);
         let permit = permit.inspect_err(|_| self.note_refusal(caller, action))?;
@@ -211,6 +264,8 @@ impl ActionResults {
         }
         let key = ActionKey::of(caller.instance(), action);
         let record = record.encode_to_vec().into();
+        // An update first reads the record that it replaces.
+        let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
         self.finder.cache.put(space, key, record).await?;
         Ok(answer)
     }
@@ -237,6 +292,18 @@ pub(crate) fn tool_name(name: &str) -> String {
     let printable = name.chars().filter(|character| !character.is_control());
     let name: String = printable.take(TOOL_BYTES / 4).collect();
     name.trim().to_owned()
+}
+
+/// Rejects an encoded result that would take too much memory to decode.
+pub(crate) fn check_entries(result: &Bytes) -> Result<(), Error> {
+    let entries = result_bytes::count_fields(result);
+    if entries > RESULT_ENTRIES {
+        return Err(Error::invalid(format!(
+            "the result has {entries} entries, the limit is {RESULT_ENTRIES}; put files into \
+             directories (output_directories)"
+        )));
+    }
+    Ok(())
 }
 
 fn malformed(error: prost::DecodeError) -> Error {

@@ -10,7 +10,8 @@ use weir_cluster::{
 };
 
 use super::{
-    Error, compression, read_repair, resumable_uploads::ResumableUploads, settings::ClusterSettings,
+    Error, compression, readable::ReadCheck, resumable_uploads::ResumableUploads,
+    settings::ClusterSettings,
 };
 use crate::{
     config::ApiConfig,
@@ -21,6 +22,7 @@ use crate::{
 pub(crate) struct Blobs {
     pub(super) store: Arc<dyn BlobStore>,
     pub(super) resumable: Arc<ResumableUploads>,
+    readable: ReadCheck,
     settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     max_blob_bytes: u64,
@@ -38,12 +40,14 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
 impl Blobs {
     pub(super) fn new(
         store: Arc<dyn BlobStore>,
+        readable: ReadCheck,
         settings: ClusterSettings,
         limits: Arc<Limits>,
         config: &ApiConfig,
     ) -> Self {
         Self {
             store,
+            readable,
             resumable: ResumableUploads::new(config),
             settings,
             limits,
@@ -81,12 +85,13 @@ impl Blobs {
         Ok(size.map(|size| blob.with_size(size)))
     }
 
-    /// `true` if a blob is present, now with a renewed lease; `false` only if it is certainly
-    /// absent. One that too few owners have is stored again.
+    /// `true` if a blob is readable, now with a renewed lease; `false` only if it is certainly
+    /// absent. One that too few owners have is stored again in the background.
     pub(crate) async fn is_present(&self, caller: &Caller, digest: Digest) -> Result<bool, Error> {
-        let missing = self.find_missing(caller, &[digest]).await?;
-        let absent = read_repair::first_absent(&*self.store, missing).await?;
-        Ok(absent.is_none())
+        caller.check_pull()?;
+        let digests = [digest.within(caller.keyspace())];
+        let readable = self.readable.check(&digests, self.settings.lease()).await?;
+        Ok(readable.absent().is_none())
     }
 
     /// Reads a range of a blob as a stream.

@@ -1,15 +1,14 @@
 //! Completeness check: are all blobs in the closure of a ref present?
 //!
-//! A ref is shown only if its closure is complete. One FindMissing call for all digests
-//! of the manifest finds out, and renews their leases. A positive result is cached for a
-//! part of that lease, so that popular refs cost one check; a negative one is not, since
-//! the missing blob may be uploaded in the next second.
+//! A ref is shown only if every blob of its closure is readable. One call for all digests
+//! of the manifest finds out, and renews their leases. If all are on a write quorum, that is
+//! cached for a part of the lease, so that popular refs cost one check. The cache is used only
+//! while this node hears from its peers: a node that is cut off may lack the blobs itself.
 //!
-//! On a miss clients build, on any other error they give up. So one blob that is
-//! certainly absent makes a miss, even if nodes that may hold the others do not answer.
-//! If no blob is certainly absent, but some cannot be confirmed, the lease decides: a
-//! leased blob still exists, so the client should retry; an unleased one was probably
-//! evicted, as most blobs of old refs are, and counts as a miss.
+//! One blob that is certainly absent makes a miss, even if nodes that may hold the others do not
+//! answer. If no blob is certainly absent, but some cannot be read, the lease decides: a leased
+//! blob still exists, which is an error for [`refs`](super::refs) to handle; an unleased one was
+//! probably evicted, as most blobs of old refs are, and counts as a miss.
 
 use std::{
     collections::HashMap,
@@ -28,7 +27,11 @@ use weir_cluster::{
     },
 };
 
-use super::{Error, closure_builder, directories, read_repair, settings::ClusterSettings};
+use super::{
+    Error, closure_builder, directories,
+    readable::{ReadCheck, Readable},
+    settings::ClusterSettings,
+};
 use crate::{clock::unix_seconds, config::ApiConfig, listen::admission::Limits};
 
 /// Limit of cached results in each of two generations; one takes some 50 bytes.
@@ -44,6 +47,7 @@ const CLOSURE_COPIES: u64 = 3;
 /// Checks closures, and caches those that are complete.
 pub(crate) struct CompletenessChecker {
     store: Arc<dyn BlobStore>,
+    readable: ReadCheck,
     settings: ClusterSettings,
     limits: Arc<Limits>,
     trust: Duration,
@@ -66,12 +70,14 @@ pub(crate) enum Completeness {
 impl CompletenessChecker {
     pub(crate) fn new(
         store: Arc<dyn BlobStore>,
+        readable: ReadCheck,
         settings: ClusterSettings,
         limits: Arc<Limits>,
         config: &ApiConfig,
     ) -> Self {
         Self {
             store,
+            readable,
             settings,
             limits,
             trust: config.closure_trust(),
@@ -87,6 +93,7 @@ impl CompletenessChecker {
         let now = Instant::now();
         if let Some(leased) = self.remembered(found)
             && now - leased < self.trust.min(lease / REMEMBERED_PART)
+            && self.readable.earlier_checks_hold()
         {
             return Ok(Completeness::Complete {
                 leased_until: SystemTime::now() + (lease - (now - leased)),
@@ -96,9 +103,10 @@ impl CompletenessChecker {
         let share = self.limits.answers.for_the_node();
         let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
         let leased_until = SystemTime::now() + lease;
-        match self.first_absent(found, granted).await {
-            Ok(Some(absent)) => {
+        match self.check_blobs(found, granted).await {
+            Ok(Readable::Lacks(absent)) => {
                 tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
+                self.remembered.lock().forget(found.revision);
                 Ok(Completeness::Lacks(absent))
             }
             Err(error)
@@ -108,7 +116,11 @@ impl CompletenessChecker {
                 Ok(Completeness::Unknown)
             }
             Err(error) => Err(error.into()),
-            Ok(None) => {
+            Ok(Readable::Degraded) => {
+                self.remembered.lock().forget(found.revision);
+                Ok(Completeness::Complete { leased_until })
+            }
+            Ok(Readable::Replicated) => {
                 self.remembered
                     .lock()
                     .remember(found.revision, now, found.parts());
@@ -117,23 +129,23 @@ impl CompletenessChecker {
         }
     }
 
-    /// A blob of the closure that is certainly absent; none if all are present, now with
-    /// renewed leases.
-    async fn first_absent(&self, found: &Ref, lease: Lease) -> Result<Option<Digest>, BlobError> {
+    /// Checks the blobs of a closure, and renews their leases.
+    async fn check_blobs(&self, found: &Ref, lease: Lease) -> Result<Readable, BlobError> {
         let (closure, doubt) = match self.closure(found).await {
             Ok(Some(closure)) => (closure, None),
-            Ok(None) => return Ok(found.value.manifest),
+            Ok(None) => {
+                let manifest = found.value.manifest.unwrap_or(found.value.digest);
+                return Ok(Readable::Lacks(manifest));
+            }
             // The manifest cannot be read now, but the target can be checked.
             Err(error) if closure_builder::is_doubt(&error) => {
                 (vec![found.value.digest], Some(error))
             }
             Err(error) => return Err(error),
         };
-        let missing = closure_builder::missing(&*self.store, &closure, lease).await?;
-        let unconfirmed = missing.into_iter().map(|index| closure[index]).collect();
-        match read_repair::first_absent(&*self.store, unconfirmed).await? {
-            None => doubt.map_or(Ok(None), Err),
-            absent => Ok(absent),
+        match self.readable.check(&closure, lease).await? {
+            lacks @ Readable::Lacks(_) => Ok(lacks),
+            readable => doubt.map_or(Ok(readable), Err),
         }
     }
 
@@ -199,6 +211,11 @@ impl CompleteRevisions {
     fn get(&self, revision: u64) -> Option<(Instant, ArtifactParts)> {
         let young = self.young.get(&revision);
         young.or_else(|| self.old.get(&revision)).copied()
+    }
+
+    fn forget(&mut self, revision: u64) {
+        self.young.remove(&revision);
+        self.old.remove(&revision);
     }
 
     fn remember(&mut self, revision: u64, leased: Instant, parts: ArtifactParts) {

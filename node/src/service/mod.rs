@@ -10,7 +10,7 @@
 //! ```text
 //! action_results, values ─────────────────────────┼─► ActionCache
 //! blobs, batches, uploads (compression), tree ────┤
-//! refs ─ completeness ────────────────────────────┼─► BlobStore
+//! refs ─ completeness ─ readable ─────────────────┼─► BlobStore
 //! publish ─ closure_builder ─ closure (no IO) ────┘
 //!    └─► Consensus
 //! ```
@@ -19,13 +19,15 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, raft::Consensus, retention::Suspect,
+    action_cache::ActionCache, blob::BlobStore, raft::Consensus, replication::Replicated,
+    retention::Suspect,
 };
 
 use self::{
     action_results::ActionResults, blobs::Blobs, closure_builder::ClosureBuilder,
-    completeness::CompletenessChecker, publish::Publisher, refs::RefFinder,
-    result_finder::ResultFinder, settings::ClusterSettings, values::Values,
+    completeness::CompletenessChecker, leaderless::Leaderless, publish::Publisher,
+    readable::ReadCheck, record_reads::RecordReads, refs::RefFinder, result_finder::ResultFinder,
+    settings::ClusterSettings, values::Values,
 };
 use crate::{config::ApiConfig, listen::admission::Limits};
 
@@ -39,9 +41,12 @@ mod completeness;
 pub(crate) mod compression;
 mod directories;
 pub(crate) mod error;
+mod leaderless;
 pub(crate) mod publish;
 mod read_repair;
+mod readable;
 pub(crate) mod reapi_digest;
+mod record_reads;
 pub(crate) mod refs;
 mod result_bytes;
 pub(crate) mod result_finder;
@@ -56,6 +61,8 @@ pub(crate) use error::Error;
 /// Dependencies of the services.
 pub(crate) struct ServiceParts<'a> {
     pub(crate) store: Arc<dyn BlobStore>,
+    /// The cluster behind `store`; none if that is a single store.
+    pub(crate) cluster: Option<Replicated>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
@@ -78,6 +85,7 @@ impl Services {
     pub(crate) fn new(parts: ServiceParts<'_>) -> Self {
         let ServiceParts {
             store,
+            cluster,
             consensus,
             action_cache,
             suspects,
@@ -86,20 +94,44 @@ impl Services {
             config,
         } = parts;
         let settings = ClusterSettings::new(&*consensus);
-        let blobs = Blobs::new(store.clone(), settings.clone(), limits.clone(), config);
-        let completeness =
-            CompletenessChecker::new(store.clone(), settings.clone(), limits, config);
-        let finder = RefFinder::new(consensus.clone(), settings.clone(), completeness, suspects);
+        let readable = ReadCheck::new(store.clone(), cluster.clone());
+        let leaderless = Leaderless::new(consensus.clone());
+        let blobs = Blobs::new(
+            store.clone(),
+            readable.clone(),
+            settings.clone(),
+            limits.clone(),
+            config,
+        );
+        let completeness = CompletenessChecker::new(
+            store.clone(),
+            readable.clone(),
+            settings.clone(),
+            limits.clone(),
+            config,
+        );
+        let finder = RefFinder::new(
+            consensus.clone(),
+            settings.clone(),
+            completeness,
+            suspects,
+            leaderless.clone(),
+        );
         let closures = ClosureBuilder::new(store.clone(), config);
-        let lookups = finder.lookups();
+        let reads = RecordReads {
+            readable,
+            leaderless,
+            limits,
+            lookups: finder.lookups(),
+        };
         let results = ResultFinder {
             cache: action_cache,
             store,
             settings,
         };
-        let values = Values::new(results.clone(), lookups.clone(), config.max_blob_bytes);
-        let results = ActionResults::new(results, closures.clone(), lookups);
-        let publisher = Publisher::new(closures, consensus, refusals);
+        let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
+        let results = ActionResults::new(results, closures.clone(), reads);
+        let publisher = Publisher::new(closures, consensus, cluster, refusals);
         Self {
             blobs: Arc::new(blobs),
             finder,

@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
     raft::Consensus,
+    replication::Replicated,
     state::{Command, Response, refs::RefValue},
 };
 
@@ -26,7 +27,7 @@ use super::{
     settings::ClusterSettings,
 };
 use crate::{
-    access::{Permit, Right},
+    access::{Denied, Permit, Right},
     clock::unix_now,
     listen::caller::Caller,
 };
@@ -48,6 +49,8 @@ pub(crate) enum Published {
 pub(crate) struct Publisher {
     closures: ClosureBuilder,
     consensus: Arc<dyn Consensus>,
+    /// The nodes that store the blobs; none for a single store.
+    cluster: Option<Replicated>,
     settings: ClusterSettings,
     refusals: RefusalSource,
     unkept: Arc<AtomicU64>,
@@ -57,12 +60,14 @@ impl Publisher {
     pub(crate) fn new(
         closures: ClosureBuilder,
         consensus: Arc<dyn Consensus>,
+        cluster: Option<Replicated>,
         refusals: RefusalSource,
     ) -> Self {
         Self {
             closures,
             settings: ClusterSettings::new(&*consensus),
             consensus,
+            cluster,
             refusals,
             unkept: Arc::default(),
         }
@@ -71,6 +76,30 @@ impl Publisher {
     /// Counter of the pushes that were answered OK and not kept.
     pub(crate) fn unkept(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.unkept)
+    }
+
+    /// Checks that a push of this caller would not fail for lack of a Raft quorum or of a write
+    /// quorum of volumes (docs/adr/0017). A full cluster passes, since its pushes end no build,
+    /// and so does a caller without the right to push, who is told that by the push itself.
+    pub(crate) async fn probe(&self, caller: &Caller) -> Result<(), Error> {
+        match caller.check(Right::Push) {
+            Ok(Permit::Skip) => return Ok(()),
+            Ok(_) => {}
+            Err(error @ Denied::NoRules) => return Err(error.into()),
+            Err(_) => return Ok(()),
+        }
+        let stores_blobs = !self.settings.is_index_only(caller.instance());
+        let volumes = async {
+            let Some(cluster) = self.cluster.as_ref().filter(|_| stores_blobs) else {
+                return Ok(());
+            };
+            match cluster.check_writable(caller.keyspace()).await {
+                Err(weir_cluster::Error::Exhausted(_)) => Ok(()),
+                outcome => outcome,
+            }
+        };
+        tokio::try_join!(self.consensus.barrier(), volumes)?;
+        Ok(())
     }
 
     /// Sets all names to the target in one step, apart from pinned ones, which stay as they are.

@@ -3,8 +3,8 @@
 //!
 //! Such blobs exist while they move to new owners, or while stand-ins hold them for owners
 //! that were down: then no write quorum confirms them. It is tempting to treat them as
-//! absent. But that would refuse the push of a blob that was just uploaded, leave an
-//! existing reference out of the closure, or hide a ref while its blobs move.
+//! absent. But that would refuse the push of a blob that was just uploaded, or leave an
+//! existing reference out of the closure. A push waits for this repair; a read does not.
 
 use std::{
     collections::HashSet,
@@ -49,29 +49,12 @@ pub(super) async fn find_absent(
     }
 }
 
-/// Finds the first blob that is certainly absent. Those before it are stored again, where
-/// there is space.
-///
-/// Unknown presence is an error only if no other blob is absent: one absent blob is enough
-/// to make a closure incomplete.
-pub(super) async fn first_absent(
-    store: &dyn BlobStore,
-    unconfirmed: Vec<Digest>,
-) -> Result<Option<Digest>, Error> {
-    let mut doubt = None;
-    let note = |digest: Digest, outcome: Result<(), Error>| match outcome {
-        Ok(()) => Continue(()),
-        Err(Error::NotFound(_) | Error::Corrupt(_)) => Break(digest),
-        // Its owners have no space for it, but it was read, and that leased its copy.
-        Err(Error::Exhausted(_)) => Continue(()),
-        Err(error) => {
-            doubt.get_or_insert(error);
-            Continue(())
-        }
-    };
-    match store_again(store, unconfirmed, note).await {
-        Break(absent) => Ok(Some(absent)),
-        Continue(()) => doubt.map_or(Ok(None), Err),
+/// Stores readable blobs again. Gives up at the first failure, since the others would
+/// meet the same nodes.
+pub(super) async fn restore(store: &dyn BlobStore, digests: Vec<Digest>) {
+    let note = |_, outcome: Result<(), Error>| outcome.map_or_else(Break, Continue);
+    if let Break(error) = store_again(store, digests, note).await {
+        tracing::debug!(%error, "blobs stay below their write quorum");
     }
 }
 
@@ -145,7 +128,6 @@ mod tests {
     struct Moving {
         elsewhere: MemoryStore,
         untold: Vec<Digest>,
-        full: bool,
         stored: Mutex<Vec<Digest>>,
     }
 
@@ -191,9 +173,6 @@ mod tests {
         }
 
         async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-            if self.full {
-                return vec![Err(Error::Exhausted("all is leased".into())); blobs.len()];
-            }
             let digests = blobs.iter().map(Verified::digest);
             self.stored.lock().unwrap().extend(digests);
             self.elsewhere.put_batch(blobs).await
@@ -211,7 +190,6 @@ mod tests {
         let store = Moving {
             elsewhere,
             untold: vec![untold],
-            full: false,
             stored: Mutex::default(),
         };
         let asked = vec![small, never, large, never_large, untold];
@@ -227,43 +205,5 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(absent, HashSet::from([never]));
-    }
-
-    #[tokio::test]
-    async fn one_absence_wins_over_any_doubt() {
-        let elsewhere = MemoryStore::new();
-        let here = put_bytes(&elsewhere, sample(1, 100)).await.unwrap();
-        let [never, untold] = [2, 3].map(|seed| Digest::of(&sample(seed, 100)));
-        let store = Moving {
-            elsewhere,
-            untold: vec![untold],
-            full: false,
-            stored: Mutex::default(),
-        };
-        for (asked, expected) in [
-            (vec![here], Some(None)),
-            (vec![untold, here, never], Some(Some(never))),
-            (vec![untold, here], None),
-        ] {
-            let absent = first_absent(&store, asked.clone()).await;
-            let doubt = matches!(absent, Err(Error::NoQuorum(_)));
-            assert_eq!(doubt, expected.is_none(), "{asked:?}");
-            assert_eq!(absent.ok(), expected, "{asked:?}");
-        }
-    }
-
-    /// A fetch from a full cluster is no upload: what can be read is no miss, and
-    /// nothing is refused.
-    #[tokio::test]
-    async fn what_can_be_read_is_there_though_there_is_no_room_for_another_copy() {
-        let elsewhere = MemoryStore::new();
-        let here = put_bytes(&elsewhere, sample(1, 100)).await.unwrap();
-        let store = Moving {
-            elsewhere,
-            untold: Vec::new(),
-            full: true,
-            stored: Mutex::default(),
-        };
-        assert_eq!(first_absent(&store, vec![here]).await.unwrap(), None);
     }
 }

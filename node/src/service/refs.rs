@@ -2,6 +2,9 @@
 //!
 //! A ref is shown only while its closure is complete. For instances in the setting
 //! `refs.index_only`, other servers keep the blobs, and closures are not checked.
+//!
+//! Clients build what is a miss, and end their build on any error. So in the mode `available`
+//! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
 
 use std::sync::Arc;
 
@@ -17,12 +20,14 @@ use weir_cluster::{
 use super::{
     Error,
     completeness::{Completeness, CompletenessChecker},
+    leaderless::Leaderless,
     settings::ClusterSettings,
 };
 use crate::{
+    access::Denied,
     clock::{unix_now, unix_seconds},
     listen::caller::Caller,
-    telemetry::metrics::{Cache, Lookup, Lookups},
+    telemetry::metrics::{Cache, Lookup, Lookups, Unconfirmed},
 };
 
 /// Finds refs that are neither expired nor incomplete.
@@ -33,6 +38,7 @@ pub(crate) struct RefFinder {
     completeness: Arc<CompletenessChecker>,
     /// Receives refs that have lost a blob, to be withdrawn.
     suspects: mpsc::Sender<Suspect>,
+    leaderless: Leaderless,
     lookups: Lookups,
 }
 
@@ -71,18 +77,39 @@ pub(crate) struct Hit {
     pub(crate) expires_at: Option<u64>,
 }
 
+/// The outcome of a lookup.
+#[derive(Debug)]
+pub(crate) enum Found {
+    Hit(Hit),
+    /// Confirmed by a read barrier: there is no such ref, or its closure is incomplete.
+    Miss,
+    /// The ref may exist, but cannot be served now.
+    Unconfirmed(Unconfirmed),
+}
+
+/// The state of one lookup.
+struct Progress {
+    /// Revisions that were found incomplete: the keys of one push share a closure, which is
+    /// checked once, and not again for each key or after the barrier.
+    hidden: Vec<u64>,
+    /// The reason to report if the current step fails.
+    step: Unconfirmed,
+}
+
 impl RefFinder {
     pub(crate) fn new(
         consensus: Arc<dyn Consensus>,
         settings: ClusterSettings,
         completeness: CompletenessChecker,
         suspects: mpsc::Sender<Suspect>,
+        leaderless: Leaderless,
     ) -> Self {
         Self {
             consensus,
             settings,
             completeness: Arc::new(completeness),
             suspects,
+            leaderless,
             lookups: Lookups::default(),
         }
     }
@@ -92,8 +119,7 @@ impl RefFinder {
         self.lookups.clone()
     }
 
-    /// Finds the ref of the first name that has one. `None` is returned only after a read
-    /// barrier: there is no such ref, or its closure is incomplete or cannot be confirmed.
+    /// Finds the ref of the first name that has one.
     ///
     /// Refs that were pushed before the Unix second `oldest` are ignored.
     #[instrument(level = "debug", skip_all, fields(%caller, kind = ?names.kind))]
@@ -102,51 +128,82 @@ impl RefFinder {
         caller: &Caller,
         names: &RefNames<'_>,
         oldest: Option<u64>,
-    ) -> Result<Option<Hit>, Error> {
-        caller.check_pull()?;
-        let mut hidden = Vec::new();
+    ) -> Result<Found, Error> {
+        let available = self.settings.ref_reads() == ReadMode::Available;
+        match caller.check_pull() {
+            // A miss discloses nothing, whatever the rules turn out to be.
+            Err(Denied::NoRules) if available => return Ok(self.unconfirmed(Unconfirmed::NoState)),
+            checked => checked?,
+        }
         let keys = names.keys(caller);
         let asked = Asked {
             keys: &keys,
             space: caller.keyspace(),
             oldest,
         };
-        let found = self.find_certain(asked, &mut hidden).await;
-        let outcome = match &found {
-            Ok(Some(_)) => Lookup::Hit,
-            Ok(None) if hidden.is_empty() => Lookup::Absent,
-            Ok(None) => Lookup::Incomplete,
-            Err(_) => Lookup::Unreachable,
+        let mut progress = Progress {
+            hidden: Vec::new(),
+            step: Unconfirmed::NoState,
+        };
+        let found = if available {
+            let lookup = self.find_available(asked, &mut progress);
+            self.leaderless.limit_lookup(lookup).await
+        } else {
+            self.find_linearizable(asked, &mut progress).await
+        };
+        let (outcome, found) = match found {
+            Ok(Some(hit)) => (Lookup::Hit, Ok(Found::Hit(hit))),
+            Ok(None) if progress.hidden.is_empty() => (Lookup::Absent, Ok(Found::Miss)),
+            Ok(None) => (Lookup::Incomplete, Ok(Found::Miss)),
+            Err(error) if available => {
+                tracing::debug!(%error, "a lookup counts as a miss");
+                return Ok(self.unconfirmed(progress.step));
+            }
+            Err(error) => (Lookup::Unreachable, Err(error)),
         };
         self.lookups.count(Cache::Refs, outcome);
         found
     }
 
-    /// Looks in the applied refs and, before it returns none, once more after a read
-    /// barrier.
-    async fn find_certain(
-        &self,
-        asked: Asked<'_>,
-        hidden: &mut Vec<u64>,
-    ) -> Result<Option<Hit>, Error> {
-        self.consensus.opened().await?;
-        let available = self.settings.ref_reads() == ReadMode::Available;
-        if available && let Some(hit) = self.find_applied(asked, hidden).await? {
-            return Ok(Some(hit));
-        }
-        self.consensus.barrier().await?;
-        self.find_applied(asked, hidden).await
+    fn unconfirmed(&self, reason: Unconfirmed) -> Found {
+        self.lookups.count_unconfirmed(reason);
+        Found::Unconfirmed(reason)
     }
 
-    /// Looks in the refs that this node has applied. `hidden` are revisions that were
-    /// found incomplete in this call: the keys of one push share a closure, which is
-    /// checked once, and not again for each key or after the barrier.
+    /// Looks in the applied refs and, before it returns none, once more after a read barrier.
+    async fn find_available(
+        &self,
+        asked: Asked<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        let raft = &self.leaderless;
+        raft.limit_raft_call(self.consensus.opened()).await?;
+        if let Some(hit) = self.find_applied(asked, progress).await? {
+            return Ok(Some(hit));
+        }
+        progress.step = Unconfirmed::NoQuorum;
+        raft.limit_raft_call(self.consensus.barrier()).await?;
+        self.find_applied(asked, progress).await
+    }
+
+    async fn find_linearizable(
+        &self,
+        asked: Asked<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        self.consensus.barrier().await?;
+        self.find_applied(asked, progress).await
+    }
+
+    /// Looks in the refs that this node has applied.
     async fn find_applied(
         &self,
         asked: Asked<'_>,
-        hidden: &mut Vec<u64>,
+        progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
+        let Progress { hidden, step } = progress;
         for (index, key) in asked.keys.iter().enumerate() {
+            *step = Unconfirmed::NoState;
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
             };
@@ -166,6 +223,7 @@ impl RefFinder {
             if found.value.index_only {
                 continue;
             }
+            *step = Unconfirmed::Unreadable;
             match self.completeness.check(key, &found).await? {
                 Completeness::Complete { leased_until } => {
                     let leased_until = unix_seconds(leased_until);

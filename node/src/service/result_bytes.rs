@@ -64,6 +64,14 @@ fn each_field(message: &Bytes, mut visit: impl FnMut(Field)) -> Result<(), Decod
     Ok(())
 }
 
+/// Number of fields in an encoded message, up to the first malformed one.
+pub(super) fn count_fields(message: &Bytes) -> usize {
+    let mut count = 0;
+    // Whoever decodes the message reports the error.
+    let _ = each_field(message, |_| count += 1);
+    count
+}
+
 fn cut_short() -> DecodeError {
     // The same error as that of any message which ends too early.
     let early = decode_varint(&mut Bytes::new());

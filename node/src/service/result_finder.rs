@@ -1,6 +1,6 @@
 //! Search for the result of an action, and for all blobs that it names.
 //!
-//! A result is whole only if all of them are present, now with a renewed lease.
+//! A result is whole only if all of them are readable, now with a renewed lease.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use weir_cluster::{
 };
 use weir_proto::{cluster::ActionRecord, reapi::ActionResult};
 
-use super::{closure_builder, directories, read_repair, reapi_digest, settings::ClusterSettings};
+use super::{directories, readable::ReadCheck, reapi_digest, settings::ClusterSettings};
 use crate::{clock::unix_now, listen::caller::Caller};
 
 /// Finds results. Cheap to clone.
@@ -96,6 +96,17 @@ impl ResultFinder {
     /// too few nodes answer to tell.
     pub(crate) async fn find(&self, instance: &str, action: BlobHash) -> Result<Finding, Error> {
         let record = self.newest(instance, action).await?;
+        let readable = ReadCheck::new(Arc::clone(&self.store), None);
+        self.check(record, action, &readable).await
+    }
+
+    /// Finds out whether the newest record of an action is a result whose blobs are readable.
+    pub(super) async fn check(
+        &self,
+        record: Option<ActionRecord>,
+        action: BlobHash,
+        readable: &ReadCheck,
+    ) -> Result<Finding, Error> {
         // An action may have the hash of a key by bad intent alone.
         let Some(record) = record.filter(|record| record.value.is_none()) else {
             return Ok(Finding::Absent);
@@ -118,14 +129,20 @@ impl ResultFinder {
             };
             needed.extend(manifest::decode(&bytes, ArtifactParts::all())?);
         }
-        let missing = closure_builder::missing(&*self.store, &needed, self.settings.lease());
-        let unconfirmed = missing.await?.into_iter().map(|index| needed[index]);
-        let absent = read_repair::first_absent(&*self.store, unconfirmed.collect()).await?;
-        Ok(match absent {
+        let checked = readable.check(&needed, self.settings.lease()).await?;
+        Ok(match checked.absent() {
             None => Finding::Complete { record, result },
             Some(blob) => Finding::Incomplete { record, blob },
         })
     }
+}
+
+/// Memory that it takes to check and send the result of a record: the result and its copy in the
+/// response, and the manifest as bytes, as digests and in calls to owners.
+pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
+    let size = |digest| packed(digest).ok().flatten().map_or(0, |blob| blob.size);
+    let result_bytes = record.result.len() as u64 + size(&record.result_blob);
+    2 * result_bytes + 3 * size(&record.manifest)
 }
 
 fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {

@@ -15,7 +15,7 @@
 //! It is tempting to place a large value by its key, as one blob whose hash begins with that. But
 //! then its hash would prove little of its bytes, and each store would have a second way to verify.
 //!
-//! A value whose pieces are not all present is a miss.
+//! A value whose pieces are not all readable is a miss.
 
 use std::time::{Duration, SystemTime};
 
@@ -34,11 +34,15 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{ActionRecord, Value};
 
-use super::{Error, closure_builder, read_repair, result_finder::ResultFinder};
+use super::{
+    Error,
+    record_reads::{RECORD_BYTES, RecordReads},
+    result_finder::ResultFinder,
+};
 use crate::{
     access::{Permit, Right},
     listen::caller::Caller,
-    telemetry::metrics::{Cache, Lookup, Lookups},
+    telemetry::metrics::{Cache, Lookup},
 };
 
 /// Largest value inside a record. All owners of a record send it to whoever asks for the newest,
@@ -59,7 +63,7 @@ const MAX_VALUE_BYTES: u64 =
 #[derive(Clone)]
 pub(crate) struct Values {
     finder: ResultFinder,
-    lookups: Lookups,
+    reads: RecordReads,
     max_bytes: u64,
 }
 
@@ -100,10 +104,10 @@ impl ValueKey {
 }
 
 impl Values {
-    pub(super) fn new(finder: ResultFinder, lookups: Lookups, max_blob_bytes: u64) -> Self {
+    pub(super) fn new(finder: ResultFinder, reads: RecordReads, max_blob_bytes: u64) -> Self {
         Self {
             finder,
-            lookups,
+            reads,
             max_bytes: max_blob_bytes.min(MAX_VALUE_BYTES),
         }
     }
@@ -115,20 +119,27 @@ impl Values {
         caller: &Caller,
         key: ValueKey,
     ) -> Result<Option<FoundValue>, Error> {
-        let Some(found) = self.newest(caller, key).await? else {
-            return Ok(None);
+        let lookup = async {
+            let Some(found) = self.newest(caller, key).await? else {
+                return Ok(None);
+            };
+            let is_complete = self.is_complete(&found.pieces).await?;
+            Ok(is_complete.then_some(found))
         };
-        let is_complete = self.is_complete(&found.pieces).await?;
-        Ok(is_complete.then_some(found))
+        self.reads.leaderless.limit_lookup(lookup).await
     }
 
     /// Reads a value as a stream.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub(crate) async fn get(&self, caller: &Caller, key: ValueKey) -> Result<Opened, Error> {
         caller.check_pull()?;
-        let opened = self.open(caller, key).await;
+        let opened = self
+            .reads
+            .leaderless
+            .limit_lookup(self.open(caller, key))
+            .await;
         let outcome = opened.as_ref().map_or(Lookup::Unreachable, |it| it.0);
-        self.lookups.count(Cache::Values, outcome);
+        self.reads.lookups.count(Cache::Values, outcome);
         opened.map(|(_, found)| found)
     }
 
@@ -199,6 +210,7 @@ impl Values {
     async fn newest(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
         caller.check_pull()?;
         let key = key.0.within(caller.keyspace());
+        let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
         let record = self.finder.newest(caller.instance(), key).await?;
         let Some(mut record) = record.filter(|record| !self.finder.is_removed(record)) else {
             return Ok(None);
@@ -224,14 +236,12 @@ impl Values {
         }))
     }
 
-    /// `true` if all pieces are present, now with a renewed lease; `false` only if one is
+    /// `true` if all pieces are readable, now with a renewed lease; `false` only if one is
     /// certainly absent.
     async fn is_complete(&self, pieces: &[Digest]) -> Result<bool, Error> {
-        let (store, lease) = (&*self.finder.store, self.finder.settings.lease());
-        let missing = closure_builder::missing(store, pieces, lease).await?;
-        let missing = missing.into_iter().map(|index| pieces[index]).collect();
-        let absent = read_repair::first_absent(store, missing).await?;
-        Ok(absent.is_none())
+        let lease = self.finder.settings.lease();
+        let readable = self.reads.readable.check(pieces, lease).await?;
+        Ok(readable.absent().is_none())
     }
 
     /// The bytes of a value. Fails if its first piece cannot be read.

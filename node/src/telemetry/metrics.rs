@@ -64,7 +64,12 @@ impl Metrics {
             "cache_lookups",
             "Lookups by result: hit, absent, incomplete (a blob of it is gone) or unreachable \
              (too few nodes answer)",
-            self.lookups.0.clone(),
+            self.lookups.results.clone(),
+        );
+        page.register(
+            "unconfirmed_ref_misses",
+            "Lookups of refs that were answered as a miss because the cluster is degraded, by reason",
+            self.lookups.unconfirmed.clone(),
         );
         self.sizes.register(page);
         page.register(
@@ -174,6 +179,31 @@ pub enum Lookup {
     Unreachable,
 }
 
+/// The reason why a lookup of a ref was answered as a miss although the ref may exist.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unconfirmed {
+    /// No majority confirmed that this node has the latest refs.
+    NoQuorum,
+    /// This node is still opening or reloading its refs or access rules.
+    NoState,
+    /// A blob of the ref is only on nodes that do not respond.
+    Unreadable,
+}
+
+impl Unconfirmed {
+    const ALL: [Self; 3] = [Self::NoQuorum, Self::NoState, Self::Unreadable];
+
+    /// The name in metrics and responses.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoQuorum => "no_quorum",
+            Self::NoState => "no_state",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
 impl Cache {
     const ALL: [Self; 3] = [Self::Refs, Self::Actions, Self::Values];
 }
@@ -184,7 +214,10 @@ impl Lookup {
 
 /// Number of lookups by outcome. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Lookups(Family<LookupLabels, Counter>);
+pub struct Lookups {
+    results: Family<LookupLabels, Counter>,
+    unconfirmed: Family<[(&'static str, &'static str); 1], Counter>,
+}
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 struct LookupLabels {
@@ -194,7 +227,17 @@ struct LookupLabels {
 
 impl Default for Lookups {
     fn default() -> Self {
-        let lookups = Self(Family::default());
+        let lookups = Self {
+            results: Family::default(),
+            unconfirmed: Family::default(),
+        };
+        for reason in Unconfirmed::ALL {
+            drop(
+                lookups
+                    .unconfirmed
+                    .get_or_create(&[("reason", reason.name())]),
+            );
+        }
         for result in Lookup::ALL {
             for cache in Cache::ALL {
                 drop(lookups.of(cache, result));
@@ -210,6 +253,13 @@ impl Lookups {
         self.of(cache, result).inc();
     }
 
+    /// Counts a lookup of a ref that was answered as a miss; its result is `unreachable`.
+    pub fn count_unconfirmed(&self, reason: Unconfirmed) {
+        self.count(Cache::Refs, Lookup::Unreachable);
+        let labels = [("reason", reason.name())];
+        self.unconfirmed.get_or_create(&labels).inc();
+    }
+
     fn total(&self, result: Lookup) -> u64 {
         Cache::ALL
             .iter()
@@ -218,7 +268,7 @@ impl Lookups {
     }
 
     fn of(&self, cache: Cache, result: Lookup) -> impl std::ops::Deref<Target = Counter> {
-        self.0.get_or_create(&LookupLabels {
+        self.results.get_or_create(&LookupLabels {
             service: match cache {
                 Cache::Refs => "refs",
                 Cache::Actions => "actions",

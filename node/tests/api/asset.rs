@@ -9,7 +9,7 @@ use weir_proto::asset::{
     PushDirectoryRequest, Qualifier, fetch_client::FetchClient, push_client::PushClient,
 };
 
-use crate::support::{Server, code, sample, wire};
+use crate::support::{Server, code, sample, unconfirmed, wire};
 
 fn fetcher(server: &Server) -> FetchClient<Channel> {
     FetchClient::new(server.channel.clone())
@@ -84,9 +84,6 @@ fn now() -> i64 {
 #[tokio::test]
 async fn probes_without_uris_are_invalid_and_nothing_else() {
     let server = Server::start().await;
-    // Whatever else is wrong, and whether there is a quorum or not.
-    server.consensus.set_quorum(false);
-    server.store.lose_quorum(true);
     let invalid = Code::InvalidArgument;
     assert_eq!(
         code(
@@ -302,7 +299,8 @@ async fn available_reads_serve_hits_without_a_quorum_and_confirm_misses() {
     assert_eq!(server.consensus.barriers(), 1);
     server.consensus.set_quorum(false);
     fetch(&server, &["x"]).await.unwrap();
-    assert_eq!(code(fetch(&server, &["none"]).await), Code::Unavailable);
+    let reason = unconfirmed(fetch(&server, &["none"]).await);
+    assert_eq!(reason.as_deref(), Some("no_quorum"));
     assert_eq!(
         code(pusher(&server).push_blob(push(&["y"], digest)).await),
         Code::Unavailable

@@ -21,7 +21,7 @@ use weir_proto::{
 
 use crate::{
     asset::{fetch, fetch_directory, push, push_directory, pusher},
-    support::{Server, code, directory, sample, wire},
+    support::{Server, code, directory, sample, unconfirmed, wire},
 };
 
 #[tokio::test]
@@ -220,7 +220,7 @@ async fn a_complete_closure_is_asked_for_once_in_a_while() {
 }
 
 #[tokio::test]
-async fn a_closure_that_too_few_nodes_confirm_is_unavailable_not_a_miss() {
+async fn a_closure_that_too_few_nodes_confirm_is_an_unconfirmed_miss() {
     let server = Server::start().await;
     let digest = server.put(sample(1, 10)).await;
     pusher(&server)
@@ -228,7 +228,8 @@ async fn a_closure_that_too_few_nodes_confirm_is_unavailable_not_a_miss() {
         .await
         .unwrap();
     server.store.lose_quorum(true);
-    assert_eq!(code(fetch(&server, &["x"]).await), Code::Unavailable);
+    let reason = unconfirmed(fetch(&server, &["x"]).await);
+    assert_eq!(reason.as_deref(), Some("unreadable"));
     assert_eq!(
         code(pusher(&server).push_blob(push(&["y"], digest)).await),
         Code::Unavailable

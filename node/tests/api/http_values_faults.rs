@@ -45,14 +45,11 @@ impl Cluster {
         for (id, store) in &stores {
             let (local, others) = (Arc::new(store.clone()), Arc::new(peers.clone()));
             let events = ResultEvents::default();
+            let gateway = Replicated::new(*id, local.clone(), others.clone(), views(*id));
             let parts = ClientPortParts {
                 refusals: Arc::new(|| Box::pin(async { false })),
-                store: Arc::new(Replicated::new(
-                    *id,
-                    local.clone(),
-                    others.clone(),
-                    views(*id),
-                )),
+                store: Arc::new(gateway.clone()),
+                cluster: Some(gateway),
                 consensus: consensus.clone(),
                 action_cache: ActionCache::new(*id, local, others, views(*id), events),
                 suspects: mpsc::channel(1).0,

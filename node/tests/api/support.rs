@@ -68,6 +68,7 @@ impl Server {
         let parts = ClientPortParts {
             refusals: Arc::new(move || Box::pin(ready(asked.load(Ordering::Relaxed)))),
             store: Arc::new(store.clone()),
+            cluster: None,
             consensus: consensus.clone(),
             action_cache: action_cache(&store.inner, &*consensus),
             suspects: mpsc::channel(1).0,
@@ -282,6 +283,14 @@ pub(crate) fn code<T: std::fmt::Debug>(outcome: Result<T, Status>) -> Code {
     let status = outcome.expect_err("must be refused");
     assert!(!status.message().is_empty(), "{status:?} says nothing");
     status.code()
+}
+
+/// The reason why a lookup, which must be a miss, is unconfirmed; none if the miss is certain.
+pub(crate) fn unconfirmed<T: std::fmt::Debug>(outcome: Result<T, Status>) -> Option<String> {
+    let status = outcome.expect_err("must be a miss");
+    assert_eq!(status.code(), Code::NotFound, "{status:?}");
+    let reason = status.metadata().get("weir-unconfirmed")?;
+    Some(reason.to_str().expect("it is a word").to_owned())
 }
 
 pub(crate) fn wire(digest: Digest) -> reapi::Digest {

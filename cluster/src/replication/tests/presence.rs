@@ -1,10 +1,10 @@
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::network::Network;
 use crate::{
-    Digest, Error,
+    Digest, Error, Keyspace,
     blob::{BlobStore, Lease, put_bytes},
     testing::{
         Faults, Verb, sample,
@@ -191,4 +191,66 @@ async fn epochs_in_a_row_cost_no_answer() {
         }
     });
     assert_eq!(missing.unwrap(), expected(16));
+}
+
+/// Its disk hangs, but it responds to probes, so it never counts as dead.
+const HUNG_DISK: Duration = Duration::from_secs(3_600);
+
+fn hang_disk(network: &Network, id: u64) {
+    let faults = Faults {
+        busy: HUNG_DISK,
+        ..Faults::default()
+    };
+    network.fault(node(id), faults);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_whose_disk_hangs_is_not_waited_for() {
+    let network = Network::new(&["a", "b", "c"]);
+    let digests = scatter(&network, 64).await;
+    hang_disk(&network, 2);
+    let finding = network.gateway(1).find_missing(&digests, Lease::SHORT);
+    let missing = timeout(Duration::from_secs(3), finding).await;
+    let missing = missing.expect("it waits for the disk").unwrap();
+    for (index, digest) in (0..).zip(&digests) {
+        let held = network.holders(*digest);
+        let confirmed = held.contains(&node(1)) && held.contains(&node(3));
+        assert_eq!(missing.contains(&index), !confirmed, "{digest}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_copy_is_enough_for_a_reader() {
+    let network = Network::new(&["a", "b", "c"]);
+    let digests = scatter(&network, 64).await;
+    let gateway = network.gateway(1);
+    let with_copies = |count| (0..64_u32).filter(move |seed| (seed % 8).count_ones() == count);
+    let copies = gateway.find_copies(&digests, Lease::SHORT).await;
+    assert!(copies.unseen.into_iter().eq(with_copies(0)));
+    assert!(copies.repairable.into_iter().eq(with_copies(1)));
+
+    let is_own = |digest: &Digest| network.holders(*digest).contains(&node(1));
+    let own: Vec<_> = digests.into_iter().filter(is_own).collect();
+    (2..=3).for_each(|id| hang_disk(&network, id));
+    let finding = gateway.find_copies(&own, Lease::SHORT);
+    let copies = timeout(Duration::from_secs(1), finding).await.unwrap();
+    assert_eq!((copies.unseen, copies.repairable), (vec![], vec![]));
+    assert!(copies.is_degraded);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_write_probe_fails_as_an_upload_would() {
+    let network = Network::new(&["a", "b", "c"]);
+    let probe = || network.gateway(1).check_writable(Keyspace::SHARED);
+    let fill = |id| network.stores[&node(id)].set_limit(Some(0));
+    network.down(node(2));
+    probe().await.unwrap();
+    assert!(network.stores.values().all(|it| it.digests().is_empty()));
+    hang_disk(&network, 3);
+    assert!(matches!(probe().await, Err(Error::NoQuorum(_))));
+    network.fault(node(3), Faults::default());
+    fill(3);
+    assert!(matches!(probe().await, Err(Error::NoQuorum(_))));
+    fill(1);
+    assert!(matches!(probe().await, Err(Error::Exhausted(_))));
 }

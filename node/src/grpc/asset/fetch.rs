@@ -13,7 +13,7 @@ use weir_proto::{
     rpc,
 };
 
-use super::{ref_names, seconds};
+use super::{hit, ref_names, seconds};
 use crate::{
     grpc::arguments::{connection, digest_function},
     listen::caller::Caller,
@@ -41,8 +41,8 @@ impl Fetch {
         oldest: Option<&prost_types::Timestamp>,
     ) -> Result<Hit, Status> {
         let oldest = oldest.map(|time| seconds(time, "oldest_content_accepted"));
-        let hit = self.finder.find(caller, names, oldest.transpose()?).await?;
-        hit.ok_or_else(|| Status::not_found("no asset under these URIs and qualifiers"))
+        let found = self.finder.find(caller, names, oldest.transpose()?).await?;
+        hit(found, "no asset under these URIs and qualifiers")
     }
 }
 

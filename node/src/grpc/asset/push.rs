@@ -12,6 +12,7 @@ use weir_proto::{
 use super::{answer, ref_names, seconds};
 use crate::{
     grpc::arguments::{connection, digest_function},
+    listen::caller::Connection,
     service::{
         closure_builder::{Roots, Target},
         publish::Publisher,
@@ -32,6 +33,19 @@ impl Push {
     pub(crate) fn new(publisher: Publisher) -> Self {
         Self { publisher }
     }
+
+    /// Fails BuildStream's probe, a push without URIs, while the cluster cannot take pushes.
+    /// BuildStream then warns and builds without this remote; a failed push would end the build.
+    ///
+    /// The code is not UNAVAILABLE, which it would first retry for half a minute.
+    async fn check_probe(&self, connection: &Connection, instance: &str) -> Result<(), Status> {
+        let probed = self.publisher.probe(&connection.caller(instance)?).await;
+        probed.map_err(|error| {
+            Status::failed_precondition(format!(
+                "this cache cannot take pushes now: {error}; see `weir status`"
+            ))
+        })
+    }
 }
 
 #[tonic::async_trait]
@@ -43,6 +57,9 @@ impl push_server::Push for Push {
         let connection = connection(request.extensions())?;
         let push = request.into_inner();
         let instance = push.instance_name;
+        if push.uris.is_empty() {
+            self.check_probe(&connection, &instance).await?;
+        }
         let (scope, names) = ref_names(RefKind::Blob, instance, &push.uris, &push.qualifiers)?;
         let caller = connection.within(scope);
         let caller = caller.hashing_by(digest_function(push.digest_function)?);
@@ -64,6 +81,9 @@ impl push_server::Push for Push {
         let connection = connection(request.extensions())?;
         let push = request.into_inner();
         let instance = push.instance_name;
+        if push.uris.is_empty() {
+            self.check_probe(&connection, &instance).await?;
+        }
         let (scope, names) = ref_names(RefKind::Directory, instance, &push.uris, &push.qualifiers)?;
         let caller = connection.within(scope);
         let caller = caller.hashing_by(digest_function(push.digest_function)?);

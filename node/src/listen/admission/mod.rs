@@ -42,6 +42,10 @@ pub(crate) mod response;
 /// as an owner for other gateways.
 const COPIES: u64 = 8;
 
+/// Weight in the budget of a request that is decoded into lists: an empty entry takes two bytes on
+/// the wire and up to 48 in memory, of which the budget expects 16.
+pub(crate) const LIST_WEIGHT: u64 = 4;
+
 /// Memory budgets, limit of calls and stall timeout, shared by all services of the node.
 pub(crate) struct Limits {
     requests: MemoryBudget,

@@ -1,0 +1,86 @@
+//! Presence of blobs for readers: one copy is enough.
+//!
+//! Owners are asked as for FindMissingBlobs, so all their leases are renewed. But a
+//! node that is dead or silent is not waited for once every blob has been seen.
+
+use std::sync::Arc;
+
+use super::{Goal, MESSAGE_DIGESTS, Search, Shared, find_slice};
+use crate::{Digest, blob::Lease};
+
+/// What the owners of some blobs hold, by indices into the digests that were asked for.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Copies {
+    /// No node confirmed a copy. Only a read can tell whether one exists elsewhere.
+    pub unseen: Vec<u32>,
+    /// Readable, but below the write quorum while a responding node has no copy.
+    pub repairable: Vec<u32>,
+    /// `true` if any blob was confirmed by less than a write quorum.
+    pub is_degraded: bool,
+}
+
+impl Copies {
+    /// The result for a single store that lacks these blobs.
+    #[must_use]
+    pub fn lacking(unseen: Vec<u32>) -> Self {
+        Self {
+            is_degraded: !unseen.is_empty(),
+            unseen,
+            repairable: Vec::new(),
+        }
+    }
+
+    /// The result if nobody could be asked. Reads may still work: unlike leases, they need
+    /// neither a current epoch nor a writable disk.
+    fn unknown(digests: &[Digest]) -> Self {
+        Self::lacking((0..).take(digests.len()).collect())
+    }
+}
+
+pub(in crate::replication) async fn find_copies(
+    shared: &Arc<Shared>,
+    digests: &[Digest],
+    lease: Lease,
+) -> Copies {
+    if shared.ready_view().await.is_alone() {
+        let missing = shared.local.find_missing(digests, lease).await;
+        return missing.map_or_else(|_| Copies::unknown(digests), Copies::lacking);
+    }
+    let mut all = Copies::default();
+    let firsts = (0_u32..).step_by(MESSAGE_DIGESTS);
+    for (slice, first) in digests.chunks(MESSAGE_DIGESTS).zip(firsts) {
+        let found = find_slice(shared, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
+        let found = found.unwrap_or_else(|_| Copies::unknown(slice));
+        let shift = |index: &u32| first + index;
+        all.unseen.extend(found.unseen.iter().map(shift));
+        all.repairable.extend(found.repairable.iter().map(shift));
+        all.is_degraded |= found.is_degraded;
+    }
+    all
+}
+
+impl Search<'_> {
+    /// `true` if only dead nodes are left to respond, or if every blob has been seen and
+    /// the other nodes have had their time.
+    pub(super) fn has_enough_for_a_read(&self, hedged: bool) -> bool {
+        let mut open = self.messages.iter().filter(|message| message.open);
+        open.all(|message| message.to_dead)
+            || hedged && self.undecided().all(|tally| tally.quorum.acks() > 0)
+    }
+
+    fn copies(&self) -> Copies {
+        let mut copies = Copies::default();
+        for (index, tally) in (0..).zip(&self.tallies) {
+            if tally.decided.unwrap_or_else(|| tally.is_present()) {
+                continue;
+            }
+            copies.is_degraded = true;
+            match tally.quorum.acks() {
+                0 => copies.unseen.push(index),
+                acks if acks < usize::from(tally.answers) => copies.repairable.push(index),
+                _ => {}
+            }
+        }
+        copies
+    }
+}

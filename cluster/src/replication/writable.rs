@@ -1,0 +1,52 @@
+//! Probe of the write quorum: would an upload be accepted now?
+//!
+//! An upload is begun on each owner of a blob that does not exist, and dropped, which leaves
+//! nothing behind. That tests what a real upload meets: the network, a fenced or stalled
+//! volume, and free space. Reports of volumes would miss a full one that has had no upload lately.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::time::sleep;
+
+use super::{Shared, shortfall::write_shortfall};
+use crate::{Digest, Error, Keyspace, blob::SMALL_BLOB_BYTES, peer::deadline::with_deadline};
+
+/// Head start of the owners. In a healthy cluster no stand-in is asked.
+const STAND_IN_DELAY: Duration = Duration::from_millis(500);
+
+/// Wait for one node: long enough for a busy one, well below the timeouts of clients.
+const DEADLINE: Duration = Duration::from_secs(8);
+
+pub(super) async fn check_writable(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error> {
+    let view = shared.ready_view().await;
+    let digest = Digest {
+        size: SMALL_BLOB_BYTES,
+        ..Digest::of(b"write probe").within(space)
+    };
+    let owners = view.owners(digest).map(|node| (node, None));
+    let stand_ins = view.stand_ins(digest).into_iter();
+    let nodes = owners.chain(stand_ins.map(|node| (node, Some(STAND_IN_DELAY))));
+    let probes = nodes.map(async |(node, delay)| {
+        if let Some(delay) = delay {
+            sleep(delay).await;
+        }
+        let store = shared.store(node, view.epoch());
+        let begun = with_deadline(DEADLINE, node, shared.ask(node, store.put(digest))).await;
+        (node, begun.map(drop))
+    });
+    let mut probes: FuturesUnordered<_> = probes.collect();
+    let needed = view.quorum_size(digest).acks();
+    let (mut accepted, mut causes) = (0, Vec::new());
+    while let Some((node, outcome)) = probes.next().await {
+        match outcome {
+            // An upload would be retried under the newer epoch.
+            Ok(()) | Err(Error::StaleEpoch { .. }) => accepted += 1,
+            Err(error) => causes.push((node, error)),
+        }
+        if accepted >= needed {
+            return Ok(());
+        }
+    }
+    Err(write_shortfall(needed, accepted, 0, causes))
+}
