@@ -6,12 +6,25 @@
 # Before that, set the names of your zones, the image, and the size of the volumes. Needs
 # Kubernetes 1.30 or newer.
 
+# The nodes that have a quorum.
 apiVersion: v1
 kind: Service
 metadata:
   name: weir
   labels: {app: weir}
 spec:
+  selector: {app: weir}
+  ports:
+  - {name: clients, port: 8980}
+---
+# All nodes, for pulls while none has a quorum (docs/operations/kubernetes.md).
+apiVersion: v1
+kind: Service
+metadata:
+  name: weir-reads
+  labels: {app: weir}
+spec:
+  publishNotReadyAddresses: true
   selector: {app: weir}
   ports:
   - {name: clients, port: 8980}
@@ -70,7 +83,7 @@ data:
   WEIR_JOIN_VALID: 3650d
   WEIR_ADVERTISE__CLIENT: weir:8980
   # More names for the certificate that the nodes issue themselves.
-  WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local
+  WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -105,11 +118,23 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
-        # There is no liveness probe: a node that cannot go on ends by itself, and one that
-        # starts or is busy must not be killed for it.
-        readinessProbe:
+        # A node may wait for its peers or rebuild its index for long: up to a day.
+        startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
         lifecycle:
@@ -186,11 +211,23 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
-        # There is no liveness probe: a node that cannot go on ends by itself, and one that
-        # starts or is busy must not be killed for it.
-        readinessProbe:
+        # A node may wait for its peers or rebuild its index for long: up to a day.
+        startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
         lifecycle:
@@ -267,11 +304,23 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
-        # There is no liveness probe: a node that cannot go on ends by itself, and one that
-        # starts or is busy must not be killed for it.
-        readinessProbe:
+        # A node may wait for its peers or rebuild its index for long: up to a day.
+        startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
         lifecycle:

@@ -45,7 +45,7 @@ use crate::{
     clock::unix_now,
     config::Config,
     data_dir::{Boots, DataDir, HISTORY, Identity, REMOVED},
-    grpc::Health,
+    grpc::{self, Health},
     http::Usage,
     joining::JoiningService,
     readiness::Readiness,
@@ -269,7 +269,7 @@ impl Node {
                     .add_service(consensus.service())
                     .add_service(joining.into_server()),
             ),
-            admin: admin.routes().prepare(),
+            admin: grpc::admit_operators(admin.routes(), &config.api).prepare(),
         };
         let node = Self {
             identity,

@@ -4,6 +4,9 @@
 //! and is not stopping. Nothing else counts. A full store, a volume out of use and a
 //! lost majority mostly hit all nodes of a cluster alike, and a balancer that takes
 //! every node away ends the reads that still work (promises P4 and P8).
+//!
+//! A second check also requires a quorum. A balancer prefers the nodes that pass it, and
+//! falls back to those that are only ready.
 
 use std::sync::{
     Arc,

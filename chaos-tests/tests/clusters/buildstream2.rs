@@ -39,7 +39,7 @@ fn project(trial: &Trial, sources: SourceKind, seed: u64) -> Result<Project> {
 }
 
 /// Uploads blobs until not even a small one is taken; how many were.
-fn fill(url: &str, seed: u64) -> Result<u64> {
+pub(crate) fn fill(url: &str, seed: u64) -> Result<u64> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, url, STEP_LIMIT)?;
         let mut stored = 0;

@@ -14,7 +14,6 @@ pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 /// Interval of HTTP/2 pings on idle connections, to close those whose other end
 /// vanished.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-const KEEPALIVE_LIMIT: Duration = Duration::from_secs(10);
 
 /// HTTP/2 settings of a listener.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +24,8 @@ pub struct Http2Settings {
     pub stream_window: u32,
     /// The same for all calls of a connection together.
     pub connection_window: u32,
+    /// Wait for the response to a ping, which queues behind the data already written to the socket.
+    pub ping_timeout: Duration,
 }
 
 /// Settings of connections between nodes, for both sides.
@@ -38,6 +39,7 @@ pub const BETWEEN_NODES: Http2Settings = Http2Settings {
     // No limit, or one call that nobody reads would stop the others. Hyper's adaptive
     // window makes both the same.
     connection_window: WINDOW_MAX,
+    ping_timeout: Duration::from_secs(10),
 };
 
 impl Http2Settings {
@@ -53,7 +55,7 @@ impl Http2Settings {
             .http2_max_pending_accept_reset_streams(Some(self.streams as usize))
             .max_frame_size(FRAME_BYTES)
             .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE_LIMIT))
+            .http2_keepalive_timeout(Some(self.ping_timeout))
     }
 }
 

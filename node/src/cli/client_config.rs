@@ -67,6 +67,17 @@ const CONNECTION: &str = "    # From BuildStream 2.5 on.
       retry-delay: 1000
 ";
 
+const PUSH: &str = "    push: true\n";
+
+/// BuildStream drops an entry whose push probe fails, for pulls too (docs/adr/0017).
+const PULL_ONLY: &str =
+    "  # The same without push: pulls go on while the cache cannot take pushes.\n";
+
+/// BuildStream 2.0 to 2.8 crash with a TypeError when the upload of a source is rejected.
+const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:
+    # push: true
+";
+
 /// The cache servers in a client's configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Servers {
@@ -176,21 +187,29 @@ impl Servers {
                 vec![(index, Some("index")), (storage, Some("storage"))]
             }
         };
-        for section in ["artifacts", "source-caches"] {
-            let _ = write!(out, "{section}:\n  servers:\n");
-            for (server, part) in &servers {
-                let _ = writeln!(out, "  - url: {}", server.url);
-                if let Some(part) = part {
-                    let _ = writeln!(out, "    type: {part}");
-                }
-                if !instance.is_empty() {
-                    let _ = writeln!(out, "    instance-name: {instance:?}");
-                }
-                out += "    push: true\n";
-                out += &server.auth();
-                out += CONNECTION;
+        let entry = |server: &Server, part: Option<&str>, push: &str| {
+            let mut entry = format!("  - url: {}\n", server.url);
+            if let Some(part) = part {
+                let _ = writeln!(entry, "    type: {part}");
             }
-        }
+            if !instance.is_empty() {
+                let _ = writeln!(entry, "    instance-name: {instance:?}");
+            }
+            entry + push + &server.auth() + CONNECTION
+        };
+        let entries = |push| -> String {
+            let entries = servers.iter().map(|(it, part)| entry(it, *part, push));
+            entries.collect()
+        };
+        // BuildStream probes only the server that keeps the refs.
+        let (index, part) = servers[0];
+        let _ = write!(
+            out,
+            "artifacts:\n  servers:\n{}{PULL_ONLY}{}source-caches:\n  servers:\n{}",
+            entries(PUSH),
+            entry(index, part, ""),
+            entries(PUSH_SOURCES),
+        );
         out
     }
 }
@@ -218,24 +237,33 @@ mod tests {
     fn each_section_names_every_server_and_a_split_names_the_setting() {
         let server = |url: &str| Server::plain(url.into());
         let one = Servers::Whole(server("http://a:1")).to_buildstream("");
-        let servers = format!("servers:\n  - url: http://a:1\n    push: true\n{CONNECTION}");
+        let entry = |push| format!("  - url: http://a:1\n{push}{CONNECTION}");
+        let (push, pull, sources) = (entry(PUSH), entry(""), entry(PUSH_SOURCES));
         assert_eq!(
             one,
-            format!("artifacts:\n  {servers}source-caches:\n  {servers}")
+            format!(
+                "artifacts:\n  servers:\n{push}{PULL_ONLY}{pull}source-caches:\n  servers:\n{sources}"
+            )
         );
         let split = Servers::Split {
             index: server("http://a:1"),
             storage: server("http://b:2"),
         };
         let text = split.to_buildstream("main");
-        let entry = |url, part| {
+        let entry = |url, part, push| {
             format!(
-                "  - url: {url}\n    type: {part}\n    instance-name: \"main\"\n    push: true\n\
-                 {CONNECTION}"
+                "  - url: {url}\n    type: {part}\n    instance-name: \"main\"\n{push}{CONNECTION}"
             )
         };
-        let both = entry("http://a:1", "index") + &entry("http://b:2", "storage");
-        assert_eq!(text.matches(&both).count(), 2, "{text}");
+        let both =
+            |push| entry("http://a:1", "index", push) + &entry("http://b:2", "storage", push);
+        for part in [
+            both(PUSH),
+            entry("http://a:1", "index", ""),
+            both(PUSH_SOURCES),
+        ] {
+            assert_eq!(text.matches(&part).count(), 1, "{text}");
+        }
         assert!(text.contains("refs.index_only='main'"), "{text}");
         assert!(split.to_buildstream("").contains("refs.index_only='*'"));
     }
@@ -248,9 +276,9 @@ mod tests {
             ..Server::plain("https://a:1".into())
         };
         let text = Servers::Whole(server).to_buildstream("");
-        let expected = "    push: true\n    auth:\n      server-cert: ~/.config/weir/ca.pem\n      \
+        let expected = "    auth:\n      server-cert: ~/.config/weir/ca.pem\n      \
                         access-token: ~/.config/weir/token\n";
-        assert_eq!(text.matches(expected).count(), 2, "{text}");
+        assert_eq!(text.matches(expected).count(), 3, "{text}");
     }
 
     #[test]
@@ -264,7 +292,7 @@ mod tests {
                 ..Server::plain("https://a:1".into())
             };
             let text = Servers::Whole(server).to_buildstream("");
-            assert_eq!(text.matches(lines).count(), 2, "{text}");
+            assert_eq!(text.matches(lines).count(), 3, "{text}");
         }
     }
 }

@@ -24,6 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Examples:
 ///   weir ready
 ///   weir ready --wait 60s
+///   weir ready --quorum
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Ready {
@@ -32,6 +33,9 @@ pub(super) struct Ready {
     /// Time in which it may become ready
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "0s")]
     wait: Duration,
+    /// Also require contact with a quorum, without which the node takes no pushes
+    #[arg(long)]
+    quorum: bool,
 }
 
 impl Ready {
@@ -42,8 +46,13 @@ impl Ready {
 
     async fn wait_for_it(&self) -> anyhow::Result<()> {
         let end = Instant::now() + self.wait;
+        let path = if self.quorum {
+            "/readyz/quorum"
+        } else {
+            "/readyz"
+        };
         loop {
-            match ask(&self.node).await {
+            match ask(&self.node, path).await {
                 Err(_) if Instant::now() < end => tokio::time::sleep(RETRY_PAUSE).await,
                 answer => return answer,
             }
@@ -52,9 +61,9 @@ impl Ready {
 }
 
 /// Asks the same page as load balancers do.
-async fn ask(node: &NodeArgs) -> anyhow::Result<()> {
+async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let mut channel = admin_client::channel(node).await?;
-    let request = Request::get("/readyz").body(Body::empty())?;
+    let request = Request::get(path).body(Body::empty())?;
     let answer = channel.ready().await?.call(request).await?;
     let status = answer.status();
     let text = answer.into_body().collect().await?.to_bytes();
@@ -62,6 +71,10 @@ async fn ask(node: &NodeArgs) -> anyhow::Result<()> {
     match status {
         StatusCode::OK => Ok(()),
         StatusCode::SERVICE_UNAVAILABLE => bail!("not ready: {}", text.trim()),
+        _ if path != "/readyz" => bail!(
+            "{} has no {path}; is it the admin address of an upgraded node?",
+            node.node
+        ),
         _ => bail!("{} is not the admin address of a node", node.node),
     }
 }

@@ -1,5 +1,7 @@
 //! Limits of the client port (`[api]`). The defaults suit a node with 2 GiB of memory or
-//! more; no limit can be switched off.
+//! more, and the memory budget shrinks with a lower cgroup limit. No limit can be switched off.
+
+mod cgroup;
 
 use std::time::Duration;
 
@@ -24,7 +26,8 @@ pub struct ApiConfig {
     /// answers. A byte of a request counts eight times, since it is also sent to other
     /// nodes, and theirs are received here. Calls beyond the budget wait for up to
     /// `overload_patience_seconds`, each with at most `upload_window_bytes` that its client has
-    /// sent already. At least 16 MiB and at most 4 GiB.
+    /// sent already. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
+    /// cgroup with a low memory limit.
     #[serde(deserialize_with = "size::read")]
     pub memory_bytes: u64,
     /// Bytes that the client of an upload may send ahead: the flow control window of a stream.
@@ -82,7 +85,7 @@ impl Default for ApiConfig {
         Self {
             max_blob_bytes: 64 << 30,
             max_batch_bytes: 64 << 20,
-            memory_bytes: 512 << 20,
+            memory_bytes: default_memory_bytes(cgroup::memory_limit()),
             upload_window_bytes: 2 << 20,
             overload_patience_seconds: 60,
             stall_seconds: 60,
@@ -99,6 +102,15 @@ impl Default for ApiConfig {
             closures_at_once: 8,
         }
     }
+}
+
+/// The default memory budget under a cgroup limit: a quarter of what is left beside the node
+/// itself. Requests, responses and compression together take 2.25 times the budget; the rest
+/// is for the index and for calls that wait.
+fn default_memory_bytes(limit: Option<u64>) -> u64 {
+    const NODE_BYTES: u64 = 256 << 20;
+    let left = limit.unwrap_or(u64::MAX).saturating_sub(NODE_BYTES);
+    (left / 4).clamp(16 << 20, 512 << 20)
 }
 
 impl ApiConfig {
@@ -194,6 +206,19 @@ mod tests {
         assert_eq!(config.stall(), Duration::from_secs(5));
         assert_eq!(config.resume(), ApiConfig::default().resume());
         assert!(toml::from_str::<ApiConfig>("stal_seconds = 5").is_err());
+    }
+
+    #[test]
+    fn the_default_memory_budget_follows_the_limit_and_a_configured_one_does_not() {
+        for (limit_mib, budget_mib) in [(128, 16), (512, 64), (2_048, 448), (65_536, 512)] {
+            assert_eq!(
+                default_memory_bytes(Some(limit_mib << 20)),
+                budget_mib << 20
+            );
+        }
+        assert_eq!(default_memory_bytes(None), 512 << 20);
+        let config: ApiConfig = toml::from_str("memory_bytes = '4GiB'").unwrap();
+        assert_eq!(config.memory_bytes, 4 << 30);
     }
 
     #[test]

@@ -11,16 +11,21 @@ use std::{
     task::{Context, Poll},
 };
 
+use futures::future::Either;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use tonic::{Status, body::Body, server::NamedService};
-use tower::Service;
+use tonic::{Status, body::Body, server::NamedService, service::Routes};
+use tower::{Service, ServiceExt};
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 
 use super::{framing::GrpcFraming, method::method_name};
-use crate::listen::admission::{
-    LIST_WEIGHT, Limits, call_memory::CallMemory, calls::counted, memory_budget::MemoryPermit,
-    request::AdmittedBody, response::attach_permit,
+use crate::{
+    config::ApiConfig,
+    listen::admission::{
+        LIST_WEIGHT, Limits, call_memory::CallMemory, calls::counted, contention::ResponseWatch,
+        memory_budget::MemoryPermit, request::AdmittedBody, response::attach_permit,
+    },
+    telemetry::requests::is_grpc,
 };
 
 /// The methods whose request has lists of names, which are checked after they are decoded.
@@ -33,6 +38,12 @@ const LIST_METHODS: [&str; 7] = [
     "GetActionResult",
     "UpdateActionResult",
 ];
+
+/// The methods whose response holds memory until the client has read it.
+const READ_METHODS: [&str; 4] = ["Read", "BatchReadBlobs", "GetTree", "GetActionResult"];
+
+/// Part of `api.memory_bytes` that requests on the admin port may take beside it: a quarter.
+const ADMIN_SHARE: u64 = 4;
 
 /// A service with admission control.
 #[derive(Clone)]
@@ -81,10 +92,16 @@ where
         let (framing, first_bytes) = match method_name(&request) {
             "Write" => (GrpcFraming::new(limit), SMALL_BLOB_BYTES),
             "ServerReflectionInfo" => (GrpcFraming::new(limit), 0),
+            // Of the admin port: a stream of messages, each with a list.
+            "RestoreRefs" => (GrpcFraming::new(limit).weighing(LIST_WEIGHT), 0),
             name if LIST_METHODS.contains(&name) => {
                 (GrpcFraming::single(limit).weighing(LIST_WEIGHT), 0)
             }
             _ => (GrpcFraming::single(limit), 0),
+        };
+        let watch = match READ_METHODS.contains(&method_name(&request)) {
+            true => self.limits.watch_response(request.extensions()),
+            false => ResponseWatch::default(),
         };
         let (head, body) = request.into_parts();
         let (sender, limits) = (&head.extensions, &self.limits);
@@ -94,9 +111,31 @@ where
         Box::pin(async move {
             let answer = answer.await;
             drop(memory);
-            Ok(attach_permit(answer?, Body::new).map(|body| Body::new(counted(body, call))))
+            let answer = attach_permit(answer?, Body::new);
+            Ok(answer.map(|body| Body::new(counted(watch.body(body), call))))
         })
     }
+}
+
+/// Puts the routes of the admin port under admission control, with a budget of their own: clients
+/// must not be able to lock operators out.
+pub(crate) fn admit_operators(routes: Routes, config: &ApiConfig) -> Routes {
+    let limits = Limits::new(&ApiConfig {
+        memory_bytes: config.memory_bytes / ADMIN_SHARE,
+        ..config.clone()
+    });
+    let routes = routes.prepare();
+    let admitted = Admission::new(routes.clone(), &limits, super::REQUEST_BYTES);
+    let serve = move |request: Request<axum::body::Body>| {
+        let (request, routes, admitted) =
+            (request.map(Body::new), routes.clone(), admitted.clone());
+        match is_grpc(request.headers()) {
+            true => Either::Left(admitted.oneshot(request)),
+            // The pages read no request body.
+            false => Either::Right(routes.oneshot(request)),
+        }
+    };
+    Routes::from(axum::Router::new().fallback_service(tower::service_fn(serve)))
 }
 
 /// Puts a permit into a response, whose body holds it from then on.
@@ -108,13 +147,15 @@ pub(crate) fn with_permit<T>(message: T, permit: MemoryPermit) -> tonic::Respons
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use bytes::Bytes;
     use futures::{FutureExt, StreamExt, stream};
+    use tonic::Code;
 
     use super::*;
     use crate::{
         access::{Access, AccessSource, Identity},
-        config::ApiConfig,
         listen::{Port, caller::Connection},
         tls::CertificateNames,
     };
@@ -183,6 +224,62 @@ mod tests {
         };
         let known = call(1, Identity::Certificate(names.into()), true);
         assert!(known.now_or_never().is_some(), "it waits for guests");
+    }
+
+    /// A request of 4 MiB that sends one byte every ten seconds, well within the stall timeout.
+    fn trickle(host: u8) -> Request<Body> {
+        let prefix = stream::iter([Bytes::from_static(&[0, 0, 0x40, 0, 0])]);
+        let bytes = stream::repeat(Bytes::from_static(&[0])).then(async |byte| {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            byte
+        });
+        let body = axum::body::Body::from_stream(prefix.chain(bytes).map(Ok::<_, Infallible>));
+        announcement(host, false).map(|_| Body::new(body))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_requests_keep_their_memory_only_until_others_need_it() {
+        let limits = Limits::new(&ApiConfig {
+            memory_bytes: 512 << 20,
+            ..ApiConfig::default()
+        });
+        let respond = async |request: Request<Body>| {
+            let status = request.into_body().collect().await.err();
+            Ok(status.unwrap_or_else(|| Status::ok("")).into_http())
+        };
+        let mut service = Admission::new(tower::service_fn(respond), &limits, 4 << 20);
+        let code = |response: Result<Response<Body>, Infallible>| {
+            Status::from_header_map(response.unwrap().headers())
+                .unwrap()
+                .code()
+        };
+        // Together they hold the half of the budget that guests may have.
+        let slow = [1, 1, 1, 1, 2, 2, 2, 2].map(|host| tokio::spawn(service.call(trickle(host))));
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        assert!(slow.iter().all(|call| !call.is_finished()));
+        assert_eq!(code(service.call(announcement(3, true)).await), Code::Ok);
+        let (displaced, ..) = futures::future::select_all(slow).await;
+        assert_eq!(code(displaced.unwrap()), Code::Unavailable);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_on_the_admin_port_take_memory_and_pages_do_not() {
+        let handler = async |body: axum::body::Body| drop(body.collect().await);
+        let routes = Routes::from(axum::Router::new().fallback(handler));
+        let routes = admit_operators(routes, &ApiConfig::default());
+        let call = |ends| {
+            let mut request = announcement(1, ends);
+            let grpc = http::HeaderValue::from_static("application/grpc");
+            request.headers_mut().insert("content-type", grpc);
+            Box::pin(routes.clone().oneshot(request))
+        };
+        let mut silent = [false; 4].map(call);
+        for call in &mut silent {
+            assert!(call.now_or_never().is_none());
+        }
+        assert!(call(true).now_or_never().is_none());
+        let page = routes.clone().oneshot(announcement(1, true));
+        assert!(page.now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -85,6 +85,10 @@ impl HttpCache {
         let answer = outcome.unwrap_or_else(Refusal::into_response);
         match head.method {
             Method::HEAD => answer.map(|_| Body::empty()),
+            Method::GET => {
+                let watch = self.limits.watch_response(&head.extensions);
+                answer.map(|body| Body::new(counted(watch.body(body), call)))
+            }
             _ => answer.map(|body| Body::new(counted(body, call))),
         }
     }

@@ -90,6 +90,7 @@ BuildStream, in ~/.config/buildstream.conf:
     servers:
     - url: {http}://{host}
       push: true
+    - url: {http}://{host}  # for pulls while the cache cannot take pushes
 
 Bazel, in .bazelrc:
 

@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Either};
 use http::{Request, header::ORIGIN};
 use tower::{Service, ServiceExt};
 
-use super::caller::Connection;
+use super::{caller::Connection, hangup::Hangup};
 use crate::access::{AccessSource, AppliedAccess, Identity};
 
 /// The services of a port, whose callers are identified.
@@ -37,6 +37,11 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
+        let extensions = request.extensions_mut();
+        if let Some((connection, hangup)) = extensions.remove::<(Connection, Hangup)>() {
+            extensions.insert(connection);
+            extensions.insert(hangup);
+        }
         if let Some(access) = self.access.now() {
             identify(&mut request, access);
             return Either::Left(self.inner.call(request));
@@ -65,10 +70,8 @@ fn identify<B>(request: &mut Request<B>, access: AppliedAccess) {
             .rules
             .identify(known, request.headers(), request.uri()),
     };
-    let connection = Connection {
-        identity,
-        access: Some(access),
-        ..connection.clone()
-    };
-    request.extensions_mut().insert(connection);
+    if let Some(connection) = request.extensions_mut().get_mut::<Connection>() {
+        connection.identity = identity;
+        connection.access = Some(access);
+    }
 }

@@ -23,6 +23,7 @@ pub(crate) mod caller;
 mod connections;
 mod flood;
 mod greeting;
+mod hangup;
 mod identify;
 pub(crate) mod instance;
 mod port;

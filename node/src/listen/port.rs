@@ -13,6 +13,10 @@ const STREAMS: u32 = 256;
 /// Flow control window of one stream where no other is configured.
 const STREAM_WINDOW: u32 = 512 << 10;
 
+/// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the send
+/// buffer of the socket, up to 4 MiB on Linux, which takes 262 s at 128 kbit/s.
+const PING_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Limit of open connections by default: enough for some thousand machines.
 pub(crate) const CONNECTIONS: usize = 8_192;
 
@@ -25,6 +29,7 @@ fn outside(stream_window: u32) -> Http2Settings {
         streams,
         stream_window,
         connection_window: streams * stream_window,
+        ping_timeout: PING_TIMEOUT,
     }
 }
 
@@ -182,7 +187,33 @@ impl fmt::Display for Port {
 
 #[cfg(test)]
 mod tests {
+    use futures::{StreamExt, stream};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        time::timeout,
+    };
+    use tonic::service::Routes;
+
     use super::*;
+
+    /// To the server, a client whose ping is stuck behind a download looks like this one.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_has_minutes_to_respond_to_a_ping() {
+        let (mut client, socket) = tokio::io::duplex(1 << 16);
+        let incoming = stream::iter([Ok::<_, std::io::Error>(socket)]).chain(stream::pending());
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
+        let server = settings.http2.server().add_routes(Routes::default());
+        tokio::spawn(server.serve_with_incoming(incoming));
+        let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        client.write_all(preface_and_settings).await.unwrap();
+        let mut is_closed_within = async |seconds| {
+            let mut received = Vec::new();
+            let closing = client.read_to_end(&mut received);
+            timeout(Duration::from_secs(seconds), closing).await.is_ok()
+        };
+        assert!(!is_closed_within(280).await);
+        assert!(is_closed_within(120).await, "a client that is gone stays");
+    }
 
     #[test]
     fn the_window_of_a_connection_holds_those_of_all_its_streams() {

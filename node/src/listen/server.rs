@@ -4,6 +4,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use bytes::Bytes;
+use futures::TryStreamExt;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};
@@ -13,7 +14,7 @@ use tower::{BoxError, Service};
 
 use super::{
     ConnectionCounts, accept::accept, connections::Connections, greeting::Greeting,
-    identify::Identified, port::PortSettings,
+    hangup::Closable, identify::Identified, port::PortSettings,
 };
 use crate::{access::AccessSource, tls::NodeTls};
 
@@ -100,10 +101,11 @@ impl Listener {
         };
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
+        let incoming = accept(self.socket, greeting).map_ok(Closable::new);
         let server = http2
             .server()
             .accept_http1(http1)
-            .serve_with_incoming_shutdown(service, accept(self.socket, greeting), stopped);
+            .serve_with_incoming_shutdown(service, incoming, stopped);
         RunningServer {
             task: tokio::spawn(server),
             stop,

@@ -208,6 +208,19 @@ fn collect(
     })
 }
 
+/// Digests of the subdirectories of a Directory; `None` if it is malformed.
+pub(super) fn subdirectories(directory: &[u8]) -> Option<Vec<Digest>> {
+    let mut digests = Vec::new();
+    each_entry(directory, |number, node| {
+        let node = reapi::DirectoryNode::decode(node).ok()?;
+        if number == CHILD {
+            digests.push(reapi_digest::parse(node.digest.as_ref()?).ok()?);
+        }
+        Some(())
+    })?;
+    Some(digests)
+}
+
 /// Visits the entries of a Directory or Tree, with the numbers of their fields. Decoded all at
 /// once, empty ones would take sixty times their bytes.
 fn each_entry(mut message: &[u8], mut visit: impl FnMut(u32, &[u8]) -> Option<()>) -> Option<()> {

@@ -15,11 +15,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use prost::Message;
 use weir_cluster::{Digest, blob::BlobStore};
-use weir_proto::reapi::Directory;
 
-use super::{Error, blobs::Blobs, directories, reapi_digest};
+use super::{Error, blobs::Blobs, closure, directories};
 use crate::listen::caller::Caller;
 
 /// Limit of directories in one tree. Their digests are in memory while it is sent.
@@ -133,6 +131,11 @@ impl TreeWalk {
                 return Ok(false);
             }
             let batch = directories::next_batch(&self.level).to_vec();
+            // Before it is read: the memory of a call is sized for pages.
+            if let Some(large) = batch.iter().find(|it| it.size > self.page.bytes as u64) {
+                let why = "it does not fit into a message; read it by ByteStream";
+                return Err(unsendable(*large, why));
+            }
             let found = directories::read_batch(&*self.store, &batch).await;
             self.level.drain(..batch.len());
             for (digest, bytes) in batch.into_iter().zip(found) {
@@ -148,20 +151,8 @@ impl TreeWalk {
     }
 
     fn take(&mut self, digest: Digest, bytes: Bytes) -> Result<(), Error> {
-        let broken = |what: &str| {
-            Error::invalid(format!(
-                "blob {digest} cannot be sent as a Directory: {what}"
-            ))
-        };
-        if bytes.len() > self.page.bytes {
-            return Err(broken(
-                "it does not fit into a message; read it by ByteStream",
-            ));
-        }
-        let directory = Directory::decode(&bytes[..]).map_err(|_| broken("it is malformed"))?;
-        for node in directory.directories {
-            let child = reapi_digest::required(node.digest.as_ref(), "digest")
-                .map_err(|error| broken(&error.to_string()))?;
+        let children = closure::subdirectories(&bytes);
+        for child in children.ok_or_else(|| unsendable(digest, "it is malformed"))? {
             let child = child.within(digest.space);
             if self.seen.insert(child) {
                 self.below.push(child);
@@ -175,4 +166,10 @@ impl TreeWalk {
         self.ready.push_back(bytes);
         Ok(())
     }
+}
+
+fn unsendable(digest: Digest, why: &str) -> Error {
+    Error::invalid(format!(
+        "blob {digest} cannot be sent as a Directory: {why}"
+    ))
 }

@@ -21,6 +21,7 @@ mod http_values;
 mod http_values_faults;
 mod index_only;
 mod isolation;
+mod memory;
 mod references;
 mod rights;
 mod support;

@@ -82,7 +82,11 @@ impl Messages {
         self.data_left = len - data_start;
         // Of a field that comes twice the last one counts.
         if fields_end == len {
-            self.decoded = message.data;
+            // A slice would keep the whole message in memory after its permit is returned.
+            self.decoded = match len - message.data.len() > HEAD_BYTES {
+                true => Bytes::copy_from_slice(&message.data),
+                false => message.data,
+            };
         }
         Ok(Some(Head {
             resource_name: message.resource_name,

@@ -123,3 +123,21 @@ fn a_message_that_is_cut_off_or_compressed_is_an_error() {
     request[0] = 1;
     assert_eq!(read(&request, &[100]), Err(Code::Internal));
 }
+
+#[test]
+fn data_do_not_keep_the_padding_of_their_message_in_memory() {
+    let mut message = WriteRequest {
+        data: sample(1, 1_000),
+        ..WriteRequest::default()
+    }
+    .encode_to_vec();
+    let unknown_field = 99;
+    prost::encoding::bytes::encode(unknown_field, &vec![0; 1 << 20], &mut message);
+    let frame = Bytes::from(framed(&message));
+    let mut messages = messages(vec![frame.clone()]);
+    block_on(messages.next()).unwrap();
+    let data = block_on(messages.data()).unwrap();
+    drop(messages);
+    assert!(frame.is_unique(), "the data hold the frame");
+    assert_eq!(data, sample(1, 1_000));
+}

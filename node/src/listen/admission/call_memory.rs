@@ -45,6 +45,10 @@ impl CallMemory {
         *self.0.lock() = Held::default();
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        self.0.lock().permit.is_some()
+    }
+
     pub(super) fn covers(&self, bytes: u64) -> bool {
         bytes <= self.0.lock().covered
     }

@@ -20,7 +20,10 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::calls::holder_of;
+use super::{
+    calls::holder_of,
+    contention::{Contention, SharedLimit},
+};
 use crate::listen::{
     caller::{Caller, Connection},
     quota::Holder,
@@ -41,6 +44,7 @@ pub(crate) struct MemoryBudget {
     whole: Arc<Semaphore>,
     guests: Arc<Semaphore>,
     terms: Terms,
+    contention: Arc<Contention>,
     /// Limit of each caller, as a guest or not. A blocking mutex: held to find or add an entry.
     callers: Mutex<HashMap<(Holder, bool), Weak<Semaphore>>>,
 }
@@ -62,6 +66,7 @@ pub(crate) struct Share {
     /// Size of the narrowest of them.
     bytes: u32,
     terms: Terms,
+    pub(super) contention: Arc<Contention>,
 }
 
 /// The error of a call that waited too long for memory.
@@ -95,8 +100,15 @@ impl MemoryBudget {
             whole: semaphore(terms.bytes),
             guests: semaphore(terms.guests_bytes()),
             terms,
+            contention: Contention::new(patience),
             callers: Mutex::default(),
         }
+    }
+
+    /// Makes calls that starve here displace the slow clients of `contention`.
+    pub(super) fn contending(self, contention: &Arc<Contention>) -> Self {
+        let contention = Arc::clone(contention);
+        Self { contention, ..self }
     }
 
     /// The share of the sender of a call, the same for all its calls.
@@ -117,6 +129,7 @@ impl MemoryBudget {
             limits: [Some(own), guests, Some(self.whole.clone())],
             bytes,
             terms: self.terms,
+            contention: self.contention.clone(),
         }
     }
 
@@ -126,6 +139,7 @@ impl MemoryBudget {
             limits: [None, None, Some(self.whole.clone())],
             bytes: self.terms.of_one_caller(self.terms.bytes),
             terms: self.terms,
+            contention: self.contention.clone(),
         }
     }
 
@@ -185,13 +199,29 @@ impl Share {
         Ok(permit)
     }
 
+    /// `true` if another call starves for memory that permits of this share hold.
+    pub(super) fn is_wanted(&self) -> bool {
+        let [_, guests, _] = &self.limits;
+        self.contention.is_starving(guests.is_some())
+    }
+
     fn wait(&self, count: u32) -> PendingPermit {
         let (limits, terms, mut permit) = (self.limits.clone(), self.terms, self.empty_permit());
+        let contention = self.contention.clone();
         let wait = async move {
-            for (held, limit) in permit.of_limits.iter_mut().zip(limits) {
-                if let Some(limit) = limit {
-                    *held = Some(limit.acquire_many_owned(count).await.ok()?);
-                }
+            let kinds = [None, Some(SharedLimit::Guests), Some(SharedLimit::Whole)];
+            for ((held, limit), kind) in permit.of_limits.iter_mut().zip(limits).zip(kinds) {
+                let Some(limit) = limit else { continue };
+                let taking = limit.acquire_many_owned(count);
+                let taken = match kind {
+                    None => taking.await,
+                    Some(kind) => tokio::select! {
+                        biased;
+                        taken = taking => taken,
+                        never = contention.press(kind) => never,
+                    },
+                };
+                *held = Some(taken.ok()?);
             }
             Some(permit)
         };

@@ -20,19 +20,25 @@
 //! memory while the encoder has some. And a batch that grows when it is decompressed takes the
 //! difference from the budget of answers, since it holds some of that of requests.
 //!
+//! A slow client loses its memory when others have waited long for it ([`contention`]).
+//!
 //! Each byte of a request counts [`COPIES`] times: it is also sent to other nodes, and as
 //! many bytes are received from them.
 
 use std::{sync::Arc, time::Duration};
 
+use http::Extensions;
+
 use self::{
     calls::Calls,
+    contention::{Contention, ResponseWatch},
     memory_budget::{MemoryBudget, MemoryPermit, Overloaded},
 };
 use crate::config::ApiConfig;
 
 pub(crate) mod call_memory;
 pub(crate) mod calls;
+pub(crate) mod contention;
 pub(crate) mod memory_budget;
 pub(crate) mod request;
 pub(crate) mod response;
@@ -52,6 +58,8 @@ pub(crate) struct Limits {
     pub(crate) answers: MemoryBudget,
     pub(crate) encoders: MemoryBudget,
     pub(crate) calls: Calls,
+    /// Of `answers` and `encoders`: a client that does not read holds both.
+    responses: Arc<Contention>,
     stall: Duration,
 }
 
@@ -61,14 +69,22 @@ const ENCODERS_SHARE: u64 = 4;
 
 impl Limits {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
-        let budget = |bytes, copies| MemoryBudget::new(bytes, copies, config.overload_patience());
+        let patience = config.overload_patience();
+        let responses = Contention::new(patience);
+        let for_responses = |bytes| MemoryBudget::new(bytes, 1, patience).contending(&responses);
         Arc::new(Self {
-            requests: budget(config.memory_bytes, COPIES),
-            answers: budget(config.memory_bytes, 1),
-            encoders: budget(config.memory_bytes / ENCODERS_SHARE, 1),
+            requests: MemoryBudget::new(config.memory_bytes, COPIES, patience),
+            answers: for_responses(config.memory_bytes),
+            encoders: for_responses(config.memory_bytes / ENCODERS_SHARE),
+            responses,
             calls: Calls::new(config.calls_per_caller),
             stall: config.stall(),
         })
+    }
+
+    /// Watches a response that will hold memory, for the request with these extensions.
+    pub(crate) fn watch_response(&self, request: &Extensions) -> ResponseWatch {
+        self.responses.watch(request)
     }
 
     /// Waits for memory for `bytes` that a request has more than were received, since they came

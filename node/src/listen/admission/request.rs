@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use http::Extensions;
 use http_body::{Frame, SizeHint};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::{
     Limits,
@@ -48,6 +48,11 @@ pub(crate) enum RequestError<E> {
         .0.as_secs()
     )]
     Stalled(Duration),
+    #[error(
+        "the client sent a message too slowly while other calls waited for its memory \
+         (api.memory_bytes); nothing was stored, try again"
+    )]
+    TooSlow,
 }
 
 /// A request body that takes a memory permit before each message; see [the
@@ -61,9 +66,38 @@ pub(crate) struct AdmittedBody<B, F> {
     memory: Arc<CallMemory>,
     framing: F,
     waiting: Option<Waiting>,
-    /// The stall timeout, while the next frame is awaited.
-    silence: Option<Pin<Box<Sleep>>>,
+    /// Beginning of the wait for the next frame.
+    silent_since: Option<Instant>,
+    timer: Option<Pin<Box<Sleep>>>,
+    pace: Pace,
     over: bool,
+}
+
+/// Progress of a client that holds a permit: it has to send as many bytes as the permit is for
+/// within the [hold limit](super::contention), and again for as long as it keeps the permit.
+#[derive(Default)]
+struct Pace {
+    permit_bytes: u64,
+    received: u64,
+    /// Time spent waiting for the client. Time in which the node did not read is not its fault.
+    waited: Duration,
+}
+
+impl Pace {
+    fn new(permit_bytes: u64) -> Self {
+        Self {
+            permit_bytes,
+            ..Self::default()
+        }
+    }
+
+    fn record(&mut self, bytes: u64, waited: Duration) {
+        self.received += bytes;
+        self.waited += waited;
+        if self.received >= self.permit_bytes {
+            *self = Self::new(self.permit_bytes);
+        }
+    }
 }
 
 /// A frame that is held back until there is memory for the messages in it.
@@ -91,7 +125,9 @@ impl<B, F> AdmittedBody<B, F> {
             memory,
             framing,
             waiting: None,
-            silence: None,
+            silent_since: None,
+            timer: None,
+            pace: Pace::default(),
             over: false,
         }
     }
@@ -101,13 +137,32 @@ impl<B, F> AdmittedBody<B, F> {
         self.first_bytes = bytes;
     }
 
-    /// Ready when the client has sent nothing for too long.
-    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let stall = self.stall;
-        self.silence
-            .get_or_insert_with(|| Box::pin(sleep(stall)))
-            .as_mut()
-            .poll(context)
+    /// Ready when the client has sent nothing for too long, or holds up other calls.
+    fn poll_timeout<E>(&mut self, context: &mut Context<'_>) -> Poll<RequestError<E>> {
+        let contention = &self.share.contention;
+        loop {
+            let now = Instant::now();
+            let since = *self.silent_since.get_or_insert(now);
+            let stalled_at = since + self.stall;
+            if now >= stalled_at {
+                return Poll::Ready(RequestError::Stalled(self.stall));
+            }
+            let mut check_at = since + contention.hold_limit().saturating_sub(self.pace.waited);
+            if now >= check_at {
+                if self.share.is_wanted() && self.memory.is_held() {
+                    return Poll::Ready(RequestError::TooSlow);
+                }
+                check_at = now + contention.check_interval();
+            }
+            let wake_at = check_at.min(stalled_at);
+            let timer = self
+                .timer
+                .get_or_insert_with(|| Box::pin(sleep_until(wake_at)));
+            if timer.deadline() != wake_at {
+                timer.as_mut().reset(wake_at);
+            }
+            ready!(timer.as_mut().poll(context));
+        }
     }
 }
 
@@ -153,14 +208,11 @@ where
                     return Poll::Ready(Some(Err(RequestError::Body(error))));
                 }
                 Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Pending => {
-                    ready!(self.poll_silence(context));
-                    return Poll::Ready(Some(Err(RequestError::Stalled(self.stall))));
-                }
+                Poll::Pending => return self.poll_timeout(context).map(|error| Some(Err(error))),
             };
-            if let Some(silence) = &mut self.silence {
-                silence.as_mut().reset(Instant::now() + self.stall);
-            }
+            let waited = self.silent_since.take().map(|since| since.elapsed());
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            self.pace.record(bytes as u64, waited.unwrap_or_default());
             let begun = match frame.data_ref() {
                 Some(data) => self.framing.scan(data),
                 None => Ok(0),
@@ -172,6 +224,7 @@ where
                 Ok(bytes) => {
                     self.memory.begin(bytes);
                     let bytes = bytes.max(std::mem::take(&mut self.first_bytes));
+                    self.pace = Pace::new(bytes);
                     match self.share.try_acquire(bytes) {
                         Ok(permit) => {
                             self.memory.set(permit);

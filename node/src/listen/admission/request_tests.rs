@@ -2,6 +2,7 @@ use std::{convert::Infallible, time::Duration};
 
 use axum::body::Body;
 use http_body_util::{BodyExt, StreamBody};
+use tokio::time::sleep;
 
 use super::*;
 use crate::{config::ApiConfig, listen::admission::COPIES};
