@@ -45,7 +45,7 @@ use crate::{
     clock::unix_now,
     config::Config,
     data_dir::{DataDir, HISTORY, Identity, REMOVED, STATE},
-    grpc::Health,
+    grpc::{self, Health},
     http::Usage,
     joining::JoiningService,
     readiness::Readiness,
@@ -169,6 +169,7 @@ impl Node {
                     capacity_bytes: report.capacity_bytes,
                 }
             }),
+            cluster: Some(replicated.clone()),
             store: Arc::new(MeteredStore::new(replicated, metrics.sizes.clone())),
             consensus: Arc::clone(&consensus) as _,
             action_cache: ActionCache::new(
@@ -213,19 +214,6 @@ impl Node {
             scrubbing.scrub_now();
             comparing.wake();
         });
-        let checking = Arc::clone(&consensus);
-        let peer = PeerService::new(PeerParts {
-            cluster,
-            me,
-            local: Arc::clone(&store) as _,
-            view: view.clone(),
-            report: Arc::clone(&report),
-            offered,
-            check_in: Arc::new(move |node, start| checking.answer_check_in(node, start)),
-            scrub: Arc::clone(&scrub),
-            foreground,
-            results: store.result_events(),
-        });
         let client_ca = match config.tls.is_issued() {
             true => ca.public_pem().to_owned(),
             false => String::new(),
@@ -244,13 +232,26 @@ impl Node {
             me,
             cluster,
             consensus: Arc::clone(&consensus) as _,
-            view,
+            view: view.clone(),
             peers,
             report,
-            scrub,
+            scrub: Arc::clone(&scrub),
             readiness: Arc::clone(&readiness),
             metrics: metrics.clone(),
             client_ca,
+        });
+        let checking = Arc::clone(&consensus);
+        let peer = PeerService::new(PeerParts {
+            cluster,
+            me,
+            local: Arc::clone(&store) as _,
+            view,
+            report: admin.peer_report(),
+            offered,
+            check_in: Arc::new(move |node, start| checking.answer_check_in(node, start)),
+            scrub,
+            foreground,
+            results: store.result_events(),
         });
         let joining = JoiningService {
             admin: Arc::clone(&admin),
@@ -264,7 +265,7 @@ impl Node {
                     .add_service(consensus.service())
                     .add_service(joining.into_server()),
             ),
-            admin: admin.routes().prepare(),
+            admin: grpc::admit_operators(admin.routes(), &config.api).prepare(),
         };
         let node = Self {
             identity,
