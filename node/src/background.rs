@@ -24,6 +24,9 @@ const OFFERS_WAITING: usize = 64 << 10;
 /// Pause before a retention pass is requested again.
 const RETRY: Duration = Duration::from_secs(10);
 
+/// Interval at which the volume is checked for the end of a stall.
+const STALL_CHECK: Duration = Duration::from_secs(1);
+
 /// Handles that the background tasks work with.
 pub(crate) struct BackgroundParts {
     pub(crate) me: NodeId,
@@ -61,6 +64,10 @@ pub(crate) fn start(
         Arc::clone(&parts.store),
         Arc::clone(&repair),
     ));
+    tokio::spawn(catch_up_after_stalls(
+        Arc::clone(&parts.store),
+        Arc::clone(&repair),
+    ));
     tokio::spawn(request_passes_while_full(
         Arc::clone(&parts.store),
         Arc::clone(&consensus),
@@ -77,6 +84,20 @@ async fn refetch_damaged(store: Arc<LocalStore>, repair: Arc<Repair>) {
     loop {
         damaged.notified().await;
         repair.wake();
+    }
+}
+
+/// Wakes repair when a stalled volume responds again. Uploads went around it meanwhile, and until
+/// the next round the node would report that it lacks nothing.
+async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>) {
+    let mut was_stalled = false;
+    loop {
+        tokio::time::sleep(STALL_CHECK).await;
+        let is_stalled = store.report().volume == VolumeState::Stalled;
+        if was_stalled && !is_stalled {
+            repair.wake();
+        }
+        was_stalled = is_stalled;
     }
 }
 

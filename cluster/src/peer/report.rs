@@ -110,6 +110,12 @@ pub struct Usage {
 }
 
 impl VolumeState {
+    /// `true` unless the volume has failed or hangs. A full volume works.
+    #[must_use]
+    pub fn is_working(self) -> bool {
+        !matches!(self, Self::Fenced | Self::Stalled)
+    }
+
     /// The state's name in JSON and tables.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -185,6 +185,15 @@ impl Placement {
             .count()
     }
 
+    /// Each node with the number of slots that it owns, counted in one pass.
+    pub fn slots_by_node(&self) -> impl Iterator<Item = (NodeId, usize)> + '_ {
+        let mut slots = vec![0; self.nodes.len()];
+        for number in &self.table {
+            slots[usize::from(*number)] += 1;
+        }
+        self.nodes().zip(slots)
+    }
+
     fn number_of(&self, node: NodeId) -> Option<usize> {
         self.nodes.binary_search_by_key(&node, |node| node.id).ok()
     }

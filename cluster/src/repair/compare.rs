@@ -62,6 +62,12 @@ impl Worker {
         }
         let local = Arc::clone(&self.local);
         let found = plan::compare_lists(view, chunk, &own, &lists, |blob| local.declines(blob));
+        let is_listed = |members: &[NodeId]| members.iter().all(|id| lists.contains_key(id));
+        let listed = chunk.iter().filter(|slot| is_listed(&slot.members));
+        self.progress.listed(
+            listed.map(|comparison| comparison.lacking).sum(),
+            found.wanted.iter().map(|wanted| wanted.blob.digest.size),
+        );
         let mut open: HashMap<Slot, usize> = HashMap::new();
         for wanted in &found.wanted {
             *open.entry(wanted.blob.digest.slot()).or_default() += 1;
@@ -77,7 +83,7 @@ impl Worker {
         let ours = summaries(own.iter().chain(&outcome.adopted));
         for Comparison { slot, members, .. } in chunk {
             let is_open = open.get(slot).is_some_and(|left| *left > 0);
-            if is_open || !members.iter().all(|member| lists.contains_key(member)) {
+            if is_open || !is_listed(members) {
                 round.incomplete += 1;
                 // It is not put off when it is tried again.
                 self.differed.insert(*slot);

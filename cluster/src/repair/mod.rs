@@ -34,6 +34,7 @@
 //! The decisions are pure functions: [`plan`] chooses the blobs to fetch, [`surplus`]
 //! the copies to drop, [`budget`] the speed.
 
+mod backlog;
 pub mod budget;
 mod compare;
 mod fetch;

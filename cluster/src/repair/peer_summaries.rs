@@ -100,6 +100,24 @@ impl ComparisonCache {
         self.pairs.insert((member, slot), pair);
     }
 
+    /// For each slot, a lower bound of the blobs that this node declined and that another member
+    /// still holds. A member that is not among `others` counts with what it held last.
+    pub(super) fn declined(
+        &self,
+        own: &SparseSummaries,
+        others: &PeerSummaries,
+    ) -> HashMap<Slot, u64> {
+        let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
+        let mut declined = HashMap::new();
+        for ((member, slot), pair) in self.pairs.iter().filter(|(_, pair)| pair.declined) {
+            let theirs = others.get(member).map(|held| held.summary(*slot));
+            let now = excess(theirs.unwrap_or(pair.theirs), own.summary(*slot));
+            let most: &mut u64 = declined.entry(*slot).or_default();
+            *most = (*most).max(now.min(excess(pair.theirs, pair.ours)).into());
+        }
+        declined
+    }
+
     /// Forgets members that left and slots that moved away.
     pub fn retain_for(&mut self, view: &View) {
         let Some(current) = view.current() else {

@@ -23,7 +23,10 @@ pub(super) struct Progress {
 
 #[derive(Default)]
 struct Inner {
+    /// Counts as lacking only the blobs that lists have shown, whose sizes are known.
     report: RepairReport,
+    /// Estimate of the lacking blobs in slots that were not listed yet.
+    unlisted: u64,
     /// Beginning of the last round that has ended.
     last_round_began: Option<Instant>,
     /// Beginning of the current fetches, and their limit in bytes a second (0 for
@@ -43,7 +46,10 @@ impl Progress {
         let now = Instant::now();
         inner.forget(now);
         let age = inner.last_round_began.map_or(Duration::ZERO, |at| now - at);
+        let unlisted_bytes = inner.unlisted.saturating_mul(inner.mean_size());
         RepairReport {
+            lacking_blobs: inner.report.lacking_blobs + inner.unlisted,
+            lacking_bytes: inner.report.lacking_bytes.saturating_add(unlisted_bytes),
             bytes_per_second: inner.rate(now),
             look_age_ms: age.as_millis() as u64,
             ..inner.report.clone()
@@ -76,14 +82,25 @@ impl Progress {
         self.inner.lock().fetching = None;
     }
 
-    /// Sets the numbers of lacking and of surplus blobs.
+    /// Starts a round with the estimated number of lacking blobs, and that of surplus blobs.
     pub(super) fn set_backlog(&self, lacking: u64, surplus: u64) {
         let mut inner = self.inner.lock();
-        let (blobs, bytes) = inner.observed;
-        let mean = bytes / blobs.max(1);
+        inner.unlisted = lacking;
+        let mean = inner.mean_size();
         let report = &mut inner.report;
-        (report.lacking_blobs, report.lacking_bytes) = (lacking, lacking.saturating_mul(mean));
+        (report.lacking_blobs, report.lacking_bytes) = (0, 0);
         (report.surplus_blobs, report.surplus_bytes) = (surplus, surplus.saturating_mul(mean));
+    }
+
+    /// Replaces a part of the estimate with the sizes of the blobs that lists show to be lacking.
+    pub(super) fn listed(&self, estimated: u64, lacking: impl Iterator<Item = u64>) {
+        let mut inner = self.inner.lock();
+        inner.unlisted = inner.unlisted.saturating_sub(estimated);
+        let report = &mut inner.report;
+        for size in lacking {
+            report.lacking_blobs += 1;
+            report.lacking_bytes = report.lacking_bytes.saturating_add(size);
+        }
     }
 
     /// Records the sizes of blobs that were listed.
@@ -119,6 +136,12 @@ impl Progress {
 }
 
 impl Inner {
+    /// Mean size of the blobs seen in lists; 0 before the first list.
+    fn mean_size(&self) -> u64 {
+        let (blobs, bytes) = self.observed;
+        bytes / blobs.max(1)
+    }
+
     /// Transfer rate in bytes a second; 0 while nothing is fetched.
     ///
     /// The tempting mean over the last ten seconds, whatever was done in them, made

@@ -14,11 +14,11 @@ use tokio::{
 };
 
 use super::{
-    RepairParts,
+    RepairParts, backlog,
     nudge::Nudges,
     offer::LastOffer,
     peer_summaries::{ComparisonCache, PeerSummaries, SparseSummaries},
-    plan::{self, Comparison},
+    plan,
     progress::Progress,
     throttle::Throttle,
     triggers::{Triggers, Wakeup},
@@ -191,7 +191,9 @@ impl Worker {
         // There may be room for what was declined.
         self.compared.forget_declined_of(&wakeup.urgent);
         let mut plan = plan::comparisons(&view, &own, &others, &self.compared);
-        self.report_backlog(&view, &own, &plan);
+        let is_catching_up = self.is_catching_up(&view, wakeup);
+        self.estimate_lacking(&mut plan, &own, &others, is_catching_up);
+        let with_deferred = backlog::lacking(&plan);
         if !wakeup.woken {
             let (compared, differed) = (&self.compared, &self.differed);
             self.differed = plan::defer(
@@ -204,7 +206,14 @@ impl Worker {
             );
             round.deferred = self.differed.len();
         }
+        // Otherwise, a slot that has just begun to differ has copies on their way here.
+        let lacking = match is_catching_up {
+            true => with_deferred,
+            false => backlog::lacking(&plan),
+        };
+        self.report_backlog(&view, &own, lacking);
         self.compare_and_fetch(&view, plan, &mut round).await;
+        self.report_declined(&others);
         // Others go by what this node calls settled until older epochs have ended.
         if view.placements().len() > 1 {
             round.unsettled += round.deferred;
@@ -286,14 +295,6 @@ impl Worker {
                 own
             }
         }
-    }
-
-    /// Publishes the numbers of lacking and of surplus blobs.
-    fn report_backlog(&self, view: &View, own: &SparseSummaries, plan: &[Comparison]) {
-        let lacking = plan.iter().map(|comparison| comparison.lacking).sum();
-        let surplus = super::surplus::surplus_slots(view, own);
-        let surplus = surplus.map(|(_, summary)| u64::from(summary.blobs)).sum();
-        self.progress.set_backlog(lacking, surplus);
     }
 
     /// Sets the handoff mark if nothing speaks against it.
