@@ -27,6 +27,11 @@ tests:
   - {series: 'weir_members{state="active"}', values: 3x1500}
   - {series: 'weir_members{state="down"}', values: 0x1500}
   - {series: 'weir_volume_ok', values: 1x1500}
+  - {series: 'weir_volume_stalled', values: 0x1500}
+  - {series: 'weir_raft_ok', values: 1x1500}
+  - {series: 'weir_state_reloads_total', values: 1x1500}
+  - {series: 'weir_dropped_log_lines_total', values: 9x1500}
+  - {series: 'weir_clock_offset_seconds', values: -2x1500}
   - {series: 'weir_scrub_damaged_total', values: 1x1500}
   - {series: 'weir_repair_errors', values: 0x1500}
   - {series: 'weir_repair_blobs_remaining', values: 0x1500}
@@ -59,6 +64,7 @@ tests:
   - {series: 'weir_members{state="down"}', values: 0 1x10 0x200}
   - {series: 'weir_promise_weaker', values: 0 1x110 0x100}
   - {series: 'weir_leader_known', values: 1 0 1x200}
+  - {series: 'weir_raft_ok', values: 1x10 0 0 1x200}
   - {series: 'weir_term', values: 1 2x200}
   - {series: 'weir_repair_errors', values: 0 1x10 0x200}
   - {series: 'weir_repair_blobs_remaining', values: 0x11 1000-10x100 0x100}
@@ -307,3 +313,59 @@ tests:
   - expr: *firing
     eval_time: 1d
     exp_samples: [{labels: '{alertname="WeirVersionsDiffer"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_raft_ok', values: 0x10}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 5m
+    exp_samples: [{labels: '{alertname="WeirNodeIsOutsideRaft"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_state_reloads_total', values: 0 0 1}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples: [{labels: '{alertname="WeirStateWasReloaded"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_volume_stalled', values: 1x5}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 1m
+    exp_samples: [{labels: '{alertname="WeirVolumeIsStalled"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_certificate_expiry_timestamp_seconds', values: 90x5}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples:
+      - {labels: '{alertname="WeirCertificateHasExpired"}', value: 1}
+      - {labels: '{alertname="WeirCertificateExpires"}', value: 1}
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_clock_offset_seconds', values: -90x10}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 5m
+    exp_samples: [{labels: '{alertname="WeirClockIsWrong"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_dropped_log_lines_total', values: 0 0 9}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples: [{labels: '{alertname="WeirLogLinesAreDropped"}', value: 1}]

@@ -86,6 +86,21 @@ groups:
       summary: "{{ $labels.instance }} knows no leader"
       runbook_url: docs/operations/alerts.md#weirnoleader
 
+  - alert: WeirNodeIsOutsideRaft
+    expr: weir_raft_ok == 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $labels.instance }} does not vote and takes no pushes of refs"
+      runbook_url: docs/operations/alerts.md#weirnodeisoutsideraft
+
+  - alert: WeirStateWasReloaded
+    expr: increase(weir_state_reloads_total[6h]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} set its state aside and reloaded it from the leader"
+      runbook_url: docs/operations/alerts.md#weirstatewasreloaded
+
   - alert: WeirNoNodeAnswers
     expr: max by (cluster) (up{job="weir"}) == 0 or absent(up{job="weir"})
     for: 2m
@@ -116,6 +131,14 @@ groups:
     annotations:
       summary: "The volume of {{ $labels.instance }} is out of use"
       runbook_url: docs/operations/alerts.md#weirvolumefailed
+
+  - alert: WeirVolumeIsStalled
+    expr: weir_volume_stalled == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "The disk of {{ $labels.instance }} does not respond"
+      runbook_url: docs/operations/alerts.md#weirvolumeisstalled
 
   - alert: WeirCopiesAreDamaged
     expr: increase(weir_scrub_damaged_total[6h]) > 0
@@ -211,12 +234,34 @@ groups:
       summary: "The certificate of {{ $labels.instance }} has less than 14 days left"
       runbook_url: docs/operations/alerts.md#weircertificateexpires
 
+  - alert: WeirCertificateHasExpired
+    expr: weir_certificate_expiry_timestamp_seconds <= time()
+    labels: {severity: critical}
+    annotations:
+      summary: "The certificate of {{ $labels.instance }} has expired"
+      runbook_url: docs/operations/alerts.md#weircertificatehasexpired
+
   - alert: WeirCertificateIsNotLoaded
     expr: increase(weir_certificate_failed_reloads_total[1h]) > 0
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} could not use its new TLS files"
       runbook_url: docs/operations/alerts.md#weircertificateisnotloaded
+
+  - alert: WeirClockIsWrong
+    expr: abs(weir_clock_offset_seconds) > 60
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+      runbook_url: docs/operations/alerts.md#weirclockiswrong
+
+  - alert: WeirLogLinesAreDropped
+    expr: increase(weir_dropped_log_lines_total[15m]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} drops log lines"
+      runbook_url: docs/operations/alerts.md#weirloglinesaredropped
 
   - alert: WeirVersionsDiffer
     expr: count by (cluster) (count by (cluster, version) (weir_build_info)) > 1
