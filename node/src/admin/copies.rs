@@ -1,13 +1,8 @@
-//! Reachable copies of the blobs, and the nodes that may be stopped without anybody
-//! noticing.
+//! Reachable copies of the blobs, by slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weir_cluster::{
-    NodeId, Slot,
-    peer::Report,
-    placement::{Placement, failure_impact::last_copies},
-};
+use weir_cluster::{NodeId, Slot, peer::Report, placement::Placement, words::ids::SLOTS};
 
 use super::member_reports::MemberReports;
 use crate::status::SlotCopies;
@@ -22,31 +17,36 @@ enum Copies {
     Full,
 }
 
-/// Counts the slots by the copies on nodes that answer and whose volume is in use.
+/// Counts the slots by the copies on nodes that answer and whose volume works.
 ///
-/// While blobs move, a slot counts by the epoch whose owners have the fewest: a blob may
-/// be with these alone. What an owner still has to fetch is not known slot by slot.
+/// Until all owners of a slot have finished their handoff, it counts by the epoch whose owners
+/// have the fewest: a blob may be with these alone. What an owner still has to fetch otherwise
+/// is not known slot by slot.
 pub(super) fn by_slot(reports: &MemberReports) -> SlotCopies {
-    let placements: Vec<_> = reports
-        .view
-        .placements()
-        .iter()
+    let (view, mut slots) = (&reports.view, BTreeMap::<Copies, u64>::new());
+    let (Some(current), Some(plan)) = (view.current(), view.state().epochs.last()) else {
+        return SlotCopies::default();
+    };
+    let placements: Vec<_> = (view.placements().iter())
         .map(|placement| (&**placement, serving(reports, placement)))
         .collect();
-    let quorum = reports.view.write_quorum();
+    let quorum = view.write_quorum();
     let of = |slot, (placement, serving): &(&Placement, BTreeSet<NodeId>)| {
         let owners = placement.owners(slot);
         match owners.filter(|owner| serving.contains(owner)).count() {
             0 => Copies::None,
-            all if all == placement.width() => Copies::Full,
+            all if all >= current.width() => Copies::Full,
             1 => Copies::One,
             some if some >= quorum => Copies::Quorum,
             _ => Copies::Few,
         }
     };
-    let mut slots: BTreeMap<Copies, u64> = BTreeMap::new();
+    let is_empty = holds_nothing(reports);
     for slot in Slot::all() {
-        if let Some(fewest) = placements.iter().map(|placement| of(slot, placement)).min() {
+        let has_moved = is_empty || current.owners(slot).all(|id| plan.handed_off.contains(&id));
+        let epochs = if has_moved { 1 } else { placements.len() };
+        let copies = placements[..epochs].iter().map(|epoch| of(slot, epoch));
+        if let Some(fewest) = copies.min() {
             *slots.entry(fewest).or_default() += 1;
         }
     }
@@ -60,50 +60,38 @@ pub(super) fn by_slot(reports: &MemberReports) -> SlotCopies {
     }
 }
 
+/// Number of slots that may lack a copy which the cluster is going to restore: those that are not
+/// full, or, if that is more, those that repair may still have to fill. Copies that a full store
+/// has evicted do not count, since waiting does not bring them back.
+pub(super) fn under_replicated(reports: &MemberReports, copies: &SlotCopies) -> u64 {
+    let Some(current) = reports.view.current() else {
+        return 0;
+    };
+    let may_lack_any = current.width() > 1 && !holds_nothing(reports);
+    let to_fill = reports.answers().map(|(id, report)| {
+        let owned = || current.slots_of(id) as u64;
+        match report.repair.lacking_blobs {
+            _ if may_lack_any && !has_compared(report) => owned(),
+            0 => 0,
+            lacking => lacking.min(owned()),
+        }
+    });
+    let to_fill = to_fill.sum::<u64>().min(SLOTS as u64);
+    to_fill.max(SLOTS as u64 - copies.full)
+}
+
+/// `true` if a node has compared its blobs with the others since its start. Until then it does
+/// not know what it lacks.
+pub(super) fn has_compared(report: &Report) -> bool {
+    report.repair.look_age_ms > 0 || report.repair.settled_epoch > 0
+}
+
+/// `true` if every member answers and none has a blob, so that no copy can be missing.
+pub(super) fn holds_nothing(reports: &MemberReports) -> bool {
+    let mut all = reports.by_node.values();
+    all.all(|report| report.as_ref().is_ok_and(|report| report.blobs == 0))
+}
+
 fn serving(reports: &MemberReports, placement: &Placement) -> BTreeSet<NodeId> {
     placement.nodes().filter(|id| reports.serves(*id)).collect()
-}
-
-/// Names of the nodes of which any one may be stopped now: every blob stays readable,
-/// uploads and pushes go on.
-pub(super) fn safe_to_stop(reports: &MemberReports) -> Vec<String> {
-    let answering: Vec<_> = reports.answers().map(|(id, _)| id).collect();
-    let is_safe = |id: &NodeId| {
-        keeps_blobs(reports, *id) && keeps_uploads(reports, *id) && keeps_majority(reports, *id)
-    };
-    let safe = answering.into_iter().filter(is_safe);
-    let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
-    names.sort_unstable();
-    names
-}
-
-/// `true` if another node has a copy of everything that this one has. A node that still
-/// has to fetch some of its blobs counts as if it had none.
-fn keeps_blobs(reports: &MemberReports, id: NodeId) -> bool {
-    let placements = reports.view.placements();
-    let is_whole = |report: &Report| report.repair.lacking_blobs == 0;
-    let has_copies = |id| reports.serves(id) && reports.report(id).is_some_and(is_whole);
-    let owners = placements.iter().flat_map(|placement| placement.nodes());
-    let gone = owners.filter(|owner| !has_copies(*owner)).collect();
-    last_copies(placements, id, &gone) == 0
-}
-
-/// `true` if enough nodes take blobs without this one.
-fn keeps_uploads(reports: &MemberReports, id: NodeId) -> bool {
-    let owners = reports
-        .view
-        .current()
-        .into_iter()
-        .flat_map(Placement::nodes);
-    let taking = owners.filter(|owner| *owner != id && reports.takes_blobs(*owner));
-    taking.count() >= reports.view.write_quorum()
-}
-
-/// `true` if a majority of voters answers without this one.
-fn keeps_majority(reports: &MemberReports, id: NodeId) -> bool {
-    let voters = &reports.roles.voters;
-    let left = voters
-        .iter()
-        .filter(|voter| **voter != id && reports.is_up(**voter));
-    2 * left.count() > voters.len()
 }

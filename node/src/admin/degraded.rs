@@ -1,66 +1,17 @@
-//! Degraded promises: each one that is weaker than configured, with its cause, its
-//! duration and the condition that ends it.
+//! Degraded promises: each one that is weaker than configured, with its cause and the
+//! condition that ends it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Instant,
-};
+use std::collections::BTreeSet;
 
-use parking_lot::Mutex;
 use weir_cluster::{
     NodeId,
-    peer::VolumeState,
+    peer::{Report, VolumeState},
     placement::degraded::{Degraded, MOVING},
     state::MemberStatus,
 };
 
-use super::member_reports::MemberReports;
-use crate::status::{DegradedPromise, bytes_text, duration_text, promise_name, share_text};
-
-/// Time after its start in which a node of a healthy cluster may know no leader. It mostly
-/// hears from one within a second.
-const STARTING_SECONDS: u64 = 5;
-
-/// Start times of degradations. One that is absent from a single poll is forgotten.
-#[derive(Default)]
-pub(super) struct Tracker {
-    // A blocking mutex: held for map operations only, never across an await.
-    since: Mutex<BTreeMap<String, Instant>>,
-}
-
-impl Tracker {
-    /// Records the degradations that a poll found.
-    pub(super) fn record(&self, now: Instant, weaker: &[Degraded]) {
-        let mut since = self.since.lock();
-        let known = weaker.iter().map(|entry| {
-            let first = since.get(&entry.key).copied().unwrap_or(now);
-            (entry.key.clone(), first)
-        });
-        *since = known.collect();
-    }
-
-    /// The same degradations, with how long each has lasted.
-    pub(super) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedPromise> {
-        let since = self.since.lock();
-        let entry = |entry: &Degraded| {
-            let first = since.get(&entry.key).copied().unwrap_or(now);
-            DegradedPromise {
-                promise: entry.promises.into(),
-                promise_names: names(entry.promises),
-                what: entry.what.clone(),
-                since_seconds: now.saturating_duration_since(first).as_secs(),
-                until: entry.until.clone(),
-            }
-        };
-        weaker.iter().map(entry).collect()
-    }
-}
-
-/// Names of promises by their numbers, e.g. `P1, P2`.
-fn names(numbers: &str) -> Vec<String> {
-    let names = numbers.split(", ").filter_map(promise_name);
-    names.map(str::to_owned).collect()
-}
+use super::{clocks, links, member_reports::MemberReports, room::Room};
+use crate::status::{bytes_text, duration_text, expired_text, share_text};
 
 /// Every degraded promise at the moment of the reports.
 pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
@@ -68,54 +19,83 @@ pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     if let Some(moving) = weaker.iter_mut().find(|entry| entry.key == MOVING) {
         moving.until = until_moved(reports);
     }
+    let each = |check: fn(&MemberReports, NodeId) -> Option<Degraded>| {
+        let members = reports.by_node.keys();
+        members.filter_map(move |id| check(reports, *id))
+    };
     weaker.extend(no_leader(reports));
     weaker.extend(former_voters(reports));
     weaker.extend(too_few_zones(reports));
-    weaker.extend(
-        reports
-            .by_node
-            .keys()
-            .filter_map(|id| node_down(reports, *id)),
-    );
+    weaker.extend(each(node_down));
+    weaker.extend(each(links::broken_links_to));
+    weaker.extend(each(outside_raft));
     weaker.extend(replaced_owners(reports));
-    weaker.extend(
-        reports
-            .by_node
-            .keys()
-            .filter_map(|id| volume_trouble(reports, *id)),
-    );
-    weaker.extend(
-        reports
-            .by_node
-            .keys()
-            .filter_map(|id| raft_reserve_lacking(reports, *id)),
-    );
-    weaker.extend(
-        reports
-            .by_node
-            .keys()
-            .filter_map(|id| blobs_lacking(reports, *id)),
-    );
+    weaker.extend(each(volume_trouble));
+    weaker.extend(each(raft_reserve_lacking));
+    weaker.extend(each(blobs_lacking));
+    weaker.extend(Room::of(reports).unequal_volumes());
+    weaker.extend(each(certificate_expired));
+    weaker.extend(clocks::wrong_clocks(reports));
     weaker
 }
 
-/// The lack of a leader, which says little of the cluster on a node that has just started.
+/// The lack of a leader that this node can reach, which says little of the cluster on a node
+/// that has just started.
 fn no_leader(reports: &MemberReports) -> Option<Degraded> {
-    if reports.roles.leader.is_some() {
+    if reports.leader().is_some() {
         return None;
     }
-    let own = reports.report(reports.view.me());
-    let (what, until) = match own.is_some_and(|own| own.up_seconds < STARTING_SECONDS) {
-        true => (
-            "this node has just started, and knows no leader yet: its pushes and misses wait",
+    let me = reports.view.me();
+    let is_outside = reports
+        .report(me)
+        .is_some_and(|own| !own.raft_trouble.is_empty());
+    let (what, until) = match reports.roles.leader {
+        Some(leader) => (
+            format!(
+                "this node cannot reach the leader, {}: its pushes wait",
+                reports.name(leader)
+            ),
+            "the leader answers or another is elected",
+        ),
+        None if is_outside => (
+            "this node knows no leader, because it takes no part in Raft".into(),
+            "it does again; other nodes may have a leader",
+        ),
+        None if reports.is_starting(me) => (
+            "this node has just started, and knows no leader yet: its pushes wait".into(),
             "it hears from one",
         ),
-        false => (
-            "no leader is known: pushes and misses wait",
+        None => (
+            "no leader is known: pushes wait".into(),
             "a majority of voters answers",
         ),
     };
     Some(Degraded::new("leader", "P3, P4", what, until))
+}
+
+/// A node that answers, but neither votes nor takes pushes of refs.
+fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (report, name) = (reports.report(id)?, reports.name(id));
+    let (what, until) = if !report.raft_trouble.is_empty() {
+        let why = &report.raft_trouble;
+        let what = format!("{name} does not vote and takes no pushes of refs: {why}");
+        (what, format!("{name} takes part in Raft again"))
+    } else if report.leaderless && reports.leader().is_some() && !reports.is_starting(id) {
+        let what = format!("{name} knows no leader: pushes through it wait");
+        (what, format!("{name} hears from the leader"))
+    } else {
+        return None;
+    };
+    Some(Degraded::new(format!("raft:{id}"), "P3, P4", what, until))
+}
+
+/// A certificate for clients that has expired.
+fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let certificate = reports.report(id)?.certificate?;
+    (certificate.expires_at <= clocks::cluster_time(reports)).then(|| {
+        let what = expired_text(&reports.name(id));
+        Degraded::new(format!("certificate:{id}"), "P13", what, "it is renewed")
+    })
 }
 
 /// Progress of the move to the current epoch, as the condition that ends it.
@@ -202,7 +182,7 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("crowded", "P1, P2, P6", what, until))
 }
 
-/// A volume that refuses uploads or is out of use.
+/// A volume that refuses uploads, hangs or is out of use.
 fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let report = reports.report(id)?;
     let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.why);
@@ -216,17 +196,14 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
                     report.unkept_pushes
                 );
             }
-            let until = "leases end, or it gets more room";
-            Some(Degraded::new(key, "P1", what, until))
+            // The store knows the cause, and names the remedy in `why`.
+            Some(Degraded::new(key, "P1", what, "it has room again"))
         }
         VolumeState::Stalled => {
-            let what = format!("the volume of {name} is stalled: {why}");
-            Some(Degraded::new(
-                key,
-                "P1, P2",
-                what,
-                "its disk responds again",
-            ))
+            let lost = copies_lost(reports, id);
+            let what = format!("the volume of {name} is stalled: {why}{lost}");
+            let until = "its disk responds again";
+            Some(Degraded::new(key, "P1, P2", what, until))
         }
         VolumeState::Fenced => {
             let lost = copies_lost(reports, id);
@@ -252,14 +229,19 @@ fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded>
 
 /// Blobs that a node owns and has not fetched yet.
 fn blobs_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let repair = &reports.report(id)?.repair;
+    let Report { repair, volume, .. } = reports.report(id)?;
     if repair.lacking_blobs == 0 {
         return None;
     }
     let name = reports.name(id);
     let (blobs, bytes) = (repair.lacking_blobs, repair.lacking_bytes);
     let what = format!("{name} lacks {blobs} blobs that it owns");
-    let mut until = format!("it has fetched them: {} left", bytes_text(bytes));
+    let first = match volume {
+        VolumeState::Ok | VolumeState::Unknown => "",
+        VolumeState::Refusing => "it has room and ",
+        VolumeState::Fenced | VolumeState::Stalled => "its volume works and ",
+    };
+    let mut until = format!("{first}it has fetched them: {} left", bytes_text(bytes));
     if let Some(seconds) = bytes.checked_div(repair.bytes_per_second) {
         until += &format!(", about {}", duration_text(seconds));
     }
@@ -274,6 +256,10 @@ fn copies_lost(reports: &MemberReports, id: NodeId) -> String {
     let current = reports.view.current();
     match current.map_or(0, |current| current.slots_of(id)) {
         0 => String::new(),
+        slots if Room::of(reports).has_sole_copies(id) => format!(
+            "; {} have a copy less, and older ones that only it had room for cannot be read",
+            share_text(slots as u64)
+        ),
         slots => format!("; {} have a copy less", share_text(slots as u64)),
     }
 }

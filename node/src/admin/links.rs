@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use weir_cluster::NodeId;
+use weir_cluster::{NodeId, placement::degraded::Degraded};
 
 use super::{
     AdminParts,
     member_reports::{MemberReports, fetch_report},
 };
+use crate::status::names_text;
 
 /// Longest error text that is kept for a member, which bounds the size of a report.
 const CAUSE_CHARS: usize = 160;
@@ -48,4 +49,32 @@ impl Links {
             }
         }
     }
+}
+
+/// A member that answers this node, but that others cannot reach. Nodes that have just started
+/// are left out: their peers need a moment to connect again.
+pub(super) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option<Degraded> {
+    if !reports.is_up(target) || reports.is_starting(target) {
+        return None;
+    }
+    let callers = reports
+        .answers()
+        .filter(|(id, _)| !reports.is_starting(*id));
+    let (callers, causes): (Vec<_>, Vec<_>) = callers
+        .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target)?)))
+        .unzip();
+    let (cause, name) = (causes.first()?, reports.name(target));
+    let mut what = format!("{} cannot reach {name} ({cause})", names_text(callers));
+    let mut promises = "P2";
+    if reports.leader() == Some(target) {
+        what += ", the leader: pushes from there wait";
+        promises = "P2, P3, P4";
+    }
+    let until = format!("the peer address of {name} can be reached from there");
+    Some(Degraded::new(
+        format!("link:{target}"),
+        promises,
+        what,
+        until,
+    ))
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::timeout;
 use weir_cluster::{
-    Error, NodeId, Slot,
+    Error, NodeId,
     peer::{Report, VolumeState},
     placement::view::View,
     raft::Roles,
@@ -16,6 +16,10 @@ use super::AdminParts;
 
 /// Deadline for a member's report. A member that exceeds it counts as down.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Time after its start in which a node of a healthy cluster may know no leader, or be
+/// unreachable for peers that are still backing off.
+const STARTING_SECONDS: u64 = 5;
 
 /// The reports of all members, beside the placement view and the Raft roles.
 pub(super) struct MemberReports {
@@ -52,11 +56,35 @@ impl MemberReports {
             .into_iter()
             .map(|id| async move { (id, fetch_report(parts, id).await) })
             .collect();
-        Self {
-            roles: parts.consensus.roles(),
+        let mut reports = Self {
             by_node: asked.collect().await,
+            // After the reports, which may have taken long enough for an election.
+            roles: parts.consensus.roles(),
             view,
+        };
+        reports.estimate_lacking_bytes();
+        reports
+    }
+
+    /// A node knows how many blobs it lacks before it knows their sizes: assumes the mean size
+    /// in the cluster for those.
+    fn estimate_lacking_bytes(&mut self) {
+        let sum = |of: fn(&Report) -> u64| {
+            let figures = self.answers().map(|(_, report)| of(report));
+            figures.fold(0, u64::saturating_add)
+        };
+        let mean = sum(|report| report.bytes) / sum(|report| report.blobs).max(1);
+        for Report { repair, .. } in self.by_node.values_mut().flatten() {
+            if repair.lacking_bytes == 0 {
+                repair.lacking_bytes = repair.lacking_blobs.saturating_mul(mean.max(1));
+            }
         }
+    }
+
+    /// The leader, if this node can reach it. One that only sends heartbeats takes no pushes
+    /// from here.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.roles.leader.filter(|id| self.is_up(*id))
     }
 
     pub(super) fn members(&self) -> &BTreeMap<NodeId, Member> {
@@ -77,27 +105,21 @@ impl MemberReports {
         self.report(id).is_some()
     }
 
-    /// `true` if a node answers and its volume is in use, so that its copies
-    /// count.
+    /// `true` if a node answers and has only just started.
+    pub(super) fn is_starting(&self, id: NodeId) -> bool {
+        self.report(id).is_some_and(is_starting)
+    }
+
+    /// `true` if a node answers and its volume works, so that its copies count.
     pub(super) fn serves(&self, id: NodeId) -> bool {
         self.report(id)
-            .is_some_and(|report| report.volume != VolumeState::Fenced)
+            .is_some_and(|report| report.volume.is_working())
     }
 
     /// `true` if a node accepts new blobs now.
     pub(super) fn takes_blobs(&self, id: NodeId) -> bool {
         self.report(id)
             .is_some_and(|report| report.volume == VolumeState::Ok)
-    }
-
-    /// Number of slots with an owner that is down or whose volume is out of use.
-    pub(super) fn under_replicated(&self) -> u64 {
-        let Some(current) = self.view.current() else {
-            return 0;
-        };
-        let serves: BTreeMap<_, _> = current.nodes().map(|id| (id, self.serves(id))).collect();
-        let all_serve = |slot| current.owners(slot).all(|owner| serves[&owner]);
-        Slot::all().filter(|slot| !all_serve(*slot)).count() as u64
     }
 
     /// Bytes that all nodes together hold before they evict.
@@ -136,6 +158,11 @@ impl MemberReports {
         names.sort_unstable();
         names
     }
+}
+
+/// `true` if a node has only just started.
+pub(super) fn is_starting(report: &Report) -> bool {
+    report.up_seconds < STARTING_SECONDS
 }
 
 /// Asks one member for its report; the reason as text if there is none.

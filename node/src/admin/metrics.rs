@@ -4,6 +4,10 @@
 //! state of the cluster as any node knows it. Labels are bounded: names of promises and of
 //! states, never of nodes or clients.
 
+mod cluster;
+
+use std::time::Duration;
+
 use prometheus_client::{
     encoding::{EncodeCounterValue, EncodeGaugeValue, prometheus_text},
     metrics::{
@@ -17,15 +21,10 @@ use prometheus_client::{
 use weir_cluster::{
     NodeId,
     peer::{CertificateReport, Report, VolumeState},
-    retention::rules::NO_RULE,
-    state::{
-        MemberStatus,
-        retention::{Usage, UsageRow},
-    },
 };
 
-use super::{copies, degraded, member_reports::MemberReports};
-use crate::{status::PROMISES, telemetry::metrics::Metrics};
+use super::member_reports::MemberReports;
+use crate::telemetry::metrics::Metrics;
 
 pub(super) use prometheus_text::CONTENT_TYPE;
 
@@ -34,6 +33,7 @@ pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     let mut page = Page(Registry::with_prefix("weir"));
     metrics.register(&mut page.0);
     page.node(own);
+    page.incidents(own);
     if let Some(certificate) = &own.certificate {
         page.certificate(certificate);
     }
@@ -83,6 +83,16 @@ impl Page {
             u64::from(own.volume != VolumeState::Fenced),
         );
         self.gauge(
+            "volume_stalled",
+            "1 if a write has not returned for so long that the volume takes no blobs",
+            u64::from(own.volume == VolumeState::Stalled),
+        );
+        self.gauge(
+            "volume_oldest_write_seconds",
+            "Age of the oldest write or sync that has not returned",
+            Duration::from_millis(own.oldest_write_ms).as_secs_f64(),
+        );
+        self.gauge(
             "refusing",
             "1 if uploads are refused now, since every blob is leased or the disk is full",
             u64::from(own.volume == VolumeState::Refusing),
@@ -118,6 +128,24 @@ impl Page {
         );
     }
 
+    fn incidents(&mut self, own: &Report) {
+        self.gauge(
+            "raft_ok",
+            "0 if this node takes no part in Raft, for a reason that `weir status` names",
+            u64::from(own.raft_trouble.is_empty()),
+        );
+        self.counter(
+            "state_reloads",
+            "Times that this node set its state aside and reloaded it from the leader",
+            own.state_reloads,
+        );
+        self.counter(
+            "dropped_log_lines",
+            "Log lines that were dropped, because standard error was blocked",
+            own.dropped_log_lines,
+        );
+    }
+
     fn certificate(&mut self, certificate: &CertificateReport) {
         self.gauges(
             "certificate_expiry_timestamp_seconds",
@@ -143,6 +171,11 @@ impl Page {
             "repair_bytes_remaining",
             "Bytes that this node owns and has to fetch",
             repair.lacking_bytes,
+        );
+        self.gauge(
+            "repair_declined_blobs",
+            "Blobs that this node owns and others hold, but that its full store has no room for",
+            repair.declined_blobs,
         );
         self.gauge(
             "repair_surplus_blobs",
@@ -190,99 +223,6 @@ impl Page {
             "Finished passes over all copies",
             scrub.passes,
         );
-    }
-
-    fn cluster(&mut self, me: NodeId, reports: &MemberReports) {
-        let leader = reports.roles.leader;
-        self.gauge(
-            "term",
-            "The term of the leader; it grows with every election",
-            reports.roles.term,
-        );
-        self.gauge("epoch", "The current epoch", reports.view.epoch().0);
-        self.gauge(
-            "epochs_alive",
-            "Epochs in use, the current one included",
-            reports.view.placements().len(),
-        );
-        self.gauge(
-            "leader_known",
-            "1 if this node knows a leader",
-            u64::from(leader.is_some()),
-        );
-        self.gauge(
-            "leader",
-            "1 if this node leads",
-            u64::from(leader == Some(me)),
-        );
-        let copies = copies::by_slot(reports);
-        self.gauges(
-            "slots",
-            "Slots (of 16384) by copies on nodes that answer: full, quorum (enough for an upload), \
-             few, one, none",
-            ["copies"],
-            [
-                (["full"], copies.full),
-                (["quorum"], copies.quorum),
-                (["few"], copies.few),
-                (["one"], copies.one),
-                (["none"], copies.none),
-            ],
-        );
-        let state = |(id, status): (NodeId, MemberStatus)| match status {
-            _ if !reports.is_up(id) => "down",
-            MemberStatus::Joining => "joining",
-            MemberStatus::Active => "active",
-            MemberStatus::Draining => "draining",
-        };
-        let members = reports.members().iter();
-        let states: Vec<_> = members
-            .map(|(id, member)| state((*id, member.status)))
-            .collect();
-        let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
-        self.gauges(
-            "members",
-            "Members by state",
-            ["state"],
-            ["active", "down", "draining", "joining"].map(|state| ([state], count(state))),
-        );
-        let degraded = degraded::promises(reports);
-        let reasons = |number: &str| {
-            let is_weaker = |promises: &str| promises.split(", ").any(|known| known == number);
-            let reasons = degraded.iter().filter(|entry| is_weaker(entry.promises));
-            reasons.count() as u64
-        };
-        self.gauges(
-            "promise_weaker",
-            "Reasons for which a promise is weaker than configured",
-            ["promise", "name"],
-            PROMISES.map(|(number, name)| ([number, name], reasons(number))),
-        );
-    }
-
-    /// Refs and bytes that each retention rule keeps; there are 64 rules at most.
-    fn retention(&mut self, usage: &Usage) {
-        type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
-        let (refs, bytes) = (ByRule::default(), ByRule::default());
-        let uncounted = [UsageRow {
-            name: NO_RULE.into(),
-            ..UsageRow::default()
-        }];
-        let rows = match &usage.rules[..] {
-            [] => &uncounted,
-            rows => rows,
-        };
-        for row in rows {
-            for (family, value) in [(&refs, row.refs), (&bytes, row.bytes)] {
-                let labels = vec![("rule", row.name.clone())];
-                let value = value.try_into().unwrap_or(i64::MAX);
-                family.get_or_create(&labels).set(value);
-            }
-        }
-        let help = "Refs that a retention rule keeps, as counted last";
-        self.0.register("retention_refs", help, refs);
-        let help = "Bytes that a retention rule keeps, each blob once";
-        self.0.register("retention_bytes", help, bytes);
     }
 
     fn gauge<N>(&mut self, name: &str, help: &str, value: N)

@@ -12,6 +12,7 @@
 //!   member at most.
 
 mod change_settings;
+mod clocks;
 mod copies;
 mod dashboard;
 mod degraded;
@@ -21,12 +22,15 @@ mod links;
 mod member_reports;
 mod members;
 mod metrics;
+mod pages;
 mod plan;
 mod read_blobs;
 mod refs;
 mod restore;
 mod results;
 mod retention;
+mod room;
+mod safe_to_stop;
 mod scrub;
 mod search;
 mod service;
@@ -34,6 +38,7 @@ mod status;
 mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tracker;
 mod upgrade;
 
 use std::{
@@ -41,14 +46,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    Router,
-    extract::{Request, State},
-    http::StatusCode,
-    middleware::{self, Next},
-    response::{IntoResponse, Response as AxumResponse},
-    routing::get,
-};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Status, service::Routes};
@@ -66,16 +63,15 @@ use weir_cluster::{
 use weir_proto::cluster::admin_server::AdminServer;
 
 use self::{
-    degraded::Tracker,
     history::{History, Period},
     links::Links,
     member_reports::MemberReports,
     service::AdminService,
+    tracker::Tracker,
 };
 use crate::{
-    access::Right, clock::unix_now, grpc, http::refusal::Refusal, listen::caller::Connection,
-    readiness::Readiness, removals::RemovalLog, service::result_finder::ResultFinder,
-    status::ClusterStatus, telemetry::metrics::Metrics,
+    clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
+    service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
@@ -86,6 +82,11 @@ const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
 /// Attempts between two polls to reach the members that did not answer, so that this node stops
 /// reporting them as unreachable soon after they are back.
 const RETRIES_PER_POLL: u32 = 5;
+
+/// Longest wait of a status request for the first leader after the node's start, and the interval
+/// at which it checks.
+const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
 
 /// Most traffic history that a crash costs.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
@@ -146,15 +147,7 @@ impl Admin {
     /// the dashboard, `/status`, and `/metrics` for Prometheus.
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
-        let http = Router::new()
-            .route("/status", get(status_page))
-            .route("/metrics", get(metrics_page))
-            .route_layer(middleware::from_fn(check_pull))
-            .merge(dashboard::routes())
-            .route("/healthz", get(|| async { "ok\n" }))
-            .route("/readyz", get(ready))
-            .route("/readyz/quorum", get(ready_with_quorum))
-            .with_state(Arc::clone(self));
+        let http = pages::routes().with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
     }
@@ -172,6 +165,7 @@ impl Admin {
 
     /// The cluster as this node sees it now.
     pub async fn status(&self) -> ClusterStatus {
+        self.wait_for_first_leader().await;
         let reports = self.poll_members().await;
         let promises = self.promises(&reports);
         let last_hour = self.history.lock().total(Period::Hour, unix_now());
@@ -186,6 +180,20 @@ impl Admin {
         );
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || history.save(&*folder)).await {
             tracing::debug!(%error, "the traffic history is not saved");
+        }
+    }
+
+    /// Gives a node that has just started a moment to hear from the leader, so that it does not
+    /// call a healthy cluster unavailable.
+    async fn wait_for_first_leader(&self) {
+        let parts = &self.parts;
+        let is_early = || {
+            parts.consensus.roles().leader.is_none()
+                && member_reports::is_starting(&(parts.report)())
+        };
+        let deadline = tokio::time::Instant::now() + FIRST_LEADER_WAIT;
+        while is_early() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(FIRST_LEADER_CHECK).await;
         }
     }
 
@@ -255,40 +263,4 @@ async fn poll_in_background(weak: Weak<Admin>) {
         // The timeout is the pause until the next poll.
         let _ = tokio::time::timeout(interval, retries).await;
     }
-}
-
-/// Lets those pass who may look at the cluster. A browser asks others for a token.
-async fn check_pull(request: Request, next: Next) -> AxumResponse {
-    let connection = request.extensions().get::<Connection>();
-    match connection.map(|connection| connection.check_operator(Right::Pull)) {
-        Some(Ok(())) => next.run(request).await,
-        Some(Err(denied)) => Refusal::from(denied).into_response(),
-        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
-}
-
-async fn ready(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_not())
-}
-
-async fn ready_with_quorum(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_no_quorum())
-}
-
-fn probe_response(failure: Option<&str>) -> (StatusCode, String) {
-    match failure {
-        None => (StatusCode::OK, "ok\n".into()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-    }
-}
-
-async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatus> {
-    axum::Json(admin.status().await)
-}
-
-async fn metrics_page(
-    State(admin): State<Arc<Admin>>,
-) -> ([(&'static str, &'static str); 1], String) {
-    let text = admin.metrics_text().await;
-    ([("content-type", metrics::CONTENT_TYPE)], text)
 }

@@ -310,7 +310,12 @@ impl Admin {
 
 pub(super) fn row(key: RefKey, found: Ref) -> RefRow {
     let without = found.without.names();
-    let Ref { value, pin, .. } = found;
+    let Ref {
+        value,
+        pin,
+        revision,
+        ..
+    } = found;
     let kind = match key.kind {
         RefKind::Blob => "blob",
         RefKind::Directory => "directory",
@@ -318,6 +323,7 @@ pub(super) fn row(key: RefKey, found: Ref) -> RefRow {
     };
     let qualifiers = key.qualifiers.into_iter();
     RefRow {
+        revision,
         kind: kind.into(),
         instance: key.instance,
         uri: key.uri,

@@ -12,8 +12,7 @@ use weir_cluster::{
     state::{ClusterState, Member, MemberStatus, Settings},
 };
 
-use super::{AdminParts, MemberReports, copies, degraded};
-use crate::clock::seconds_until;
+use super::{AdminParts, MemberReports, clocks, copies, degraded, room::Room, safe_to_stop};
 use crate::status::{
     ClusterStatus, DegradedPromise, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
     Setting, ZoneLoss, promises_text,
@@ -28,9 +27,10 @@ pub(super) fn document(
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
+    let (room, now) = (Room::of(reports), clocks::cluster_time(reports));
     let mut nodes: Vec<_> = members
         .iter()
-        .map(|(id, member)| row(reports, *id, member))
+        .map(|(id, member)| row(reports, &room, now, *id, member))
         .collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let left = reports.pending_transfer();
@@ -39,7 +39,7 @@ pub(super) fn document(
         .current()
         .map(|current| losses(view.state(), current, &voters));
     let (zones, singles) = losses.unwrap_or_default();
-    let leader = reports.roles.leader;
+    let (leader, copies) = (reports.leader(), copies::by_slot(reports));
     let weaker = degraded::promises(reports).into_iter().map(|entry| {
         let promises = promises_text(entry.promises);
         format!("{} ({promises})", entry.what)
@@ -54,7 +54,7 @@ pub(super) fn document(
         replicas: settings.replicas,
         write_quorum: settings.write_quorum,
         cluster_version: view.state().version.0,
-        under_replicated: reports.under_replicated(),
+        under_replicated: copies::under_replicated(reports, &copies),
         weaker: weaker.collect(),
         nodes,
         promises,
@@ -67,8 +67,8 @@ pub(super) fn document(
         last_hour,
         settings: settings_of(settings),
         retention: reports.view.state().retention.usage.clone(),
-        copies: copies::by_slot(reports),
-        safe_to_stop: copies::safe_to_stop(reports),
+        copies,
+        safe_to_stop: safe_to_stop::names(reports),
     }
 }
 
@@ -122,9 +122,10 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
         .collect()
 }
 
-fn row(reports: &MemberReports, id: NodeId, member: &Member) -> NodeStatus {
+/// The row of a member; `now` is the time of the cluster.
+fn row(reports: &MemberReports, room: &Room, now: u64, id: NodeId, member: &Member) -> NodeStatus {
     let roles = &reports.roles;
-    let role = if roles.leader == Some(id) {
+    let role = if reports.leader() == Some(id) {
         "leader"
     } else if roles.voters.contains(&id) {
         "voter"
@@ -145,7 +146,15 @@ fn row(reports: &MemberReports, id: NodeId, member: &Member) -> NodeStatus {
     };
     let placements = reports.view.placements();
     let current = reports.view.current();
+    let unreachable = report.unreachable.keys();
     NodeStatus {
+        unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
+        clock_offset_seconds: clocks::offset_seconds(&report, now),
+        short_of_room: room.is_short(id),
+        oldest_write_ms: report.oldest_write_ms,
+        raft_trouble: report.raft_trouble,
+        state_reloads: report.state_reloads,
+        dropped_log_lines: report.dropped_log_lines,
         name: member.name.clone(),
         id: id.to_string(),
         zone: member.zone.clone(),
@@ -177,7 +186,7 @@ fn row(reports: &MemberReports, id: NodeId, member: &Member) -> NodeStatus {
         up_seconds: report.up_seconds,
         certificate_seconds: report
             .certificate
-            .map(|certificate| seconds_until(certificate.expires_at)),
+            .map(|certificate| certificate.expires_at.saturating_sub(now)),
     }
 }
 
@@ -194,6 +203,7 @@ fn repair(report: RepairReport) -> RepairStatus {
     RepairStatus {
         lacking_blobs: report.lacking_blobs,
         lacking_bytes: report.lacking_bytes,
+        declined_blobs: report.declined_blobs,
         surplus_blobs: report.surplus_blobs,
         surplus_bytes: report.surplus_bytes,
         fetched_blobs: report.fetched_blobs,

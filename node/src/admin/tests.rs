@@ -21,7 +21,7 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveRequest};
 
-use super::{Admin, AdminParts, degraded, degraded::Tracker, member_reports::MemberReports};
+use super::{Admin, AdminParts, degraded, member_reports::MemberReports, tracker::Tracker};
 use crate::{
     clock::unix_now,
     joining::{JoinSecret, token_name},
@@ -35,6 +35,7 @@ mod figures;
 mod refs;
 mod results;
 mod rights;
+mod true_status;
 mod upgrade;
 
 /// Nodes n1, n2, … in zones of their own; n1 is the one that is asked.
@@ -400,7 +401,7 @@ async fn a_label_with_which_the_node_would_not_start_is_refused() {
     assert_eq!(cluster.state(), before);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_quorum_changes_wait_and_looking_goes_on() {
     let cluster = Cluster::of(3, 3, 2);
     cluster.consensus.set_quorum(false);

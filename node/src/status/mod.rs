@@ -20,6 +20,8 @@ pub use plan::{Plan, PlanNode};
 pub use promises::{PROMISES, promise_name, promises_text};
 pub use retention::{RetentionPlan, evicted_text, kept_text, usage_text};
 pub use summary::Health;
+pub(crate) use summary::expired_text;
+pub(crate) use text::names_text;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
 
 /// The whole status document.
@@ -29,7 +31,8 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// Name of the node that answers.
     pub seen_by: String,
-    /// Name of the node that leads; none while there is no quorum.
+    /// Name of the node that leads; none while there is no quorum, or the node that answers
+    /// cannot reach the leader.
     pub leader: Option<String>,
     /// Raft's term at the node that answers: it grows with every election.
     #[serde(default)]
@@ -43,7 +46,8 @@ pub struct ClusterStatus {
     /// Cluster version: it decides which formats the nodes write.
     #[serde(default)]
     pub cluster_version: u32,
-    /// Slots (of 16,384) with an owner that is down or whose volume is out of use.
+    /// Slots (of 16,384) that may lack a copy: an owner is down, its volume does not work, or
+    /// repair has not restored its copies yet. Copies that a full store evicted do not count.
     pub under_replicated: u64,
     /// Degraded promises as text: the cause, then numbers and names.
     pub weaker: Vec<String>,
@@ -115,7 +119,7 @@ pub struct NodeStatus {
     pub blobs: u64,
     pub bytes: u64,
     pub capacity_bytes: u64,
-    /// `ok`, `refusing` uploads, `fenced` (out of use), or `unknown`.
+    /// `ok`, `refusing` uploads, `stalled`, `fenced` (out of use), or `unknown`.
     pub volume: VolumeState,
     /// The reason why the volume is not `ok`, or why the node is down.
     #[serde(default)]
@@ -154,6 +158,28 @@ pub struct NodeStatus {
     /// Time since its process started; 0 if it is down.
     #[serde(default)]
     pub up_seconds: u64,
+    /// Names of the members that it reports it cannot reach. The node that answers lists none:
+    /// it shows them as down.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
+    /// The reason why it neither votes nor takes pushes of refs; empty if it does both.
+    #[serde(default)]
+    pub raft_trouble: String,
+    /// `true` if it evicts blobs that a node with more room keeps.
+    #[serde(default)]
+    pub short_of_room: bool,
+    /// Age of its oldest write or sync that has not returned.
+    #[serde(default)]
+    pub oldest_write_ms: u64,
+    /// Seconds by which its clock is ahead of the median of all nodes; none if it is down.
+    #[serde(default)]
+    pub clock_offset_seconds: Option<i64>,
+    /// Times since its start that it set its state aside and reloaded it from the leader.
+    #[serde(default)]
+    pub state_reloads: u64,
+    /// Log lines that it dropped since its start, because standard error was blocked.
+    #[serde(default)]
+    pub dropped_log_lines: u64,
 }
 
 /// Backlog and progress of repair on a node.
@@ -162,6 +188,9 @@ pub struct RepairStatus {
     /// Blobs that it owns and lacks, as far as known.
     pub lacking_blobs: u64,
     pub lacking_bytes: u64,
+    /// Blobs that it owns and others hold, but that its full store has no room for.
+    #[serde(default)]
+    pub declined_blobs: u64,
     /// Blobs that it holds for others.
     pub surplus_blobs: u64,
     pub surplus_bytes: u64,

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weir_cluster::peer::VolumeState;
-
 use super::{
     ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
     promises::promises_text,
@@ -81,13 +79,11 @@ impl ClusterStatus {
         }
     }
 
-    /// `true` if enough owners for an upload answer and have their volume in use. One that has
+    /// `true` if enough owners for an upload answer and have a working volume. One that has
     /// just refused a blob counts: it may take the next.
     fn takes_uploads(&self) -> bool {
         let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
-        let takes = |node: &&NodeStatus| {
-            node.slots > 0 && node.is_up() && node.volume != VolumeState::Fenced
-        };
+        let takes = |node: &&NodeStatus| node.slots > 0 && node.is_up() && node.volume.is_working();
         let taking = self.nodes.iter().filter(takes).count() as u64;
         taking >= owners.min(self.write_quorum.min(self.replicas).into())
     }
@@ -106,7 +102,14 @@ impl ClusterStatus {
                 format!("{share} have fewer than {wanted}")
             }
             _ if self.bytes_left > 0 => format!("{} to copy", bytes_text(self.bytes_left)),
+            _ if self.nodes.iter().any(|node| node.short_of_room) => {
+                format!("older blobs have fewer than {wanted}")
+            }
             _ if !self.nodes.iter().all(is_settled) => "copies are being compared".into(),
+            // Full stores of one size evict the same blobs, but not at the same moment.
+            _ if self.sum(|node| node.repair.declined_blobs) > 0 => {
+                format!("every blob has {wanted}, except those being evicted")
+            }
             _ => format!("every blob has {wanted}"),
         }
     }
@@ -120,7 +123,7 @@ impl ClusterStatus {
         }
     }
 
-    /// Each promise that is weaker than configured, and losses that would cost something.
+    /// Each promise that is weaker than configured, incidents, and losses that would cost something.
     pub(crate) fn troubles(&self) -> Vec<String> {
         let mut lines: Vec<_> = self
             .promises
@@ -139,7 +142,10 @@ impl ClusterStatus {
             // An older node, whose document has no `promises`.
             lines.clone_from(&self.weaker);
         }
-        lines.extend(self.nodes.iter().filter_map(expiry_text));
+        let expiries = self.nodes.iter().filter_map(expiry_text);
+        let is_new = |text: &String| !self.weaker.iter().any(|line| line.starts_with(text));
+        lines.extend(expiries.filter(is_new));
+        lines.extend(self.nodes.iter().flat_map(incidents));
         // The only node is all there is to lose.
         if self.nodes.len() > 1 {
             let is_costly = |zone: &&ZoneLoss| !costs(&zone.loss).is_empty();
@@ -207,12 +213,38 @@ impl ClusterStatus {
 
 /// A line about a certificate that clients will soon refuse.
 fn expiry_text(node: &NodeStatus) -> Option<String> {
-    let seconds = node.certificate_seconds?;
-    let when = match seconds {
-        0 => "has expired: clients refuse it".into(),
-        _ => format!("expires in {}", duration_text(seconds)),
-    };
-    (seconds < EXPIRY_NOTICE).then(|| format!("the certificate of {} {when}", node.name))
+    match node.certificate_seconds? {
+        0 => Some(expired_text(&node.name)),
+        seconds @ ..EXPIRY_NOTICE => Some(format!(
+            "the certificate of {} expires in {}",
+            node.name,
+            duration_text(seconds)
+        )),
+        _ => None,
+    }
+}
+
+/// A line about a node whose certificate has expired.
+pub(crate) fn expired_text(name: &str) -> String {
+    format!("the certificate of {name} has expired: clients refuse it")
+}
+
+/// Lines about what a node has recovered from since its start. They degrade no promise.
+fn incidents(node: &NodeStatus) -> Vec<String> {
+    let (name, mut lines) = (&node.name, Vec::new());
+    if node.state_reloads > 0 {
+        let times = count_text(node.state_reloads as usize, "time");
+        lines.push(format!(
+            "{name} has reloaded its state from the leader {times} since its start; its log says why"
+        ));
+    }
+    if node.dropped_log_lines > 0 {
+        let dropped = count_text(node.dropped_log_lines as usize, "log line");
+        lines.push(format!(
+            "{name} has dropped {dropped} since its start, because its standard error was not read"
+        ));
+    }
+    lines
 }
 
 /// Zone, state, time and use of a node.

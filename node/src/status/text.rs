@@ -64,6 +64,7 @@ fn repair_text(node: &NodeStatus) -> String {
     } = node.repair;
     match (node.is_up(), lacking_blobs, surplus_blobs) {
         (false, ..) => "-".into(),
+        (_, 0, 0) if node.short_of_room => "short of room".into(),
         (_, 0, 0) if settled => "settled".into(),
         (_, 0, 0) => "comparing".into(),
         (_, 0, _) => format!("gives {}", bytes_text(surplus_bytes)),
@@ -132,6 +133,16 @@ pub(super) fn costs(loss: &FailureImpact) -> Vec<String> {
         costs.push("leaves new blobs in fewer zones until it is back".into());
     }
     costs
+}
+
+/// Names in alphabetical order; of a long list, the first ones and the number of the others.
+pub(crate) fn names_text(mut names: Vec<String>) -> String {
+    const LISTED: usize = 8;
+    names.sort_unstable();
+    match names.split_at_checked(LISTED) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 /// A number of slots as a share of all blobs.

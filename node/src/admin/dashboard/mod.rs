@@ -20,7 +20,7 @@ use axum::{
 use headers::{HeaderMapExt, Host};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::{Admin, check_pull, history::Period, search::Search};
+use super::{Admin, history::Period, pages::check_pull, search::Search};
 use crate::{clock::unix_now, listen::caller::Connection};
 
 const STYLE: &str = include_str!("style.css");

@@ -7,7 +7,8 @@ use weir_cluster::peer::VolumeState;
 
 use super::figure;
 use crate::status::{
-    ClusterStatus, NodeStatus, bytes_text, duration_text, forecast_text, time_text, used_text,
+    ClusterStatus, NodeStatus, bytes_text, duration_text, forecast_text, names_text, time_text,
+    used_text,
 };
 
 pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
@@ -66,6 +67,10 @@ fn zones(status: &ClusterStatus) -> Markup {
 fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
     let (health, state) = match (&*node.state, node.volume) {
         ("down", _) => ("unavailable", "down"),
+        (_, VolumeState::Ok) if !node.raft_trouble.is_empty() => ("degraded", "not voting"),
+        (_, VolumeState::Ok) if node.certificate_seconds == Some(0) => {
+            ("degraded", "certificate expired")
+        }
         ("active", VolumeState::Ok) => ("healthy", "active"),
         (state, VolumeState::Ok) => ("degraded", state),
         (_, volume) => ("degraded", volume.name()),
@@ -80,6 +85,10 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
                 @if repair.lacking_blobs > 0 { p { (bytes_text(repair.lacking_bytes)) " to fetch" } }
                 @if repair.surplus_blobs > 0 {
                     p { (bytes_text(repair.surplus_bytes)) " to hand over" }
+                }
+                @if node.short_of_room { p { "evicts blobs that a larger node keeps" } }
+                @if !node.unreachable.is_empty() {
+                    p { "cannot reach " (names_text(node.unreachable.clone())) }
                 }
                 p.note {
                     (node.role) " · up " (duration_text(node.up_seconds)) " · "

@@ -8,7 +8,7 @@ use weir_cluster::peer::{CertificateReport, Usage};
 
 use super::*;
 use crate::{
-    admin::{copies, metrics},
+    admin::{metrics, safe_to_stop},
     status::SlotCopies,
     telemetry::{
         metrics::{Cache, Lookup},
@@ -175,7 +175,7 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
     let safe = async |cluster: &Cluster| {
         let mut reports = MemberReports::collect(&cluster.admin.parts).await;
         reports.roles.voters = reports.members().keys().copied().collect();
-        copies::safe_to_stop(&reports)
+        safe_to_stop::names(&reports)
     };
     let cluster = Cluster::of(3, 3, 2);
     assert_eq!(safe(&cluster).await, ["n1", "n2", "n3"]);

@@ -25,7 +25,7 @@ const SERVICE: &str = "weir.cluster.v1.Admin";
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
 /// Every method and page, with the right that it needs.
-const NEEDED: [(&str, &str); 32] = [
+const NEEDED: [(&str, &str); 33] = [
     ("Status", "pull"),
     ("ListRefs", "pull"),
     ("Plan", "pull"),

@@ -48,8 +48,8 @@ impl Node {
 /// List the nodes with zone, state, blobs and repair
 ///
 /// REPAIR is `settled` when every blob is on its owners, `lacks N` while the node
-/// fetches blobs that it owns, `gives N` while it holds blobs for others, and
-/// `comparing` before it knows.
+/// fetches blobs that it owns, `gives N` while it holds blobs for others, `short of room`
+/// if it evicts blobs that a larger node keeps, and `comparing` before it knows.
 ///
 /// Examples:
 ///   weir node list

@@ -1,0 +1,126 @@
+//! Metrics of the whole cluster, as this node sees it.
+
+use prometheus_client::metrics::{family::Family, gauge::Gauge};
+use weir_cluster::{
+    NodeId,
+    retention::rules::NO_RULE,
+    state::{
+        MemberStatus,
+        retention::{Usage, UsageRow},
+    },
+};
+
+use super::Page;
+use crate::{
+    admin::{clocks, copies, degraded, member_reports::MemberReports},
+    status::PROMISES,
+};
+
+impl Page {
+    pub(super) fn cluster(&mut self, me: NodeId, reports: &MemberReports) {
+        let leader = reports.leader();
+        self.gauge(
+            "term",
+            "The term of the leader; it grows with every election",
+            reports.roles.term,
+        );
+        self.gauge("epoch", "The current epoch", reports.view.epoch().0);
+        self.gauge(
+            "epochs_alive",
+            "Epochs in use, the current one included",
+            reports.view.placements().len(),
+        );
+        self.gauge(
+            "leader_known",
+            "1 if this node knows a leader and can reach it",
+            u64::from(leader.is_some()),
+        );
+        self.gauge(
+            "leader",
+            "1 if this node leads",
+            u64::from(leader == Some(me)),
+        );
+        let now = clocks::cluster_time(reports);
+        let offset = reports
+            .report(me)
+            .and_then(|own| clocks::offset_seconds(own, now));
+        self.gauge(
+            "clock_offset_seconds",
+            "Time by which the clock of this node is ahead of the median of all nodes",
+            offset.unwrap_or(0),
+        );
+        let copies = copies::by_slot(reports);
+        self.gauge(
+            "under_replicated_slots",
+            "Slots (of 16384) that may lack a copy until a node is back or repair has finished",
+            copies::under_replicated(reports, &copies),
+        );
+        self.gauges(
+            "slots",
+            "Slots (of 16384) by copies on nodes that answer: full, quorum (enough for an upload), \
+             few, one, none",
+            ["copies"],
+            [
+                (["full"], copies.full),
+                (["quorum"], copies.quorum),
+                (["few"], copies.few),
+                (["one"], copies.one),
+                (["none"], copies.none),
+            ],
+        );
+        let state = |(id, status): (NodeId, MemberStatus)| match status {
+            _ if !reports.is_up(id) => "down",
+            MemberStatus::Joining => "joining",
+            MemberStatus::Active => "active",
+            MemberStatus::Draining => "draining",
+        };
+        let members = reports.members().iter();
+        let states: Vec<_> = members
+            .map(|(id, member)| state((*id, member.status)))
+            .collect();
+        let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
+        self.gauges(
+            "members",
+            "Members by state",
+            ["state"],
+            ["active", "down", "draining", "joining"].map(|state| ([state], count(state))),
+        );
+        let degraded = degraded::promises(reports);
+        let reasons = |number: &str| {
+            let is_weaker = |promises: &str| promises.split(", ").any(|known| known == number);
+            let reasons = degraded.iter().filter(|entry| is_weaker(entry.promises));
+            reasons.count() as u64
+        };
+        self.gauges(
+            "promise_weaker",
+            "Reasons for which a promise is weaker than configured",
+            ["promise", "name"],
+            PROMISES.map(|(number, name)| ([number, name], reasons(number))),
+        );
+    }
+
+    /// Refs and bytes that each retention rule keeps; there are 64 rules at most.
+    pub(super) fn retention(&mut self, usage: &Usage) {
+        type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
+        let (refs, bytes) = (ByRule::default(), ByRule::default());
+        let uncounted = [UsageRow {
+            name: NO_RULE.into(),
+            ..UsageRow::default()
+        }];
+        let rows = match &usage.rules[..] {
+            [] => &uncounted,
+            rows => rows,
+        };
+        for row in rows {
+            for (family, value) in [(&refs, row.refs), (&bytes, row.bytes)] {
+                let labels = vec![("rule", row.name.clone())];
+                let value = value.try_into().unwrap_or(i64::MAX);
+                family.get_or_create(&labels).set(value);
+            }
+        }
+        let help = "Refs that a retention rule keeps, as counted last";
+        self.0.register("retention_refs", help, refs);
+        let help = "Bytes that a retention rule keeps, each blob once";
+        self.0.register("retention_bytes", help, bytes);
+    }
+}

@@ -1,0 +1,64 @@
+//! The HTTP routes of the admin listener: probes, status, metrics and the dashboard.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    http::StatusCode,
+    middleware::{self, Next},
+    response::{IntoResponse, Response as AxumResponse},
+    routing::get,
+};
+
+use super::{Admin, dashboard, metrics};
+use crate::{
+    access::Right, http::refusal::Refusal, listen::caller::Connection, status::ClusterStatus,
+};
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route("/status", get(status_page))
+        .route("/metrics", get(metrics_page))
+        .route_layer(middleware::from_fn(check_pull))
+        .merge(dashboard::routes())
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(ready))
+        .route("/readyz/quorum", get(ready_with_quorum))
+}
+
+/// Lets those pass who may look at the cluster. A browser asks others for a token.
+pub(super) async fn check_pull(request: Request, next: Next) -> AxumResponse {
+    let connection = request.extensions().get::<Connection>();
+    match connection.map(|connection| connection.check_operator(Right::Pull)) {
+        Some(Ok(())) => next.run(request).await,
+        Some(Err(denied)) => Refusal::from(denied).into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+async fn ready(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
+    probe_response(admin.parts.readiness.why_not())
+}
+
+async fn ready_with_quorum(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
+    probe_response(admin.parts.readiness.why_no_quorum())
+}
+
+fn probe_response(failure: Option<&str>) -> (StatusCode, String) {
+    match failure {
+        None => (StatusCode::OK, "ok\n".into()),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
+}
+
+async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatus> {
+    axum::Json(admin.status().await)
+}
+
+async fn metrics_page(
+    State(admin): State<Arc<Admin>>,
+) -> ([(&'static str, &'static str); 1], String) {
+    let text = admin.metrics_text().await;
+    ([("content-type", metrics::CONTENT_TYPE)], text)
+}
