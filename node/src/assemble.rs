@@ -51,7 +51,7 @@ use crate::{
     readiness::Readiness,
     removals::RemovalLog,
     store::LocalStore,
-    telemetry::{MeteredStore, metrics::Metrics},
+    telemetry::{self, MeteredStore, metrics::Metrics},
     tls::{NodeTls, Tls},
 };
 
@@ -201,6 +201,7 @@ impl Node {
             report.raft_lacking_bytes = raft_files.disk().lacking();
             report.state_reloads = raft_files.replaced();
             report.raft_trouble = troubled.trouble().unwrap_or_default();
+            report.dropped_log_lines = telemetry::dropped_log_lines();
             report.unkept_pushes = unkept.load(Relaxed);
             report.withdrawn_refs = retention.withdrawn();
             report.newest_version = ClusterVersion::NEWEST;

@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use super::{connection::Connection, recorder::Recorder};
 use crate::{
     entropy,
-    peer::dial::{Channel, Dial},
+    peer::dial::{Channel, Dial, within_deadline},
 };
 
 /// Delay of a message, in milliseconds.
@@ -174,11 +174,11 @@ impl Network {
         let network = self.clone();
         Arc::new(move |address| {
             let (network, life) = (network.clone(), life.clone());
-            async move {
+            within_deadline(async move {
                 let line = network.connect(from, &life, &address).await;
                 let line = line.ok_or_else(|| "connection refused".to_owned())?;
                 Ok(Channel::new(line))
-            }
+            })
             .boxed()
         })
     }
