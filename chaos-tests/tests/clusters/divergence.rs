@@ -97,7 +97,6 @@ fn a_node_restored_from_a_newer_snapshot_reloads_refs_and_access_rules_from_the_
         let aside = fleet.node(2).data().join("left/diverged/raft/log");
         ensure!(aside.is_dir(), "its log was not kept");
         // It votes again, also after a restart.
-        fleet.wait_settled()?;
         wait_log(&fleet, 2, "may vote again")?;
         fleet.kill(0);
         fleet.stop(2)?;
