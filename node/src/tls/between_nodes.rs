@@ -17,20 +17,26 @@ use rcgen::{
 };
 use rustls::{
     RootCertStore, ServerConfig,
+    client::WebPkiServerVerifier,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::WebPkiClientVerifier,
     version::TLS13,
 };
 use tokio::sync::watch;
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use tonic::transport::{ClientTlsConfig, Identity};
 use weir_cluster::{
     ClusterId, NodeId,
     peer::dial::{self, Dial, endpoint},
     state::ClusterState,
 };
 
-use super::{CertificateNames, PeerTlsMode, Revocation, authority, authority::Issued};
+use super::{
+    CertificateNames, PeerTlsMode, Revocation,
+    any_time::{AtFixedTime, FixedTime},
+    authority,
+    authority::Issued,
+};
 
 /// Time that a removed node keeps its connections: if it leads, the others need its
 /// messages until they vote in its place.
@@ -47,6 +53,7 @@ pub(crate) struct NodeTls {
     certificate: CertificateDer<'static>,
     server: Arc<ServerConfig>,
     client: ClientTlsConfig,
+    server_verifier: Arc<AtFixedTime>,
     state: watch::Receiver<Arc<ClusterState>>,
 }
 
@@ -148,12 +155,15 @@ impl NodeTls {
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate()?)?;
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-                // Machines that join have no certificate yet.
-                .allow_unauthenticated()
+        let roots = Arc::new(roots);
+        let server_verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()?;
-        let mut server = ServerConfig::builder_with_provider(provider)
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
+            // Machines that join have no certificate yet.
+            .allow_unauthenticated()
+            .build()?;
+        let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
             .with_single_cert(
@@ -162,7 +172,6 @@ impl NodeTls {
             )?;
         server.alpn_protocols = vec![b"h2".to_vec()];
         let client = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(&ca.0))
             .identity(Identity::from_pem(certificate, key))
             .domain_name(server_name(cluster));
         Ok(Arc::new(Self {
@@ -171,6 +180,7 @@ impl NodeTls {
             certificate: own,
             server: Arc::new(server),
             client,
+            server_verifier: Arc::new(AtFixedTime(server_verifier)),
             state,
         }))
     }
@@ -180,10 +190,11 @@ impl NodeTls {
         if self.mode == PeerTlsMode::Off {
             return dial::plain();
         }
-        let client = self.client.clone();
+        let (client, verifier) = (self.client.clone(), Arc::clone(&self.server_verifier));
         dial::by(move |address| {
             let endpoint = endpoint(&format!("https://{address}"))?;
-            let endpoint = endpoint.tls_config(client.clone());
+            let endpoint =
+                endpoint.tls_config_with_verifier(client.clone(), Arc::clone(&verifier) as _);
             endpoint.map_err(|error| error.to_string())
         })
     }

@@ -9,6 +9,7 @@
 //!   longer accepted: they are closed at once;
 //! - a connection ends within seconds after its client's certificate has expired.
 
+mod any_time;
 pub(crate) mod authority;
 mod between_nodes;
 mod config;

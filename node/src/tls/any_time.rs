@@ -1,0 +1,72 @@
+//! Verification of the certificates of nodes, regardless of this machine's clock.
+//!
+//! They are valid from 1975 to 4096, which a machine with a dead clock battery misses. Issuing
+//! them with other dates would not help against those of nodes that run an earlier release.
+
+use std::{sync::Arc, time::Duration};
+
+use rustls::{
+    DigitallySignedStruct, Error, SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    time_provider::TimeProvider,
+};
+
+/// A time at which every certificate of a node is valid: the start of 2025.
+const VALID_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_735_689_600));
+
+/// The clock of the peer port.
+#[derive(Debug)]
+pub(super) struct FixedTime;
+
+/// Verifies the certificate of a node that is called. A [`FixedTime`] cannot be given to the
+/// client of tonic, only a verifier.
+#[derive(Debug)]
+pub(super) struct AtFixedTime(pub(super) Arc<WebPkiServerVerifier>);
+
+impl TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(VALID_AT)
+    }
+}
+
+impl ServerCertVerifier for AtFixedTime {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.0
+            .verify_server_cert(certificate, intermediates, name, ocsp, VALID_AT)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
