@@ -17,6 +17,7 @@ pub mod grpc;
 pub mod http;
 mod joining;
 pub mod listen;
+mod open_files;
 pub mod readiness;
 pub mod removals;
 pub mod serve;

@@ -9,7 +9,6 @@
 use std::{iter, net::SocketAddr, sync::Arc};
 
 use futures::future::{join_all, try_join_all};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tower::Layer;
 use tracing::{error, info, warn};
@@ -20,6 +19,7 @@ use crate::{
     config::Config,
     data_dir::DataDir,
     listen::{Listener, PortSettings, RunningServer},
+    open_files::{self, OpenFiles},
     telemetry::{
         self,
         requests::{Callers, RequestLayer},
@@ -39,7 +39,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     // It asks for TLS files to be read again. Where there are none, it would end the process.
     let _hangup = signal(SignalKind::hangup())?;
-    raise_open_files();
+    open_files::raise_limit();
     let data = DataDir::open(&config.node.data)?;
     let names = config.certificate_names();
     let issue = |names| data.ca()?.issue_for_clients(names);
@@ -95,17 +95,20 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     barred.map_or(Ok(()), Err)
 }
 
-/// Raises the limit of open files to the most that the system grants. The store keeps
-/// each segment open, and each client is a socket; many systems begin with 1,024.
-pub(crate) fn raise_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        warn!(%error, open_files = ?limit.current, "the limit of open files stays as it is");
+/// `listen.connections`, or less if clients could use up the open files of the process.
+fn connections_per_client_port(config: &Config) -> usize {
+    let (files, wanted) = (OpenFiles::of_process(), config.listen.connections);
+    let ports = 1 + config.listen.client_extra.len();
+    let allowed = (files.client_connections / ports).max(1);
+    if allowed < wanted {
+        warn!(
+            "the limit of {} open files allows {allowed} connections on a client port, not the \
+             {wanted} of listen.connections; raise it to {} (LimitNOFILE, ulimit -Hn)",
+            files.limit,
+            OpenFiles::limit_for(wanted.saturating_mul(ports))
+        );
     }
+    allowed.min(wanted)
 }
 
 impl Listeners {
@@ -118,7 +121,11 @@ impl Listeners {
         let clients = iter::once(&listen.client).chain(&listen.client_extra);
         let client =
             |address: &SocketAddr| PortSettings::client(*address).with_upload_window(window);
-        let clients = clients.map(|address| bind(client(address).with_tls(&config.tls, tls)));
+        let connections = connections_per_client_port(config);
+        let clients = clients.map(|address| {
+            let port = client(address).with_tls(&config.tls, tls);
+            Listener::bind(port.with_connections(connections))
+        });
         Ok(Self {
             clients: try_join_all(clients).await?,
             peer: bind(peer).await?,

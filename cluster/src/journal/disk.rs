@@ -50,7 +50,8 @@ pub trait Disk: Send + Sync + 'static {
     /// [`io::ErrorKind::NotFound`].
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// Makes creations, renames and removals in a folder durable.
+    /// Makes creations, renames and removals in a folder durable. Any but the root has to be
+    /// opened for it, which may fail at the limit of open files.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Size of the underlying volume.
@@ -306,18 +307,21 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        if dir == Path::new("") {
+            return Ok(rustix::fs::fsync(self.folder()?)?);
+        }
         let folder = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
         Ok(rustix::fs::fsync(folder)?)
     }
 
     fn total_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::fstatvfs(self.folder()?)?;
-        Ok(stat.f_blocks * stat.f_frsize)
+        Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::fstatvfs(self.folder()?)?;
-        Ok(stat.f_bavail * stat.f_frsize)
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
     fn free_files(&self) -> io::Result<u64> {

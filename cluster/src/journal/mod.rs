@@ -38,6 +38,7 @@
 //!   old segments can be removed whole.
 
 pub mod disk;
+pub(crate) mod dry_run;
 mod record;
 mod recover;
 pub mod reserve;
@@ -253,16 +254,25 @@ impl Journal {
     /// Queues records without waiting and without an answer; does nothing if
     /// there is no room or the journal is fenced.
     pub fn append_now(&self, records: Vec<Record>) {
-        let room = self.inner.shared.room.clone();
-        if let Ok(room) = room.try_acquire_many_owned(cost(&records)) {
-            let done = Box::new(drop);
-            // Callers that need an answer use `append`.
-            let _ = self.send(Command::Append {
-                records,
-                done,
+        let bytes = (cost(&records) as usize).saturating_sub(QUEUED_RECORD_BYTES);
+        self.try_append(bytes, || records);
+    }
+
+    /// Queues the records that `make` returns, which take about `bytes`, without waiting and
+    /// without an answer. If there is no room, `make` is not called and this returns `false`.
+    pub fn try_append(&self, bytes: usize, make: impl FnOnce() -> Vec<Record>) -> bool {
+        let cost = (bytes + QUEUED_RECORD_BYTES).min(QUEUE_BYTES) as u32;
+        let room = self.inner.shared.room.clone().try_acquire_many_owned(cost);
+        room.is_ok_and(|room| {
+            let command = Command::Append {
+                records: make(),
+                done: Box::new(drop),
                 _room: room,
-            });
-        }
+            };
+            // A failure shows in `fenced`.
+            let _ = self.send(command);
+            true
+        })
     }
 
     /// The error since which nothing is written, if there was one.

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::{
     Done, JournalError, MAX_SEGMENT_BYTES, Position, Record, Shared,
-    disk::{DiskFile, ZEROS, is_full},
+    disk::{DiskFile, ZEROS, is_shortage},
     record::{self, ALIGNMENT},
     segment,
     tail::{Marks, Tail, begin_segment},
@@ -197,7 +197,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins a segment. Where the disk has no room for another file, the current one
+    /// Begins a segment. Where another file cannot be created or opened, the current one
     /// goes on, up to the largest allowed size.
     fn begin_segment(&mut self) -> io::Result<()> {
         let sequence = self.tail.sequence + 1;
@@ -208,8 +208,10 @@ impl Writer {
         {
             // Only if no file was created: one with half a header would be in the
             // way of the next attempt, and of recovery.
-            Err(error) if is_full(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES => {
-                tracing::warn!(%error, sequence, "no room for another segment; the last one goes on");
+            Err(error)
+                if is_shortage(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES =>
+            {
+                tracing::warn!(%error, sequence, "cannot create another segment; the last one goes on");
                 self.roll_at = self.tail.end + OVERLONG_BYTES;
                 return Ok(());
             }

@@ -15,6 +15,7 @@
 //!   codec/           values of Raft as bytes, on disk and between nodes
 //! ```
 
+mod check;
 mod codec;
 mod config;
 mod consensus;
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+pub use check::check_files;
 pub use config::RaftConfig;
 pub use consensus::RaftConsensus;
 pub use deferred::DeferredConsensus;

@@ -1,11 +1,11 @@
-//! `weir fsck`: checks the blob store of a stopped node.
+//! `weir fsck`: checks the blob store and the Raft files of a stopped node.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
 
 use anyhow::Context;
 use clap::Args;
 use serde::Serialize;
-use weir_cluster::{Digest, journal::disk::RealDisk};
+use weir_cluster::{Digest, journal::disk::RealDisk, raft};
 
 use super::{say, terminal::note};
 use crate::{
@@ -16,11 +16,13 @@ use crate::{
 /// Exit status for damage. 1 and 2 mean that the check itself failed.
 const DAMAGED: u8 = 3;
 
-/// Check the blobs of a stopped node
+/// Check the blobs and the Raft files of a stopped node
 ///
-/// Reads and verifies every blob in the data directory, and reports damage. With
-/// --repair damaged copies are quarantined, and the index is rebuilt from the
-/// segments; the node fetches these blobs again from the others.
+/// Reads and verifies every blob in the data directory, the Raft journal and its
+/// snapshot, and reports damage. After a clean stop, missing segments and files are
+/// damage too. With --repair damaged copies are quarantined, and the index is rebuilt
+/// from the segments; the node fetches these blobs again from the others. Raft files
+/// are never changed or repaired.
 ///
 /// With --list it prints every blob that the node holds, one a line: hash and size;
 /// kind, digest function and namespace (0 is shared by all instances); and the segment or
@@ -55,13 +57,21 @@ impl Fsck {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let data = DataDir::open(&self.dir)?;
         let disk = RealDisk::new(data.subfolder("blobs")?);
-        let (report, holdings) = if self.repair {
+        let (mut report, holdings) = if self.repair {
             fsck::repair(&disk).map(|report| (report, Holdings::default()))
         } else {
             fsck::list(&disk)
         }
         .with_context(|| format!("cannot read {}", self.dir.display()))?;
-        let ends_well = self.repair || report.is_clean();
+        // Only a node that has run has applied state.
+        let has_run = fs::read_dir(self.dir.join("state")).is_ok_and(|mut it| it.next().is_some());
+        let raft_damages =
+            raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
+                .with_context(|| format!("cannot read the Raft files in {}", self.dir.display()))?;
+        let ends_well = (self.repair || report.is_clean()) && raft_damages.is_empty();
+        for damage in raft_damages {
+            report.damage_first(damage);
+        }
         if self.json {
             say(serde_json::to_string_pretty(&Document {
                 report,

@@ -14,7 +14,6 @@ use crate::{
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
     joining::JoinSecret,
-    serve::raise_open_files,
     store::leaving::end_marks,
     tls::ClusterCa,
 };
@@ -127,8 +126,6 @@ pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeI
     let node = DataDir::leave_cluster(&config.node.data)?;
     let blobs = config.node.data.join(BLOBS);
     if blobs.exists() {
-        // Every segment is opened.
-        raise_open_files();
         // A full disk must not keep a cluster from coming back.
         if let Err(error) = end_marks(config.store.clone(), &blobs) {
             say(format_args!(

@@ -45,11 +45,17 @@ pub(super) fn accept(
     let greeting = Arc::new(greeting);
     let sockets = stream::unfold(socket, async |socket| Some((next(&socket).await, socket)));
     let greeted = sockets.map(move |stream| {
+        let mut greeted = Box::pin(Arc::clone(&greeting).greet(stream));
+        // The first poll closes a connection that is one too many. Left to a task, a burst of
+        // them could take all open files before any was refused.
+        if let Some(outcome) = (&mut greeted).now_or_never() {
+            return ready(outcome).left_future();
+        }
         // A handshake takes a millisecond of CPU: not on the thread that accepts.
-        let greeted = tokio::spawn(Arc::clone(&greeting).greet(stream));
-        async { greeted.await.ok().flatten() }
+        let greeted = tokio::spawn(greeted);
+        greeted.map(|outcome| outcome.ok().flatten()).right_future()
     });
-    // The number of open files is the limit.
+    // The port's limit of connections bounds them.
     let greeted = greeted.buffer_unordered(usize::MAX);
     greeted.filter_map(|accepted| ready(accepted.map(Ok)))
 }

@@ -226,6 +226,7 @@ impl LocalStore {
             digest,
             len,
             reserved,
+            _permit: core.large_file_permit()?,
             reservation: core.admit(reserved, source).await?,
             source,
         };

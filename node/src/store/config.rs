@@ -24,8 +24,8 @@ pub struct StoreConfig {
 
     /// Bytes of one segment, the file that small blobs (up to 1 MiB) share.
     /// Default: 64 MiB; at least 4 KiB. Smaller ones free space in smaller
-    /// steps but need more open files: one per segment, all the time, and no
-    /// more than 400,000.
+    /// steps. A store has at most 16 million of them. On a volume too small for
+    /// eight, they are made smaller.
     #[serde(deserialize_with = "size::read")]
     pub segment_bytes: u64,
 }
@@ -44,8 +44,11 @@ const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 /// Largest segment: offsets are 32-bit numbers of 8-byte units.
 const SEGMENT_BYTES_MAX: u64 = 16 << 30;
 
-/// Most segments: each keeps a file open, and systems allow a process some 500,000.
-const SEGMENTS_MAX: u64 = 400_000;
+/// Most segments: each takes an inode and some memory. 1 PiB of the default size.
+const SEGMENTS_MAX: u64 = 1 << 24;
+
+/// Fewest segments. Some are kept free; below eight the rest is too little to choose from.
+const SEGMENTS_MIN: u64 = 8;
 
 /// Segments of space that are kept free: for the active one and for blobs that
 /// survive an eviction.
@@ -72,32 +75,54 @@ impl StoreConfig {
         }
         match self.capacity {
             Capacity::Bytes(bytes) => self.check_capacity(bytes),
-            // Known when the store is opened.
+            // Fitted to the volume when the store is opened.
             Capacity::Percent(_) => Ok(()),
         }
     }
 
-    /// Checks the capacity in bytes, as it is on the store's volume.
-    pub(super) fn check_capacity(&self, bytes: u64) -> Result<(), OpenError> {
-        let text = match self.capacity {
-            Capacity::Percent(_) => format!("{}, {bytes} bytes", self.capacity),
-            Capacity::Bytes(_) => bytes.to_string(),
+    /// Checks a capacity that is given in bytes.
+    fn check_capacity(&self, bytes: u64) -> Result<(), OpenError> {
+        let expected = if bytes / SEGMENTS_MIN < self.segment_bytes {
+            format!("at least {SEGMENTS_MIN}")
+        } else if bytes > self.capacity_max() {
+            format!("at most {SEGMENTS_MAX}")
+        } else {
+            return Ok(());
         };
-        // Some are kept free; below eight the rest is too little to choose from.
-        if bytes / 8 < self.segment_bytes {
-            return Err(OpenError::Config(format!(
-                "store.capacity is {text}, expected at least 8 times store.segment_bytes ({})",
-                self.segment_bytes
-            )));
+        Err(OpenError::Config(format!(
+            "store.capacity is {bytes}, expected {expected} times store.segment_bytes ({})",
+            self.segment_bytes
+        )))
+    }
+
+    /// The settings for a volume of this size. A share of a volume is never rejected: the volume
+    /// may have changed long before the restart that would fail.
+    pub(super) fn fitted_to(self, volume_bytes: u64) -> Self {
+        let segment_bytes = self.segment_bytes_on(volume_bytes);
+        if segment_bytes < self.segment_bytes {
+            tracing::warn!(
+                segment_bytes,
+                "the volume is too small for store.segment_bytes; using smaller segments"
+            );
         }
-        if bytes > self.capacity_max() {
-            return Err(OpenError::Config(format!(
-                "store.segment_bytes is {}, expected at least a {SEGMENTS_MAX}th part of \
-                 store.capacity ({text}): each segment is an open file",
-                self.segment_bytes
-            )));
+        if self.capacity.on(volume_bytes) > self.capacity_max() {
+            tracing::warn!(
+                capacity = self.capacity_max(),
+                "the store uses only a part of its share of the volume; raise store.segment_bytes"
+            );
         }
-        Ok(())
+        Self {
+            segment_bytes,
+            ..self
+        }
+    }
+
+    fn segment_bytes_on(&self, volume_bytes: u64) -> u64 {
+        let fitting = self.capacity.on(volume_bytes) / SEGMENTS_MIN;
+        match fitting < self.segment_bytes {
+            true => 1 << fitting.max(SEGMENT_BYTES_MIN).ilog2(),
+            false => self.segment_bytes,
+        }
     }
 
     /// The largest capacity in bytes, whatever the volume has.
@@ -115,7 +140,7 @@ impl StoreConfig {
     #[must_use]
     pub fn largest_blob_bytes(&self, volume_bytes: u64) -> u64 {
         let capacity = self.capacity.on(volume_bytes).min(volume_bytes);
-        capacity.saturating_sub(self.reserve_bytes())
+        capacity.saturating_sub(SEGMENTS_FREE * self.segment_bytes_on(volume_bytes))
     }
 }
 
@@ -132,7 +157,7 @@ mod tests {
             ("capacity = 0", "store.capacity is 0"),
             (
                 "capacity = \"1TiB\"\nsegment_bytes = 4096",
-                "each segment is an open file",
+                "expected at most 16777216 times",
             ),
         ] {
             let config: StoreConfig = toml::from_str(text).unwrap();

@@ -1,10 +1,10 @@
 //! Shared state of one store: its threads, uploads and reads work on it.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use futures::TryFutureExt;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use weir_cluster::{Error, results::ResultEvents};
 
 use super::{
@@ -25,6 +25,7 @@ use super::{
     },
     volume::Volume,
 };
+use crate::open_files::OpenFiles;
 
 /// Reads that wait for the disk at once. With [`WRITES_AT_ONCE`] this leaves 64 of Tokio's 512
 /// blocking threads to the rest of the node, however long the disk hangs.
@@ -56,10 +57,12 @@ pub(super) struct Core {
     /// Limits concurrent writes of large uploads.
     pub(super) writes: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    /// Limits the open files of large blobs.
+    large_files: Arc<Semaphore>,
 }
 
 impl Core {
-    pub(super) fn new(config: StoreConfig, volume: Volume) -> Self {
+    pub(super) fn new(config: StoreConfig, volume: Volume, open_files: OpenFiles) -> Self {
         Self {
             config,
             volume: Arc::new(volume),
@@ -67,7 +70,7 @@ impl Core {
             statistics: Statistics::from(0),
             index: Index::new(),
             leases: Leases::new(),
-            segments: Segments::new(),
+            segments: Segments::new(open_files.segments),
             candidates: CandidateList::default(),
             names: FileNames::new(),
             queue: Queue::new(),
@@ -81,7 +84,17 @@ impl Core {
             checkpointing: Mutex::new(()),
             writes: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
             reads: Arc::new(Semaphore::new(READS_AT_ONCE)),
+            large_files: Arc::new(Semaphore::new(open_files.large_blobs)),
         }
+    }
+
+    /// Permits one more open file of a large blob. It does not wait: an upload needs several
+    /// nodes, so uploads could wait for each other.
+    pub(super) fn large_file_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        self.large_files.clone().try_acquire_owned().map_err(|_| {
+            let why = io::Error::other("raise this node's limit of open files");
+            Error::io("too many large blobs are being transferred at once", why)
+        })
     }
 
     /// Runs a read of the disk on a blocking thread. A stalled volume is still read, as a frozen

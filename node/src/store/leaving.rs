@@ -19,6 +19,7 @@ use super::{
     recovery,
     volume::Volume,
 };
+use crate::open_files::OpenFiles;
 
 /// Lease of what was kept, in which rules and pins can be restored: a week.
 const GRACE_SECONDS: u32 = 7 * 24 * 60 * 60;
@@ -27,7 +28,7 @@ const GRACE_SECONDS: u32 = 7 * 24 * 60 * 60;
 pub(crate) fn end_marks(config: StoreConfig, folder: &Path) -> anyhow::Result<()> {
     config.check()?;
     let volume = Volume::new(Arc::new(RealDisk::new(folder)), &config);
-    let mut core = Core::new(config, volume);
+    let mut core = Core::new(config, volume, OpenFiles::of_process());
     recovery::create_folders(&core)?;
     recovery::recover(&mut core)?;
     let mut newest: u32 = 0;
@@ -50,7 +51,8 @@ pub(crate) fn end_marks(config: StoreConfig, folder: &Path) -> anyhow::Result<()
         segment: core.segments.next(),
         offset: 0,
     };
-    Ok(checkpoint::write(&core, position)?)
+    checkpoint::write(&core, position)?;
+    Ok(())
 }
 
 fn each_retention(index: &Index, mut visit: impl FnMut(&AtomicRetention)) {

@@ -35,6 +35,7 @@
 mod blob_store;
 mod capacity;
 mod checksums;
+mod clean_stop;
 mod config;
 mod core;
 mod eviction;
@@ -80,6 +81,7 @@ use self::{
     segments::appender,
     volume::Volume,
 };
+use crate::open_files::OpenFiles;
 
 /// Error of opening a store.
 #[derive(Debug, thiserror::Error)]
@@ -117,12 +119,20 @@ impl LocalStore {
     /// Opens the store in the root folder of `disk`, or begins an empty one.
     /// Blocks: it reads what was written since the last checkpoint.
     pub fn open(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Arc<Self>, OpenError> {
+        Self::open_within(config, disk, OpenFiles::of_process())
+    }
+
+    fn open_within(
+        config: StoreConfig,
+        disk: Arc<dyn Disk>,
+        open_files: OpenFiles,
+    ) -> Result<Arc<Self>, OpenError> {
         config.check()?;
         let total = disk.total_bytes();
         let total = total.map_err(OpenError::io("cannot read the size of the volume"))?;
-        config.check_capacity(config.capacity.on(total))?;
+        let config = config.fitted_to(total);
         let volume = Volume::new(disk, &config);
-        let mut core = Core::new(config, volume);
+        let mut core = Core::new(config, volume, open_files);
         recovery::create_folders(&core)?;
         recovery::recover(&mut core)?;
         core.refresh_limit();
@@ -199,8 +209,17 @@ impl LocalStore {
             segment: self.core.segments.next(),
             offset: 0,
         };
-        if let Err(error) = checkpoint::write(&self.core, position) {
-            tracing::warn!(%error, "closed without a checkpoint; the next start reads more");
+        // No file that the checkpoint lists may be removed after it.
+        self.core.names.wait_for_changes();
+        match checkpoint::write(&self.core, position) {
+            Ok(number) => {
+                if let Err(error) = clean_stop::write(&*self.core.volume.disk, number) {
+                    tracing::warn!(%error, "cannot mark the store as stopped cleanly");
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "closed without a checkpoint; the next start reads more");
+            }
         }
         self.core.leases.close();
     }
@@ -220,6 +239,13 @@ impl LocalStore {
         self.core.volume.stall.stop();
         threads.for_each(join);
         running
+    }
+
+    /// Tells that the cluster runs retention passes. Then blobs may have had marks even if no
+    /// pass has reached this node yet, as they come with pushes and copies. Call it before
+    /// [`Self::set_retention_pass`].
+    pub fn expect_retention_passes(&self) {
+        self.core.index.expect_passes();
     }
 
     /// Tells the last retention pass that has reached this node whole: what only earlier

@@ -11,7 +11,10 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use weir_cluster::{Digest, Error, journal::disk::DiskFile};
+use weir_cluster::{
+    Digest, Error,
+    journal::disk::{DiskFile, is_process_limit},
+};
 
 use super::{
     core::Core,
@@ -139,7 +142,9 @@ impl Core {
             Some(read) => Ok(now.id()? != read.id()?),
             None => Ok(trailer::read(&*now, digest)?.is_some()),
         });
-        if !is_another.unwrap_or(false) && self.index.remove_large_if(digest, |_| true) {
+        // Without a descriptor that cannot be told; the next read finds the damage again.
+        let stays = is_another.unwrap_or_else(|error| is_process_limit(&error));
+        if !stays && self.index.remove_large_if(digest, |_| true) {
             if let Some(len) = files::file_len(digest.size) {
                 self.volume.free(len);
             }
@@ -155,6 +160,13 @@ impl Core {
     fn check_defect(&self, defect: &Defect) -> Result<(), Error> {
         match defect {
             Defect::Bytes(_) => Ok(()),
+            Defect::Unread(error) if is_process_limit(error) => {
+                let error = io::Error::new(error.kind(), error.to_string());
+                Err(Error::io("cannot read a blob", error))
+            }
+            Defect::Unread(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.volume.check_root()
+            }
             Defect::Unread(_) => self.volume.check_alive(&self.names.temporary()),
         }
     }

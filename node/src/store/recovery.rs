@@ -12,10 +12,13 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::{Digest, journal::disk::DiskFile};
+use weir_cluster::{
+    Digest,
+    journal::disk::{DiskFile, is_process_limit},
+};
 
 use super::{
-    OpenError, UnknownFormat,
+    OpenError, UnknownFormat, clean_stop,
     core::Core,
     eviction::{candidates::CandidateList, statistics::Statistics},
     files::{
@@ -50,12 +53,6 @@ struct Recovered {
     doubtful: Vec<(Digest, u32, Retention)>,
 }
 
-/// Segment file before its records are known.
-struct OpenSegment {
-    file: Arc<dyn DiskFile>,
-    len: u64,
-}
-
 /// Creates missing folders of the store.
 pub(super) fn create_folders(core: &Core) -> Result<(), OpenError> {
     let disk = &*core.volume.disk;
@@ -76,12 +73,14 @@ pub(super) fn create_folders(core: &Core) -> Result<(), OpenError> {
 pub(super) fn recover(core: &mut Core) -> Result<(), OpenError> {
     let mut recovered = Recovered::default();
     sweep_uploads(core)?;
-    let found = open_segments(core)?;
+    let found = find_segments(core)?;
     let head = load_checkpoint(core, &found, &mut recovered)?;
     let newest = found.keys().next_back().copied();
-    for (number, segment) in found {
+    clean_stop::remove(&*core.volume.disk)
+        .map_err(OpenError::io("cannot mark the store as open"))?;
+    for (number, len) in found {
         let newest = newest == Some(number);
-        recover_segment(core, number, segment, newest, head.as_ref(), &mut recovered)?;
+        recover_segment(core, number, len, newest, head.as_ref(), &mut recovered)?;
     }
     recover_files(core, &mut recovered)?;
     let number = head.as_ref().map(|head| head.number);
@@ -135,7 +134,8 @@ fn sweep_uploads(core: &Core) -> Result<(), OpenError> {
     Ok(())
 }
 
-fn open_segments(core: &Core) -> Result<BTreeMap<u32, OpenSegment>, OpenError> {
+/// The lengths of the segments, by number.
+fn find_segments(core: &Core) -> Result<BTreeMap<u32, u64>, OpenError> {
     let disk = &*core.volume.disk;
     let listed = disk
         .list(Path::new(segments::DIR))
@@ -151,8 +151,7 @@ fn open_segments(core: &Core) -> Result<BTreeMap<u32, OpenSegment>, OpenError> {
             .map_err(OpenError::io("cannot open a segment"))?;
         check_version(&*file)?;
         core.segments.skip_to(number.saturating_add(1));
-        let len = entry.len;
-        found.insert(number, OpenSegment { file, len });
+        found.insert(number, entry.len);
     }
     Ok(found)
 }
@@ -160,7 +159,7 @@ fn open_segments(core: &Core) -> Result<BTreeMap<u32, OpenSegment>, OpenError> {
 /// Fills the index from the checkpoint; `None` if all segments must be scanned.
 fn load_checkpoint(
     core: &Core,
-    found: &BTreeMap<u32, OpenSegment>,
+    found: &BTreeMap<u32, u64>,
     recovered: &mut Recovered,
 ) -> Result<Option<Head>, OpenError> {
     let Some(mut reader) = checkpoint::Reader::open(&*core.volume.disk)
@@ -168,10 +167,7 @@ fn load_checkpoint(
     else {
         return Ok(None);
     };
-    let lens: HashMap<u32, u64> = found
-        .iter()
-        .map(|(number, segment)| (*number, segment.len))
-        .collect();
+    let lens: HashMap<u32, u64> = found.clone().into_iter().collect();
     for _ in 0..reader.head.sections {
         let Some(section) = reader.section()? else {
             tracing::error!("the checkpoint is damaged; reading all segments instead");
@@ -217,19 +213,21 @@ fn check_version(file: &dyn DiskFile) -> Result<(), OpenError> {
 fn recover_segment(
     core: &Core,
     number: u32,
-    segment: OpenSegment,
+    len: u64,
     newest: bool,
     head: Option<&Head>,
     recovered: &mut Recovered,
 ) -> Result<(), OpenError> {
     let start = match head.map(|head| head.position) {
-        Some(position) if number < position.segment => segment.len,
+        Some(position) if number < position.segment => len,
         Some(position) if number == position.segment => u64::from(position.offset) * ALIGN,
         _ => 0,
     };
     let start = start.max(SEGMENT_HEADER);
-    let end = match start < segment.len {
-        true => scan_segment(core, number, &*segment.file, start, newest, recovered)?,
+    let file = core.volume.disk.open(&segments::path(number));
+    let file = file.map_err(OpenError::io("cannot open a segment"))?;
+    let end = match start < len {
+        true => scan_segment(core, number, &*file, start, newest, recovered)?,
         false => start,
     };
     if end == SEGMENT_HEADER {
@@ -240,8 +238,8 @@ fn recover_segment(
             .map_err(OpenError::io("cannot remove an empty segment"));
     }
     core.volume.add(end);
-    let segment = Segment::new(number, segment.file, end, end);
-    core.segments.insert(Arc::new(segment));
+    let segment = Segment::new(number, end, end);
+    core.segments.insert(Arc::new(segment), file);
     Ok(())
 }
 
@@ -373,6 +371,9 @@ fn recover_file(
         Ok(None) => {
             recovered.bad += 1;
             core.quarantine_file(&digest, "trailer is damaged");
+        }
+        Err(error) if is_process_limit(&error) => {
+            return Err(OpenError::io("cannot open a file")(error));
         }
         Err(error) => {
             if let Some(unknown) = UnknownFormat::of(&error) {

@@ -51,6 +51,9 @@ pub(super) struct Volume {
     /// Most bytes that may be used: as configured, or what the volume has if that
     /// is less. 0 before the first [`Self::refresh_limit`].
     limit: AtomicU64,
+    /// Size and free space of the disk, if they and not the capacity set the limit. A blocking
+    /// mutex: held to read or replace it.
+    short_disk: Mutex<Option<DiskSpace>>,
     /// Bytes written to segments and files, or reserved for writes under way.
     used: AtomicU64,
     /// The last write that was refused for lack of space. A blocking mutex: held to read
@@ -58,6 +61,13 @@ pub(super) struct Volume {
     refused: Mutex<Option<Refusal>>,
     fenced: OnceLock<String>,
     closed: AtomicBool,
+}
+
+/// Bytes of a disk that has less room for the store than its capacity.
+#[derive(Clone, Copy)]
+pub(super) struct DiskSpace {
+    pub(super) total: u64,
+    pub(super) free: u64,
 }
 
 struct Refusal {
@@ -88,6 +98,7 @@ impl Volume {
             capacity_max: config.capacity_max(),
             reserve,
             limit: AtomicU64::new(0),
+            short_disk: Mutex::new(None),
             used: AtomicU64::new(0),
             refused: Mutex::new(None),
             fenced: OnceLock::new(),
@@ -225,12 +236,21 @@ impl Volume {
             file.write_at(b"alive?", 0)?;
             file.sync()
         });
-        // A lack of space says nothing of what is stored.
-        if let Err(error) = written
-            && let fenced @ Error::Fenced(_) =
-                self.failed("the volume neither reads nor writes", &error)
-        {
-            return Err(fenced);
+        match written {
+            Err(error) if is_process_limit(&error) => {
+                return Err(Error::io(
+                    "cannot check the volume after a failed read",
+                    error,
+                ));
+            }
+            // A lack of space says nothing of what is stored.
+            Err(error) => {
+                let doing = "the volume neither reads nor writes";
+                if let fenced @ Error::Fenced(_) = self.failed(doing, &error) {
+                    return Err(fenced);
+                }
+            }
+            Ok(()) => {}
         }
         // Best effort: what stays in this folder is swept at the next start.
         let _ = self.disk.remove(path);
@@ -276,6 +296,11 @@ impl Volume {
         self.capacity.load(Relaxed)
     }
 
+    /// The space of the disk, if a larger capacity would not raise the limit.
+    pub(super) fn short_disk(&self) -> Option<DiskSpace> {
+        *self.short_disk.lock()
+    }
+
     /// High-water mark: eviction begins above it, before a write has to wait.
     pub(super) fn high_water(&self) -> u64 {
         let limit = self.limit();
@@ -292,6 +317,7 @@ impl Volume {
                 self.capacity.store(capacity, Relaxed);
                 let there = self.used().saturating_add(free);
                 let most = there.min(capacity.saturating_sub(checkpoint));
+                *self.short_disk.lock() = (most == there).then_some(DiskSpace { total, free });
                 let kept_free = self.reserve.saturating_add(checkpoint);
                 self.limit.store(most.saturating_sub(kept_free), Relaxed);
             }

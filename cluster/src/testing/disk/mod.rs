@@ -67,7 +67,7 @@ struct State {
     frozen: bool,
     /// `true` while every write fails as on a full disk.
     full: bool,
-    /// Number of folders that can still be opened, to be synced.
+    /// Number of times that a file or folder can still be opened.
     handles: u64,
     bytes_read: u64,
     /// `true` if the last read that asked for it was answered from memory.
@@ -175,7 +175,7 @@ impl SimDisk {
         self.state.lock().files_max = files;
     }
 
-    /// Lets so many folders be opened, to be synced, from now on; more fail as in
+    /// Lets files and folders be opened so many times from now on; more fail as in
     /// a process that may open no more files.
     pub fn set_handles(&self, handles: u64) {
         self.state.lock().handles = handles;
@@ -234,6 +234,11 @@ impl State {
             true => Err(Errno::ROFS.into()),
             false => Ok(()),
         }
+    }
+
+    fn take_handle(&mut self) -> io::Result<()> {
+        self.handles = self.handles.checked_sub(1).ok_or(Errno::MFILE)?;
+        Ok(())
     }
 
     fn need_dir(&self, dir: &Path) -> io::Result<()> {
@@ -316,7 +321,9 @@ fn count_down(left: &mut Option<u64>) -> io::Result<()> {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.state.lock().now.lookup(path)?;
+        let mut state = self.state.lock();
+        state.take_handle()?;
+        let file = state.now.lookup(path)?;
         let disk = self.clone();
         Ok(Arc::new(SimFile { disk, file }))
     }
@@ -324,6 +331,7 @@ impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.changing();
         state.need_writable()?;
+        state.take_handle()?;
         state.need_dir(parent(path))?;
         if state.now.names.contains_key(path) || state.now.has_dir(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -375,7 +383,8 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.take_handle()?;
         state.need_dir(dir)?;
         let within = state
             .now
@@ -394,10 +403,9 @@ impl Disk for SimDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.changing();
         state.need_dir(dir)?;
-        if state.handles == 0 {
-            return Err(rustix::io::Errno::MFILE.into());
+        if dir != Path::new("") {
+            state.take_handle()?;
         }
-        state.handles -= 1;
         let fault = count_down(&mut state.sync_fails_in);
         let (dir, failed) = (dir.to_owned(), fault.is_err());
         state.perform(Operation::SyncDir { dir, failed });

@@ -1,6 +1,9 @@
 //! Eviction candidates: the segments and files of the store, in order of last use.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use weir_cluster::Digest;
@@ -27,6 +30,9 @@ pub(crate) struct CandidateList {
     order: Mutex<EvictionOrder>,
     /// `true` if a retention pass has ended since the order was locked last.
     is_released: AtomicBool,
+    /// Store time at which the first leased candidate may go, as of the last eviction; 0 if
+    /// there is none.
+    next_lease_end: AtomicU32,
 }
 
 impl CandidateList {
@@ -63,6 +69,16 @@ impl CandidateList {
     /// Has what was kept examined again, as a retention pass has ended.
     pub(crate) fn release(&self) {
         self.is_released.store(true, Relaxed);
+    }
+
+    /// Remembers when leases next free some space, for those who cannot wait for the order.
+    pub(super) fn note_next_lease_end(&self, order: &EvictionOrder) {
+        let end = order.next_lease_end().unwrap_or(0);
+        self.next_lease_end.store(end, Relaxed);
+    }
+
+    pub(super) fn next_lease_end(&self) -> u32 {
+        self.next_lease_end.load(Relaxed)
     }
 
     /// Locks the order, with the newest candidates in it.
@@ -107,7 +123,7 @@ impl<'a> CandidateReader<'a> {
     fn segment(&mut self, number: u32) -> Option<Candidate> {
         let segment = self.core.segments.get(number)?;
         let mut candidate = Candidate::new(segment.end());
-        for blob in blobs_in(&self.core.index, &segment) {
+        for blob in blobs_in(self.core, &segment) {
             candidate.count(record_len(blob.size()), &blob.retention, self.moment);
             self.loaded.push(blob.digest());
         }
@@ -139,9 +155,10 @@ impl CandidateSource for CandidateReader<'_> {
 }
 
 /// Blobs in a sealed segment, in order of offset.
-pub(crate) fn blobs_in(index: &Index, segment: &Segment) -> Vec<SmallEntry> {
-    let number = segment.number;
-    let table = contents::read(&*segment.file, segment.end());
+pub(crate) fn blobs_in(core: &Core, segment: &Arc<Segment>) -> Vec<SmallEntry> {
+    let (index, number) = (&core.index, segment.number);
+    let file = core.segments.file(&*core.volume.disk, segment);
+    let table = file.and_then(|file| contents::read(&*file, segment.end()));
     let listed = table.ok().flatten().map(|table| table.entries);
     let found = listed
         .iter()

@@ -79,6 +79,7 @@ pub(super) fn evict(core: &Arc<Core>, need: u64, demand: Demand) -> Result<Evict
         now,
         &mut CandidateReader::new(core, core.index.moment(now)),
     );
+    core.candidates.note_next_lease_end(&order);
     if freed < need {
         return Ok(Evicted {
             freed: given,
@@ -164,7 +165,7 @@ fn goes_counted<'a>(
 fn has_survivors(core: &Core, number: u32, now: u32) -> bool {
     let moment = core.index.moment(now);
     core.segments.get(number).is_some_and(|segment| {
-        let mut blobs = blobs_in(&core.index, &segment).into_iter();
+        let mut blobs = blobs_in(core, &segment).into_iter();
         blobs.any(|blob| blob.retention.eviction_class(moment) != EvictionClass::Cold)
     })
 }
@@ -174,7 +175,7 @@ fn evict_segment(core: &Arc<Core>, number: u32, now: u32, goes: Goes<'_>) -> Res
     let Some(segment) = core.segments.get(number) else {
         return Ok(true);
     };
-    let held = blobs_in(&core.index, &segment).into_iter();
+    let held = blobs_in(core, &segment).into_iter();
     let mut held: Vec<_> = held.map(|blob| (blob.digest(), blob.location)).collect();
     held.retain(|(digest, location)| {
         let bytes = record_len(digest.size as u32);
@@ -236,13 +237,14 @@ pub(super) fn remove_emptied(core: &Core, numbers: &BTreeSet<u32>) -> Result<Vec
 /// Moves blobs to a new segment. A damaged one is quarantined.
 fn move_blobs(
     core: &Arc<Core>,
-    segment: &Segment,
+    segment: &Arc<Segment>,
     held: &[(Digest, Location)],
 ) -> Result<(), Error> {
     let mut records = Vec::new();
     let mut bytes = 0;
     for (index, (digest, location)) in held.iter().enumerate() {
-        let read = read_record(&*segment.file, digest, location.offset);
+        let file = core.segments.file(&*core.volume.disk, segment);
+        let read = file.and_then(|file| read_record(&*file, digest, location.offset));
         let blob = match read {
             Ok(Some(body)) => Verified::check(*digest, body).map_err(|_| Defect::HASH),
             Ok(None) => Err(Defect::CHECKSUM),

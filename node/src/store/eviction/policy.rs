@@ -164,6 +164,12 @@ impl EvictionOrder {
         };
     }
 
+    /// Store time before which no leased candidate can go; none if all of them are kept.
+    pub(crate) fn next_lease_end(&self) -> Option<u32> {
+        let (until, _) = self.leased.first()?;
+        (*until != KEPT).then_some(*until)
+    }
+
     /// Forgets a candidate that was removed.
     pub(crate) fn remove(&mut self, rank: &Rank) {
         self.idle.remove(rank);

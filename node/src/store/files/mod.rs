@@ -57,6 +57,13 @@ impl FileNames {
         self.folders[usize::from(digest.hash[0])].lock()
     }
 
+    /// Waits for the changes of names that are under way.
+    pub(super) fn wait_for_changes(&self) {
+        for folder in &self.folders {
+            drop(folder.lock());
+        }
+    }
+
     /// Path of a new temporary file, unique since the start.
     pub(super) fn temporary(&self) -> PathBuf {
         let number = self.temporary.fetch_add(1, Relaxed);
@@ -92,7 +99,7 @@ pub(super) fn publish(
 
 /// Syncs a folder. Opening it may fail for want of file handles, which is no failed
 /// sync.
-fn sync_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
+pub(super) fn sync_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     disk.sync_dir(folder)
         .map_err(|error| match is_open_file_limit(&error) {
             true => error,

@@ -7,6 +7,7 @@ use std::{io, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use tokio::sync::OwnedSemaphorePermit;
 use weir_cluster::{
     Digest, Error,
     blob::BlobStream,
@@ -24,6 +25,7 @@ pub(crate) struct OpenFile {
     core: Arc<Core>,
     file: Arc<dyn DiskFile>,
     trailer: Trailer,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl OpenFile {
@@ -31,6 +33,7 @@ impl OpenFile {
         if !core.index.contains(digest) {
             return Err(Error::NotFound(*digest));
         }
+        let permit = core.large_file_permit()?;
         let file = match core.volume.disk.open(&super::path(digest)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -56,6 +59,7 @@ impl OpenFile {
                     core,
                     file,
                     trailer,
+                    _permit: permit,
                 });
             }
             Ok(None) => Defect::Bytes("trailer is damaged"),

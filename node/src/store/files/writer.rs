@@ -3,6 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use tokio::sync::OwnedSemaphorePermit;
 use weir_cluster::{
     Digest, Error,
     blob::{Stage, Staged},
@@ -35,6 +36,8 @@ pub(crate) struct NewFile {
     /// Reservation of these bytes.
     pub(crate) reservation: Reservation,
     pub(crate) source: Source,
+    /// Counts the file among those that are open.
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 /// Open temporary file of an upload, with the hash and checksums of its bytes so

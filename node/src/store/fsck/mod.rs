@@ -5,6 +5,7 @@
 //! and files alone give. `repair` sets damaged files aside and removes the
 //! checkpoint, so that the next start rebuilds the index from the truth.
 
+mod absent;
 mod report;
 
 use std::{
@@ -19,9 +20,10 @@ use weir_cluster::{
     words::hasher::Hasher,
 };
 
+use self::absent::Absent;
 pub use self::report::{FsckReport, Holdings, Place};
 use super::{
-    OpenError, UnknownFormat,
+    OpenError, UnknownFormat, clean_stop,
     files::{self, trailer},
     index::{Location, checkpoint},
     leases,
@@ -211,7 +213,7 @@ fn is_intact(file: &dyn DiskFile, digest: &Digest) -> io::Result<bool> {
 }
 
 /// Every entry must lead to the intact record of its blob, unless the segment was
-/// evicted since. Gives the small blobs that are held: what the checkpoint lists,
+/// evicted since: see [`Absent`]. Gives the small blobs that are held: what the checkpoint lists,
 /// and the records that it does not cover.
 fn check_checkpoint(
     disk: &dyn Disk,
@@ -227,7 +229,13 @@ fn check_checkpoint(
         .iter()
         .filter_map(|name| segments::number_of(name))
         .collect();
-    let mut listed = Records::new();
+    let (mut listed, mut absent) = (Records::new(), Absent::default());
+    let mut large = HashSet::new();
+    for first in 0..=u8::MAX {
+        for name in names(disk, &files::folder(first))? {
+            large.extend(files::digest_of(&name)?);
+        }
+    }
     for _ in 0..reader.head.sections {
         let Some(section) = reader.section()? else {
             report.damage("the checkpoint is damaged".into());
@@ -243,9 +251,17 @@ fn check_checkpoint(
                     place.segment,
                     u64::from(place.offset) * ALIGN
                 ));
+            } else {
+                *absent.segments.entry(place.segment).or_default() += 1;
             }
         }
+        let files = section.large().map(|entry| entry.digest);
+        absent
+            .files
+            .extend(files.filter(|digest| !large.contains(digest)));
     }
+    let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
+    absent.report(stopped == Some(reader.head.number), report);
     report.checkpoint = true;
     let uncovered = intact.range(reader.head.position..);
     Ok(held(listed.iter().chain(uncovered)))

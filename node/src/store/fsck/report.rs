@@ -17,13 +17,16 @@ pub struct FsckReport {
     pub large_blobs: u64,
     /// Bytes of the intact blobs.
     pub bytes: u64,
-    /// Damaged records and files, and entries of the checkpoint that lead to
-    /// no intact record.
+    /// Damaged records, damaged or missing files and segments, and entries of the checkpoint
+    /// that lead to no intact record.
     pub damaged: u64,
     /// The first of the damages, a line each.
     pub damages: Vec<String>,
     /// `true` if there is a checkpoint that can be read.
     pub checkpoint: bool,
+    /// Segments and files of the checkpoint that are absent from a store that was not stopped
+    /// cleanly. They are no damage: they may have been evicted.
+    pub evicted_or_missing: u64,
 }
 
 /// Place of an intact replica.
@@ -42,6 +45,12 @@ impl FsckReport {
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.damaged == 0
+    }
+
+    /// Adds a damage that is listed however many others there are.
+    pub(crate) fn damage_first(&mut self, what: String) {
+        self.damaged += 1;
+        self.damages.insert(0, what);
     }
 
     pub(super) fn damage(&mut self, what: String) {
@@ -67,6 +76,14 @@ impl fmt::Display for FsckReport {
                 "absent or unreadable"
             },
         )?;
+        if self.evicted_or_missing > 0 {
+            writeln!(
+                f,
+                "{} segments or files were evicted since the checkpoint or are missing; only after \
+                 a clean stop can that be told apart",
+                self.evicted_or_missing
+            )?;
+        }
         for damage in &self.damages {
             writeln!(f, "damaged: {damage}")?;
         }

@@ -93,8 +93,8 @@ pub(crate) fn size(index: &Index) -> u64 {
 }
 
 /// Replaces the checkpoint. All records before `position` are durable and in
-/// the index.
-pub(crate) fn write(core: &Core, position: Location) -> Result<(), Error> {
+/// the index. Returns its number.
+pub(crate) fn write(core: &Core, position: Location) -> Result<u64, Error> {
     let volume = &core.volume;
     volume.check_root()?;
     let leases = core.begin_checkpoint()?;
@@ -126,7 +126,8 @@ pub(crate) fn write(core: &Core, position: Location) -> Result<(), Error> {
         let _ = volume.disk.remove(&temporary);
         return Err(volume.failed("cannot write a checkpoint", &error));
     }
-    core.end_checkpoint(&leases)
+    core.end_checkpoint(&leases)?;
+    Ok(head.number)
 }
 
 fn write_file(core: &Core, path: &Path, head: &Head) -> io::Result<()> {

@@ -84,6 +84,8 @@ pub(super) struct Index {
     pass: AtomicU32,
     /// `true` if a retention pass has ever kept a blob here.
     has_marks: AtomicBool,
+    /// `true` if the cluster is known to run retention passes.
+    expects_passes: AtomicBool,
     /// Pass that renews the marks that a crash has lost; 0 if none are.
     marks_lost_until: AtomicU32,
     counts: Counts,
@@ -167,6 +169,7 @@ impl Index {
             lease_seconds: AtomicU32::new(Lease::SHORT.seconds),
             pass: AtomicU32::new(0),
             has_marks: AtomicBool::new(false),
+            expects_passes: AtomicBool::new(false),
             marks_lost_until: AtomicU32::new(0),
             counts: Counts::new(),
         }

@@ -101,12 +101,18 @@ impl Index {
         }
     }
 
+    /// Notes that the cluster runs retention passes, so that marks may exist before the first.
+    pub(crate) fn expect_passes(&self) {
+        self.expects_passes.store(true, Relaxed);
+    }
+
     /// Sets the last retention pass that has reached this node whole: what earlier ones kept
     /// may be evicted. Returns `true` if that is new.
     pub(crate) fn set_pass(&self, pass: u32) -> bool {
         let lost = &self.marks_lost_until;
         if lost.load(Relaxed) == UNKNOWN {
-            lost.store(if pass == 0 { 0 } else { pass + 1 }, Relaxed);
+            let had_marks = pass > 0 || self.expects_passes.load(Relaxed);
+            lost.store(if had_marks { pass + 1 } else { 0 }, Relaxed);
         }
         if pass >= lost.load(Relaxed) {
             lost.store(0, Relaxed);

@@ -21,13 +21,23 @@ const LEN: usize = 16;
 const VERSION: u32 = 1;
 
 pub(crate) fn write(disk: &dyn Disk, checkpoint: u64) -> io::Result<()> {
-    replace_file(disk, Path::new(PATH), &encode(checkpoint))
+    write_at(disk, PATH, checkpoint)
+}
+
+/// As [`write()`], for another file of this format.
+pub(crate) fn write_at(disk: &dyn Disk, path: &str, checkpoint: u64) -> io::Result<()> {
+    replace_file(disk, Path::new(path), &encode(checkpoint))
 }
 
 /// Reads the number of the checkpoint; `None` if there is no intact marker. One of another
 /// version is an error: without it the journal would be removed.
 pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
-    let bytes = match disk.open(Path::new(PATH)) {
+    read_at(disk, PATH)
+}
+
+/// As [`read`], for another file of this format.
+pub(crate) fn read_at(disk: &dyn Disk, path: &str) -> io::Result<Option<u64>> {
+    let bytes = match disk.open(Path::new(path)) {
         Ok(file) => read_exact_at(&*file, LEN, 0).unwrap_or_default(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
@@ -43,7 +53,12 @@ pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
 
 /// Removes the marker, durably.
 pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
-    match disk.remove(Path::new(PATH)) {
+    remove_at(disk, PATH)
+}
+
+/// As [`remove`], for another file of this format.
+pub(crate) fn remove_at(disk: &dyn Disk, path: &str) -> io::Result<()> {
+    match disk.remove(Path::new(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| disk.sync_dir(Path::new(""))),
     }

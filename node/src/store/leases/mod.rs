@@ -27,7 +27,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -74,6 +74,9 @@ pub(super) struct Leases {
     journal: Mutex<Option<Journal>>,
     /// Renewals by reads, not written yet. A blocking mutex: held to add and to take.
     queued: Mutex<Vec<Renewal>>,
+    /// `true` if renewals by reads found no room since the last checkpoint began. The next one
+    /// has them.
+    overflowed: AtomicBool,
     /// Bytes that the journal has grown by since the last checkpoint.
     written: AtomicU64,
     /// Number of the last checkpoint.
@@ -101,6 +104,7 @@ impl Leases {
         Self {
             journal: Mutex::new(None),
             queued: Mutex::new(Vec::new()),
+            overflowed: AtomicBool::new(false),
             written: AtomicU64::new(0),
             checkpoint: AtomicU64::new(0),
             marked: Mutex::new(false),
@@ -198,7 +202,8 @@ impl Leases {
     /// or because the journal has grown to `most` bytes; then not again for a
     /// while, in case that there is no space for one.
     pub(super) fn checkpoint_due(&self, now: u32, most: u64) -> bool {
-        let wanted = !*self.marked() || self.written.load(Relaxed) > most;
+        let wanted =
+            !*self.marked() || self.overflowed.load(Relaxed) || self.written.load(Relaxed) > most;
         let wanted = wanted && now >= self.next_try.load(Relaxed);
         if wanted {
             self.next_try.store(now.saturating_add(CLOCK_STEP), Relaxed);

@@ -13,8 +13,8 @@ use weir_cluster::{
 };
 
 use super::{
-    CLOCK_STEP, KIND, QUEUED_MAX, RENEWALS_AT_ONCE, clear, describe, encode_record, marker,
-    shortage,
+    CLOCK_STEP, ENTRY, HEAD, KIND, QUEUED_MAX, RENEWALS_AT_ONCE, clear, describe, encode_record,
+    marker, shortage,
 };
 use crate::store::{Durability, core::Core, index::Renewal};
 
@@ -36,8 +36,10 @@ impl Core {
             // Nothing is evicted from it any more.
             return Ok(());
         }
-        if self.config.durability == Durability::Os {
-            self.queue_leases(renewals);
+        // Marks are always waited for: once a pass has ended, the older ones keep nothing.
+        let may_queue = self.config.durability == Durability::Os
+            && renewals.iter().all(|it| it.unsaved.pass == 0);
+        if may_queue && self.try_queue_leases(renewals) {
             return Ok(());
         }
         for renewals in renewals.chunks(RENEWALS_AT_ONCE) {
@@ -56,8 +58,15 @@ impl Core {
     /// Queues renewed leases to be written within seconds: for reads, which promise
     /// nothing. A renewal that promises something meanwhile writes them itself.
     pub(crate) fn queue_leases(&self, renewals: &[Renewal]) {
-        if renewals.is_empty() {
-            return;
+        if !renewals.is_empty() && !self.try_queue_leases(renewals) {
+            self.leases.overflowed.store(true, Relaxed);
+        }
+    }
+
+    /// Queues renewals; `false` if this queue and that of the journal are both full.
+    fn try_queue_leases(&self, renewals: &[Renewal]) -> bool {
+        if self.leases.queued().len() >= QUEUED_MAX && !self.hand_over_leases(false) {
+            return false;
         }
         let waiting = {
             let mut queued = self.leases.queued();
@@ -65,31 +74,51 @@ impl Core {
             queued.len()
         };
         if waiting >= QUEUED_MAX {
-            self.write_queued_leases();
+            self.hand_over_leases(false);
         }
+        true
     }
 
     /// Writes the queued leases, and the store time if that is due, without waiting
     /// for the disk. The time is written so that old leases do not begin anew after
-    /// a crash. A write that fails is noticed by the next call.
+    /// a crash. A write that fails is noticed by the next call, which blocks then.
     pub(crate) fn write_queued_leases(&self) {
-        let renewals = std::mem::take(&mut *self.leases.queued());
-        let (now, written) = (self.clock.now(), self.leases.time.load(Relaxed));
-        let leased = self.leases.last_end.load(Relaxed) > written;
-        let due = leased && now >= written.saturating_add(CLOCK_STEP);
         let journal = self.leases.journal.lock().clone();
         if let Some(error) = journal.as_ref().and_then(Journal::fenced) {
             // Nobody waits for an answer; a failure has fenced the volume.
             let _ = self.leases_not_written(error);
-            return;
         }
-        if let Some(journal) = journal.filter(|_| due || !renewals.is_empty()) {
-            let mut records = self.records(&renewals);
-            if records.is_empty() {
-                records.push(self.record(&[], 0));
-            }
-            journal.append_now(records);
+        let (now, written) = (self.clock.now(), self.leases.time.load(Relaxed));
+        let leased = self.leases.last_end.load(Relaxed) > written;
+        self.hand_over_leases(leased && now >= written.saturating_add(CLOCK_STEP));
+    }
+
+    /// Passes the queued leases to the journal, or just the store time if that is due. If its
+    /// queue is full, they stay queued and this returns `false`.
+    fn hand_over_leases(&self, is_time_due: bool) -> bool {
+        let renewals = std::mem::take(&mut *self.leases.queued());
+        let journal = self.leases.journal.lock().clone();
+        let Some(journal) = journal.filter(|_| is_time_due || !renewals.is_empty()) else {
+            return true;
+        };
+        let records = || match renewals.is_empty() {
+            true => vec![self.record(&[], 0)],
+            false => self.records(&renewals),
+        };
+        let is_taken = journal.try_append(HEAD + renewals.len() * ENTRY, records);
+        if !is_taken {
+            let mut queued = self.leases.queued();
+            let later = std::mem::replace(&mut *queued, renewals);
+            queued.extend(later);
         }
+        is_taken
+    }
+
+    /// Takes all room in the journal's queue, until the disk has written a record.
+    #[cfg(test)]
+    pub(crate) fn fill_lease_journal_queue(&self) {
+        let journal = self.leases.journal.lock().clone().unwrap();
+        assert!(journal.try_append(1 << 30, || vec![self.record(&[], 0)]));
     }
 
     /// Appends records; returns the position of the first, or `None` if there is none or no
@@ -173,6 +202,7 @@ impl Core {
     /// the journal, from the returned file on.
     pub(crate) fn begin_checkpoint(&self) -> Result<Checkpointed, Error> {
         let volume = &self.volume;
+        self.leases.overflowed.store(false, Relaxed);
         if self.leases.journal.lock().is_none() {
             clear(&*volume.disk)
                 .map_err(|error| volume.failed("cannot clear the journal of leases", &error))?;

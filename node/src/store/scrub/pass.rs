@@ -176,7 +176,7 @@ impl<'a> Pass<'a> {
         let next = self.core.segments.after(done);
         let next = next.filter(|segment| segment.number < self.state.until);
         self.records = next.map(|segment| {
-            let blobs = blobs_in(&self.core.index, &segment);
+            let blobs = blobs_in(self.core, &segment);
             let waiting = blobs.iter().map(|blob| (blob.location, blob.digest()));
             Records {
                 segment: segment.number,
@@ -226,13 +226,23 @@ impl<'a> Pass<'a> {
         read
     }
 
-    fn verify_group(&mut self, segment: &Segment, group: &[(Location, Digest)]) -> u64 {
+    fn verify_group(&mut self, segment: &Arc<Segment>, group: &[(Location, Digest)]) -> u64 {
         let (Some((first, _)), Some((last, digest))) = (group.first(), group.last()) else {
             return 0;
         };
         let start = u64::from(first.offset) * ALIGN;
         let end = u64::from(last.offset) * ALIGN + record_len(digest.size as u32);
-        let file = &*segment.file;
+        let file = match self.core.segments.file(&*self.core.volume.disk, segment) {
+            Ok(file) => file,
+            Err(error) => {
+                let defect = Defect::Unread(error);
+                for (location, digest) in group {
+                    self.core.quarantine_small(digest, *location, &defect);
+                }
+                return 0;
+            }
+        };
+        let file = &*file;
         file.uncache(start, end - start);
         // A block that cannot be read costs only the records that it is in.
         let span = read_exact_at(file, (end - start) as usize, start).ok();

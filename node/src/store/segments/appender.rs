@@ -7,12 +7,13 @@
 use std::{
     collections::HashSet,
     io::{self, IoSlice},
+    ops::Deref,
     sync::Arc,
 };
 
 use weir_cluster::{
     Digest, Error,
-    journal::disk::{is_shortage, write_zeros},
+    journal::disk::{DiskFile, is_shortage, write_zeros},
 };
 
 use super::{
@@ -50,11 +51,27 @@ pub(crate) fn run(core: Arc<Core>) {
 
 struct Appender {
     core: Arc<Core>,
-    active: Option<Arc<Segment>>,
+    active: Option<ActiveSegment>,
     /// End of the zeros that were written ahead in the active segment.
     zeroed: u64,
     /// Table of contents of the active segment.
     contents: Contents,
+}
+
+/// The segment that grows, with its file. That stays open: only the descriptor that has written
+/// is certain to learn of a failure to write back.
+#[derive(Clone)]
+struct ActiveSegment {
+    segment: Arc<Segment>,
+    file: Arc<dyn DiskFile>,
+}
+
+impl Deref for ActiveSegment {
+    type Target = Segment;
+
+    fn deref(&self) -> &Segment {
+        &self.segment
+    }
 }
 
 /// Record that is to be written, and the job that it belongs to.
@@ -148,7 +165,7 @@ impl Appender {
     /// Writes records with one call, syncs once, then adds them to the index.
     fn write(
         &mut self,
-        segment: &Segment,
+        segment: &ActiveSegment,
         items: &[PendingRecord<'_>],
         kept: &mut [u64],
     ) -> Result<(), Error> {
@@ -214,7 +231,7 @@ impl Appender {
     }
 
     /// Returns the active segment if it has space for `len` bytes, else a new one.
-    fn segment_for(&mut self, len: u64) -> Result<Arc<Segment>, Error> {
+    fn segment_for(&mut self, len: u64) -> Result<ActiveSegment, Error> {
         if let Some(active) = &self.active
             && self.fits(active, active.end() + len, 1)
         {
@@ -235,12 +252,13 @@ impl Appender {
         // A blob that is larger than a segment gets one that is large enough.
         let least = SEGMENT_HEADER + len + self.contents.len_with(1);
         let allocated = core.config.segment_bytes.max(least);
-        let segment = Segment::create(&*core.volume.disk, number, allocated)
+        let (segment, file) = Segment::create(&*core.volume.disk, number, allocated)
             .map_err(|error| core.volume.failed("cannot create a segment", &error))?;
         let segment = Arc::new(segment);
         core.volume.file_created();
         core.volume.add(SEGMENT_HEADER);
-        core.segments.insert(segment.clone());
+        core.segments.insert(segment.clone(), file.clone());
+        let segment = ActiveSegment { segment, file };
         core.maintenance.segment_began();
         self.active = Some(segment.clone());
         self.zeroed = 0;
@@ -304,7 +322,7 @@ impl Appender {
 /// reserve it: the end of the segment has not moved, so that nothing is lost by
 /// refusing them. What was written of them is cut off, or a start after a crash
 /// might find a part of it.
-fn append_failed(core: &Core, segment: &Segment, error: &io::Error) -> Error {
+fn append_failed(core: &Core, segment: &ActiveSegment, error: &io::Error) -> Error {
     let doing = "cannot write to a segment";
     if is_shortage(error) {
         let file = &segment.file;

@@ -7,6 +7,7 @@
 
 pub(super) mod appender;
 pub(super) mod contents;
+mod open_files;
 pub(super) mod queue;
 pub(super) mod read;
 pub(super) mod record;
@@ -30,8 +31,11 @@ use std::{
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weir_cluster::journal::disk::{Disk, DiskFile};
 
-use self::record::u32_at;
-use super::volume::sync_failed;
+use self::{
+    open_files::{CachedFile, OpenSegments},
+    record::u32_at,
+};
+use super::{files::sync_folder, volume::sync_failed};
 
 /// The folder of segments.
 pub(super) const DIR: &str = "segments";
@@ -44,11 +48,10 @@ const MAGIC: u32 = u32::from_le_bytes(*b"WrSg");
 /// their keyspace.
 const VERSION: u32 = 4;
 
-/// One segment. Its file stays readable while somebody holds this, also after
-/// it was removed.
+/// One segment. [`Segments::file`] opens its file.
 pub(super) struct Segment {
     pub(super) number: u32,
-    pub(super) file: Arc<dyn DiskFile>,
+    cached: CachedFile,
     /// Bytes reserved for its file.
     pub(super) allocated: u64,
     /// End of its durable records; of a sealed one the end of its file.
@@ -62,13 +65,14 @@ pub(super) struct Segments {
     // A blocking lock: held for map operations only, never across an await.
     held: RwLock<BTreeMap<u32, Arc<Segment>>>,
     next: AtomicU32,
+    open: OpenSegments,
 }
 
 impl Segment {
-    pub(super) fn new(number: u32, file: Arc<dyn DiskFile>, allocated: u64, end: u64) -> Self {
+    pub(super) fn new(number: u32, allocated: u64, end: u64) -> Self {
         Self {
             number,
-            file,
+            cached: CachedFile::default(),
             allocated,
             end: AtomicU64::new(end),
             active: AtomicBool::new(false),
@@ -76,22 +80,26 @@ impl Segment {
     }
 
     /// Creates the file of a segment, durably and with `allocated` bytes reserved.
-    pub(super) fn create(disk: &dyn Disk, number: u32, allocated: u64) -> io::Result<Self> {
+    pub(super) fn create(
+        disk: &dyn Disk,
+        number: u32,
+        allocated: u64,
+    ) -> io::Result<(Self, Arc<dyn DiskFile>)> {
         let path = path(number);
         let file = disk.create(&path)?;
         let prepared = file
             .allocate(allocated)
             .and_then(|()| file.write_at(&header(number), 0))
             .and_then(|()| file.sync().map_err(sync_failed))
-            .and_then(|()| disk.sync_dir(Path::new(DIR)).map_err(sync_failed));
+            .and_then(|()| sync_folder(disk, Path::new(DIR)));
         if let Err(error) = prepared {
             // Best effort: an empty segment is also swept at the next start.
             let _ = disk.remove(&path);
             return Err(error);
         }
-        let segment = Self::new(number, file, allocated, SEGMENT_HEADER);
+        let segment = Self::new(number, allocated, SEGMENT_HEADER);
         segment.set_active(true);
-        Ok(segment)
+        Ok((segment, file))
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -112,11 +120,22 @@ impl Segment {
 }
 
 impl Segments {
-    pub(super) fn new() -> Self {
+    /// At most `open_max` of them keep their file open.
+    pub(super) fn new(open_max: usize) -> Self {
         Self {
             held: RwLock::default(),
             next: AtomicU32::new(1),
+            open: OpenSegments::new(open_max),
         }
+    }
+
+    /// The file of a segment. It is not found if the segment was removed meanwhile. Blocks.
+    pub(super) fn file(
+        &self,
+        disk: &dyn Disk,
+        segment: &Arc<Segment>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        self.open.file(disk, segment)
     }
 
     pub(super) fn get(&self, number: u32) -> Option<Arc<Segment>> {
@@ -135,7 +154,8 @@ impl Segments {
         later.next().map(|(_, segment)| segment.clone())
     }
 
-    pub(super) fn insert(&self, segment: Arc<Segment>) {
+    pub(super) fn insert(&self, segment: Arc<Segment>, file: Arc<dyn DiskFile>) {
+        self.open.keep(&segment, file);
         self.skip_to(segment.number.saturating_add(1));
         self.write().insert(segment.number, segment);
     }

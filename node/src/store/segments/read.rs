@@ -25,9 +25,10 @@ pub(crate) fn read_cached(core: &Core, digest: &Digest) -> Option<Bytes> {
     let location = core.index.locate(digest)?;
     let segment = core.segments.get(location.segment)?;
     let mut record = vec![0; record_len(digest.size as u32) as usize];
+    let offset = u64::from(location.offset) * ALIGN;
     let is_cached = segment
-        .file
-        .read_cached(&mut record, u64::from(location.offset) * ALIGN);
+        .cached
+        .with(|file| file.read_cached(&mut record, offset))?;
     is_cached.then(|| body(record, digest).ok()?)?
 }
 
@@ -40,7 +41,10 @@ pub(crate) fn read_small(core: &Core, digest: &Digest) -> Result<Bytes, Error> {
         let Some(segment) = core.segments.get(location.segment) else {
             continue;
         };
-        return match read_record(&*segment.file, digest, location.offset) {
+        let file = core.segments.file(&*core.volume.disk, &segment);
+        return match file.and_then(|file| read_record(&*file, digest, location.offset)) {
+            // Its segment was evicted before the file was opened.
+            Err(_) if core.index.locate(digest) != Some(location) => continue,
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => Err(core.quarantine_small(digest, location, &Defect::CHECKSUM)),
             Err(error) => Err(core.quarantine_small(digest, location, &Defect::Unread(error))),

@@ -391,7 +391,7 @@ async fn rot_at_the_end_of_an_older_segment_is_told() {
 /// and could not be made sure of is taken back.
 #[tokio::test]
 async fn a_lack_of_handles_is_told_and_leaves_nothing() {
-    for handles in 0..4 {
+    for handles in 0..5 {
         let disk = SimDisk::new();
         let store = open(&disk).unwrap();
         let content = sample(1, (1 << 20) + 9);
@@ -400,11 +400,11 @@ async fn a_lack_of_handles_is_told_and_leaves_nothing() {
         disk.set_handles(u64::MAX);
         match stored {
             // The last round has as many as it takes.
-            Ok(_) => assert_eq!(handles, 3),
+            Ok(_) => assert_eq!(handles, 4),
             Err(error) => assert!(matches!(error, Error::Exhausted(_)), "{handles}: {error}"),
         }
         assert_eq!(store.report().volume, VolumeState::Ok);
-        if handles < 3 {
+        if handles < 4 {
             assert_eq!(store.report().blobs, 0);
             assert!(files_of(&disk).is_empty(), "{:?}", files_of(&disk));
         }

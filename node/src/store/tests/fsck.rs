@@ -5,12 +5,15 @@ use std::{collections::BTreeSet, sync::Arc};
 use weir_cluster::{
     Digest, Slot,
     blob::{Held, Inventory, put_bytes},
+    journal::disk::Disk,
     testing::{Keep, SimDisk, sample},
 };
 
+use super::LEASE_OVER;
 use crate::store::{
-    Capacity, LocalStore, StoreConfig,
+    Capacity, LocalStore, StoreConfig, files,
     fsck::{self, Place},
+    segments,
 };
 
 fn open(disk: &SimDisk) -> Arc<LocalStore> {
@@ -87,7 +90,7 @@ async fn a_list_says_where_and_leaves_out_what_is_damaged() {
     let Some(Place::Record { segment, offset }) = all.get(&damaged).cloned() else {
         panic!("{all:?}");
     };
-    let path = super::super::segments::path(segment);
+    let path = segments::path(segment);
     disk.flip_bits(&path, offset + 5_000, 1).unwrap();
     let (report, left) = fsck::list(&disk).unwrap();
     assert_eq!(left.keys().copied().collect::<BTreeSet<_>>(), {
@@ -104,4 +107,31 @@ async fn a_list_says_where_and_leaves_out_what_is_damaged() {
     assert!(left[&small].to_string().starts_with("segment "));
     // The record, and the entry of the checkpoint that leads to it.
     assert_eq!(report.damaged, 2, "{report}");
+}
+
+#[tokio::test]
+async fn what_is_absent_is_damage_after_a_clean_stop_and_may_be_evicted_after_a_crash() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    put_bytes(&*store, sample(1, 20_000)).await.unwrap();
+    let large = put_bytes(&*store, sample(2, 2 << 20)).await.unwrap();
+    store.close();
+    drop(store);
+
+    let stopped = disk.after_power_cut(disk.operations(), Keep::Nothing);
+    for path in [segments::path(1), files::path(&large)] {
+        stopped.remove(&path).unwrap();
+    }
+    let before = stopped.operations();
+    let report = fsck::check(&stopped).unwrap();
+    assert_eq!(stopped.operations(), before);
+    assert_eq!(report.damaged, 2, "{report}");
+    assert!(report.damages.iter().all(|it| it.contains("is missing")));
+
+    let store = open(&disk);
+    store.core.clock.advance(LEASE_OVER);
+    store.evict(u64::MAX);
+    drop(store);
+    let report = fsck::check(&disk).unwrap();
+    assert_eq!((report.damaged, report.evicted_or_missing), (0, 2));
 }

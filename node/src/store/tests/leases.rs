@@ -6,31 +6,75 @@ use std::{
 };
 
 use weir_cluster::{
+    Digest,
     blob::{BlobStore, Lease, put_bytes},
-    testing::{SimDisk, sample},
+    testing::{Keep, SimDisk, sample},
 };
 
 use super::small;
-use crate::store::{Durability, LocalStore, StoreConfig, leases::marker};
+use crate::store::{
+    Durability, LocalStore, StoreConfig, index::retention::Retention, leases::marker,
+};
 
 #[tokio::test]
 async fn the_marker_goes_when_queued_leases_find_no_room() {
-    let config = StoreConfig {
-        durability: Durability::Os,
-        ..small()
-    };
     let disk = SimDisk::new();
-    let store = LocalStore::open(config, Arc::new(disk.clone())).unwrap();
+    let store = LocalStore::open(os(), Arc::new(disk.clone())).unwrap();
     store.core.maintenance.stop();
     let kept = [put_bytes(&*store, sample(1, 100)).await.unwrap()];
     assert!(marker::read(&disk).unwrap().is_some());
     disk.set_full(true);
-    store.find_missing(&kept, Lease::kept(1)).await.unwrap();
+    store.find_missing(&kept, Lease::of(1 << 20)).await.unwrap();
     // The journal writes on a thread of its own.
     let begun = Instant::now();
     while marker::read(&disk).unwrap().is_some() {
         assert!(begun.elapsed() < Duration::from_secs(20), "it stays");
         store.core.write_queued_leases();
         std::thread::yield_now();
+    }
+}
+
+fn os() -> StoreConfig {
+    StoreConfig {
+        durability: Durability::Os,
+        ..small()
+    }
+}
+
+/// The retention of a blob after a power cut now.
+fn after_cut(disk: &SimDisk, digest: &Digest) -> Retention {
+    let cut = disk.after_power_cut(disk.operations(), Keep::Everything);
+    let store = LocalStore::open(os(), Arc::new(cut)).unwrap();
+    store.core.index.retention(digest).unwrap()
+}
+
+#[tokio::test]
+async fn a_mark_is_written_before_it_is_confirmed_whatever_the_durability() {
+    let disk = SimDisk::new();
+    let store = LocalStore::open(os(), Arc::new(disk.clone())).unwrap();
+    store.core.maintenance.stop();
+    let kept = put_bytes(&*store, sample(1, 100)).await.unwrap();
+    store.find_missing(&[kept], Lease::kept(3)).await.unwrap();
+    assert_eq!(after_cut(&disk, &kept).pass, 3);
+}
+
+#[tokio::test]
+async fn queued_leases_wait_for_room_in_the_journal() {
+    let disk = SimDisk::new();
+    let store = LocalStore::open(os(), Arc::new(disk.clone())).unwrap();
+    store.core.maintenance.stop();
+    let leased = put_bytes(&*store, sample(1, 100)).await.unwrap();
+    let lease = Lease::of(1 << 20);
+    disk.set_frozen(true);
+    store.core.fill_lease_journal_queue();
+    let found = store.find_missing(&[leased], lease).await;
+    store.core.write_queued_leases();
+    disk.set_frozen(false);
+    assert!(found.unwrap().is_empty());
+    let granted = store.core.index.retention(&leased).unwrap().lease_end;
+    let begun = Instant::now();
+    while after_cut(&disk, &leased).lease_end < granted {
+        assert!(begun.elapsed() < Duration::from_secs(20), "it is lost");
+        store.core.write_queued_leases();
     }
 }

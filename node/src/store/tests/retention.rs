@@ -226,6 +226,25 @@ async fn lost_marks_are_waited_for_after_another_restart() {
 }
 
 #[tokio::test]
+async fn a_new_node_that_lost_its_marks_waits_for_its_first_pass() {
+    for has_passes in [false, true] {
+        let disk = SimDisk::new();
+        let stored = put(&open(&disk), 0).await;
+        disk.remove(Path::new(marker::PATH)).unwrap();
+        let store = open(&disk);
+        if has_passes {
+            store.expect_retention_passes();
+        }
+        store.set_retention_pass(0);
+        assert_eq!(store.lacks_retention(), has_passes);
+        let kept = if has_passes { stored.len() } else { 0 };
+        assert_eq!(left(&store, &stored), kept);
+        store.set_retention_pass(7);
+        assert_eq!(left(&store, &stored), 0);
+    }
+}
+
+#[tokio::test]
 async fn marks_survive_crashes_with_and_without_a_checkpoint() {
     let disk = SimDisk::new();
     let mut store = open(&disk);
