@@ -12,20 +12,25 @@
 //!   member at most.
 
 mod change_settings;
+mod clocks;
 mod copies;
 mod dashboard;
 mod degraded;
 mod history;
 mod join_tokens;
+mod links;
 mod member_reports;
 mod members;
 mod metrics;
+mod pages;
 mod plan;
 mod read_blobs;
 mod refs;
 mod restore;
 mod results;
 mod retention;
+mod room;
+mod safe_to_stop;
 mod scrub;
 mod search;
 mod service;
@@ -33,6 +38,7 @@ mod status;
 mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tracker;
 mod upgrade;
 
 use std::{
@@ -40,14 +46,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    Router,
-    extract::{Request, State},
-    http::StatusCode,
-    middleware::{self, Next},
-    response::{IntoResponse, Response as AxumResponse},
-    routing::get,
-};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Status, service::Routes};
@@ -55,7 +53,7 @@ use weir_cluster::{
     ClusterId, Error, NodeId,
     journal::disk::Disk,
     peer::{
-        Peers,
+        Peers, Report,
         server::{ReportSource, ScrubTrigger},
     },
     placement::view::View,
@@ -65,15 +63,15 @@ use weir_cluster::{
 use weir_proto::cluster::admin_server::AdminServer;
 
 use self::{
-    degraded::Tracker,
     history::{History, Period},
+    links::Links,
     member_reports::MemberReports,
     service::AdminService,
+    tracker::Tracker,
 };
 use crate::{
-    access::Right, clock::unix_now, grpc, http::refusal::Refusal, listen::caller::Connection,
-    readiness::Readiness, removals::RemovalLog, service::result_finder::ResultFinder,
-    status::ClusterStatus, telemetry::metrics::Metrics,
+    clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
+    service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
@@ -81,6 +79,14 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for each member of a large cluster, so that a node's idle traffic does not grow.
 const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
+/// Attempts between two polls to reach the members that did not answer, so that this node stops
+/// reporting them as unreachable soon after they are back.
+const RETRIES_PER_POLL: u32 = 5;
+
+/// Longest wait of a status request for the first leader after the node's start, and the interval
+/// at which it checks.
+const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
 
 /// Most traffic history that a crash costs.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
@@ -113,6 +119,7 @@ pub struct AdminParts {
 pub struct Admin {
     parts: AdminParts,
     tracker: Tracker,
+    links: Links,
     // A blocking mutex: never held across an await.
     history: Mutex<History>,
     // A blocking mutex: held to take or put a pointer, never across an await.
@@ -128,6 +135,7 @@ impl Admin {
             history: Mutex::new(History::load(&*parts.history_folder)),
             parts,
             tracker: Tracker::default(),
+            links: Links::default(),
             last: Mutex::new(None),
         });
         tokio::spawn(poll_in_background(Arc::downgrade(&this)));
@@ -139,21 +147,25 @@ impl Admin {
     /// the dashboard, `/status`, and `/metrics` for Prometheus.
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
-        let http = Router::new()
-            .route("/status", get(status_page))
-            .route("/metrics", get(metrics_page))
-            .route_layer(middleware::from_fn(check_pull))
-            .merge(dashboard::routes())
-            .route("/healthz", get(|| async { "ok\n" }))
-            .route("/readyz", get(ready))
-            .route("/readyz/quorum", get(ready_with_quorum))
-            .with_state(Arc::clone(self));
+        let http = pages::routes().with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
     }
 
+    /// This node's report for its peers: [`AdminParts::report`], and whom the node can reach.
+    #[must_use]
+    pub fn peer_report(self: &Arc<Self>) -> ReportSource {
+        let admin = Arc::clone(self);
+        Arc::new(move || Report {
+            leaderless: admin.parts.consensus.roles().leader.is_none(),
+            unreachable: admin.links.unreachable(),
+            ..(admin.parts.report)()
+        })
+    }
+
     /// The cluster as this node sees it now.
     pub async fn status(&self) -> ClusterStatus {
+        self.wait_for_first_leader().await;
         let reports = self.poll_members().await;
         let promises = self.promises(&reports);
         let last_hour = self.history.lock().total(Period::Hour, unix_now());
@@ -171,6 +183,20 @@ impl Admin {
         }
     }
 
+    /// Gives a node that has just started a moment to hear from the leader, so that it does not
+    /// call a healthy cluster unavailable.
+    async fn wait_for_first_leader(&self) {
+        let parts = &self.parts;
+        let is_early = || {
+            parts.consensus.roles().leader.is_none()
+                && member_reports::is_starting(&(parts.report)())
+        };
+        let deadline = tokio::time::Instant::now() + FIRST_LEADER_WAIT;
+        while is_early() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(FIRST_LEADER_CHECK).await;
+        }
+    }
+
     async fn metrics_text(&self) -> String {
         let (parts, reports) = (&self.parts, self.last_reports().await);
         metrics::text(parts.me, &parts.metrics, &(parts.report)(), &reports)
@@ -179,6 +205,7 @@ impl Admin {
     /// Asks every member for its report, and keeps the answers.
     async fn poll_members(&self) -> Arc<MemberReports> {
         let reports = Arc::new(MemberReports::collect(&self.parts).await);
+        self.links.record(&reports);
         let weaker = degraded::promises(&reports);
         self.tracker.record(Instant::now(), &weaker);
         *self.last.lock() = Some(Arc::clone(&reports));
@@ -209,9 +236,9 @@ fn to_status(error: Error) -> Status {
     grpc::status::from_error(&error)
 }
 
-async fn poll_in_background(admin: Weak<Admin>) {
+async fn poll_in_background(weak: Weak<Admin>) {
     let (started, mut saved) = (Instant::now(), Instant::now());
-    while let Some(admin) = admin.upgrade() {
+    while let Some(admin) = weak.upgrade() {
         let reports = admin.poll_members().await;
         let (now, watched) = (unix_now(), started.elapsed().as_secs());
         for (node, report) in reports.answers() {
@@ -225,42 +252,15 @@ async fn poll_in_background(admin: Weak<Admin>) {
         }
         drop(admin);
         let members = reports.members().len() as u32;
-        tokio::time::sleep(POLL_INTERVAL.max(POLL_INTERVAL_EACH * members)).await;
+        let interval = POLL_INTERVAL.max(POLL_INTERVAL_EACH * members);
+        let retries = async {
+            loop {
+                tokio::time::sleep(interval / RETRIES_PER_POLL).await;
+                let Some(admin) = weak.upgrade() else { return };
+                admin.links.retry(&admin.parts).await;
+            }
+        };
+        // The timeout is the pause until the next poll.
+        let _ = tokio::time::timeout(interval, retries).await;
     }
-}
-
-/// Lets those pass who may look at the cluster. A browser asks others for a token.
-async fn check_pull(request: Request, next: Next) -> AxumResponse {
-    let connection = request.extensions().get::<Connection>();
-    match connection.map(|connection| connection.check_operator(Right::Pull)) {
-        Some(Ok(())) => next.run(request).await,
-        Some(Err(denied)) => Refusal::from(denied).into_response(),
-        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
-}
-
-async fn ready(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_not())
-}
-
-async fn ready_with_quorum(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_no_quorum())
-}
-
-fn probe_response(failure: Option<&str>) -> (StatusCode, String) {
-    match failure {
-        None => (StatusCode::OK, "ok\n".into()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-    }
-}
-
-async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatus> {
-    axum::Json(admin.status().await)
-}
-
-async fn metrics_page(
-    State(admin): State<Arc<Admin>>,
-) -> ([(&'static str, &'static str); 1], String) {
-    let text = admin.metrics_text().await;
-    ([("content-type", metrics::CONTENT_TYPE)], text)
 }
