@@ -22,11 +22,14 @@
 use std::{
     io::{self, ErrorKind},
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::disk::{DirEntry, Disk, DiskFile, is_full, is_open_file_limit};
 
@@ -50,12 +53,10 @@ struct Reserve {
     disk: Arc<dyn Disk>,
     full_bytes: u64,
     /// A blocking mutex: held while the file is changed, which is rare.
-    file: Mutex<ReserveFile>,
-}
-
-struct ReserveFile {
-    file: Arc<dyn DiskFile>,
-    bytes: u64,
+    file: Mutex<Arc<dyn DiskFile>>,
+    /// Length of the file. Changed with `file` locked, and read without: a report must not wait
+    /// for a disk that hangs.
+    bytes: AtomicU64,
 }
 
 impl ReservedDisk {
@@ -75,7 +76,8 @@ impl ReservedDisk {
             reserve: Arc::new(Reserve {
                 disk,
                 full_bytes,
-                file: Mutex::new(ReserveFile { file, bytes }),
+                file: Mutex::new(file),
+                bytes: AtomicU64::new(bytes),
             }),
         };
         this.refill();
@@ -96,24 +98,27 @@ impl ReservedDisk {
     /// Bytes of the reserve that are not there: released, or never reserved.
     #[must_use]
     pub fn lacking(&self) -> u64 {
-        self.reserve.full_bytes - self.reserve.reserved().bytes
+        self.reserve.full_bytes - self.reserve.bytes.load(Relaxed)
     }
 
     /// Reserves the missing bytes again, if that much and a whole reserve besides are
     /// free. To be called now and then. Blocks.
     pub fn refill(&self) {
         let Reserve {
-            disk, full_bytes, ..
+            disk,
+            full_bytes,
+            bytes,
+            ..
         } = &*self.reserve;
-        let mut reserved = self.reserve.reserved();
-        let lacking = full_bytes - reserved.bytes;
+        let file = self.reserve.file.lock();
+        let lacking = self.lacking();
         let free = disk.free_bytes().unwrap_or(0);
         if lacking == 0 || free < lacking + full_bytes {
             return;
         }
-        match reserved.file.allocate(*full_bytes) {
+        match file.allocate(*full_bytes) {
             Ok(()) => {
-                reserved.bytes = *full_bytes;
+                bytes.store(*full_bytes, Relaxed);
                 tracing::info!(
                     bytes = full_bytes,
                     "raft has its reserve of room on the disk"
@@ -122,28 +127,25 @@ impl ReservedDisk {
             Err(error) => {
                 tracing::debug!(%error, "no room for the reserve yet");
                 // Releases the bytes that a failed attempt took.
-                let _ = reserved.file.set_len(reserved.bytes);
+                let _ = file.set_len(bytes.load(Relaxed));
             }
         }
     }
 }
 
 impl Reserve {
-    fn reserved(&self) -> MutexGuard<'_, ReserveFile> {
-        self.file.lock()
-    }
-
     /// Releases a step; `false` if there is nothing left.
     fn release_step(&self) -> bool {
-        let mut reserved = self.reserved();
-        let left = reserved.bytes.saturating_sub(STEP_BYTES);
-        if reserved.bytes == 0 || reserved.file.set_len(left).is_err() {
+        let file = self.file.lock();
+        let bytes = self.bytes.load(Relaxed);
+        let left = bytes.saturating_sub(STEP_BYTES);
+        if bytes == 0 || file.set_len(left).is_err() {
             return false;
         }
         // Some file systems make freed space available only after a sync. The file has
         // no content that matters, so neither does an error.
-        let _ = reserved.file.sync();
-        reserved.bytes = left;
+        let _ = file.sync();
+        self.bytes.store(left, Relaxed);
         tracing::warn!(
             left,
             "the disk is full; raft goes on with the room kept for it"
