@@ -16,6 +16,7 @@
 //!   codec/           values of Raft as bytes, on disk and between nodes
 //! ```
 
+mod check;
 mod clock;
 mod codec;
 mod config;
@@ -40,6 +41,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+pub use check::check_files;
 pub use clock::WallClock;
 pub use config::RaftConfig;
 pub use consensus::RaftConsensus;
