@@ -131,6 +131,9 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         }
         if state.members.contains_key(&me) {
             let pass = state.retention.reached.get(&me);
+            if state.has_retention() {
+                store.expect_retention_passes();
+            }
             store.set_retention_pass(pass.copied().unwrap_or(0));
             store.set_kept_text(kept_text(&state.retention));
         }

@@ -8,7 +8,7 @@ use weir_cluster::{
 use weir_proto::cluster::Rules;
 
 use super::Admin;
-use crate::access::Access;
+use crate::{access::Access, status::duration_text};
 
 impl Admin {
     /// Changes the settings given as `name=value`, all in one step; the others stay.
@@ -18,7 +18,16 @@ impl Admin {
         if settings == state.settings {
             return Ok("nothing changes: the settings have these values already".into());
         }
-        let said = differences(&state.settings, &settings);
+        let mut said = differences(&state.settings, &settings);
+        if settings.lease_seconds < state.settings.lease_seconds {
+            // Stores grant a quarter more than the setting, so that they renew less often.
+            let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
+            said += &format!(
+                "; leases already granted keep their length, so a full store may need up to {} \
+                 to gain space",
+                duration_text(longest)
+            );
+        }
         let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
         let replaces = state.precondition(Box::new(state.settings.clone()));
         self.propose(Command::ChangeSettings { settings, replaces })
