@@ -20,7 +20,7 @@ use weir_chaos_tests::{
     tools::require,
     wait::until,
 };
-use weir_proto::bytestream::WriteRequest;
+use weir_proto::bytestream::{ReadRequest, WriteRequest};
 
 use crate::{
     support::sample,
@@ -139,6 +139,40 @@ fn uploads_go_through_a_proxy() {
             }
         }
         Ok(())
+    });
+}
+
+/// HAProxy takes a node without a quorum out of its preferred backend, and still reads through it.
+#[test]
+fn haproxy_falls_back_to_nodes_without_a_quorum() {
+    Trial::run("samples-fallback", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        fleet.certs(&["server", "localhost", "127.0.0.1"])?;
+        let [port] = ports::free()?;
+        let (own, log) = (
+            trial.dir().join("haproxy.cfg"),
+            trial.dir().join("haproxy.log"),
+        );
+        configure("proxy/haproxy.cfg", &fleet, port, &own)?;
+        let mut command = Command::new(require("haproxy", "haproxy")?);
+        command.arg("-f").arg(&own);
+        let mut process = Process::spawn(trial, "haproxy", command, &log)?;
+        fleet.kill_all(&[1, 2])?;
+        until("HAProxy to notice the lost quorum", STEP_LIMIT, || {
+            process.still_runs()?;
+            let is_down = fs::read_to_string(&log)?.contains("weir_quorum/cache-1 is DOWN");
+            Ok(is_down.then_some(()))
+        })?;
+        single_threaded()?.block_on(async {
+            let url = format!("https://localhost:{}", port.port());
+            let mut client = connect(&url, &fleet.certificate("ca.pem")).await?;
+            let request = ReadRequest {
+                resource_name: format!("blobs/{}/0", Digest::of(b"").hex()),
+                ..ReadRequest::default()
+            };
+            client.read(request).await?;
+            Ok(())
+        })
     });
 }
 

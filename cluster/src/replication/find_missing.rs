@@ -211,7 +211,7 @@ impl<'a> Search<'a> {
         while self.undecided > 0 && self.messages.iter().any(|message| message.open) {
             let can_stop = match self.goal {
                 Goal::Quorum => is_late && self.undecided().all(Tally::is_likely_missing),
-                Goal::AnyCopy => is_late || self.has_enough_for_a_read(hedged),
+                Goal::AnyCopy => self.has_enough_for_a_read(hedged, is_late),
             };
             if can_stop {
                 break;

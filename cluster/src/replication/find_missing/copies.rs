@@ -61,11 +61,13 @@ pub(in crate::replication) async fn find_copies(
 
 impl Search<'_> {
     /// `true` if only dead nodes are left to respond, or if every blob has been seen and
-    /// the other nodes have had their time.
-    pub(super) fn has_enough_for_a_read(&self, hedged: bool) -> bool {
+    /// the other nodes have had their time. Later any response will do, since the blob can still
+    /// be looked for by a read; but not silence, or a busy cluster would read whole closures.
+    pub(super) fn has_enough_for_a_read(&self, hedged: bool, is_late: bool) -> bool {
         let mut open = self.messages.iter().filter(|message| message.open);
         open.all(|message| message.to_dead)
             || hedged && self.undecided().all(|tally| tally.quorum.acks() > 0)
+            || is_late && self.undecided().all(|tally| tally.answers > 0)
     }
 
     fn copies(&self) -> Copies {
