@@ -54,7 +54,7 @@ fn a_build_succeeds_through_the_last_node() {
         ensure!(fleet.get(0, "/readyz/quorum")?.0 == 503);
         ensure!(ask(&fleet, 0, &["ready", "--quorum"]).is_err());
 
-        reader.build(&project, "app.bst")?.insist("Build", 0, 3)?;
+        reader.build(&project, "app.bst")?.insist("Pull", 1, 0)?;
         tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
         project.change()?;
         reader.build(&project, "app.bst")?.insist("Build", 2, 1)?;
