@@ -23,6 +23,9 @@ use serde::{Deserialize, Serialize};
 /// Value of an absent key.
 pub const ABSENT: u64 = 0;
 
+/// Value of a read that missed, and whose node said that it could not confirm the miss.
+pub const UNCONFIRMED: u64 = u64::MAX;
+
 /// Type of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -117,6 +120,7 @@ impl fmt::Display for Operation {
         };
         let value = match self.value {
             ABSENT => "nothing".to_owned(),
+            UNCONFIRMED => "nothing, unconfirmed".to_owned(),
             value => format!("{value:#x}"),
         };
         let end = match self.outcome {

@@ -15,6 +15,7 @@
 //!
 //!  chaos (the program) ── cli ── run ── scenario
 //!    ├── rig ── a testbed: network namespaces behind a switch, volumes that lose power
+//!    ├── drill ── one partial failure under real builds, and what it costs
 //!    ├── mutants ── known bugs, each of which has to be caught
 //!    ├── nemesis ── fault injection, by scripts that follow from a seed
 //!    └── oracle, invariants ── judges of the answers, and of the cluster afterwards
@@ -38,6 +39,7 @@ pub mod cli;
 pub mod client;
 pub mod dev;
 pub mod docker;
+pub mod drill;
 pub mod fleet;
 pub mod gate;
 pub mod history;

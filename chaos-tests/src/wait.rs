@@ -7,11 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 
 /// Interval of the probes: short against everything that is waited for here, long
 /// enough that a probe that starts no process costs next to nothing.
 const REST: Duration = Duration::from_millis(20);
+
+/// Pause after a failed attempt, which may have cost a node some work.
+const RETRY_REST: Duration = Duration::from_millis(100);
 
 /// Probes until `probe` gives a value, and returns it.
 ///
@@ -34,10 +37,26 @@ pub fn until<T>(
     }
 }
 
+/// Repeats `attempt` until it succeeds. When `limit` has passed, the error names `what` and has
+/// the last failure.
+pub fn eventually<T>(
+    what: impl Display,
+    limit: Duration,
+    mut attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let mut last = String::new();
+    let waited = until(what, limit, || {
+        let attempted = attempt().inspect_err(|error| {
+            last = format!("{error:#}");
+            thread::sleep(RETRY_REST);
+        });
+        Ok(attempted.ok())
+    });
+    waited.map_err(|error| anyhow!("{error}: {last}"))
+}
+
 #[cfg(test)]
 mod tests {
-    use anyhow::anyhow;
-
     use super::*;
 
     #[test]

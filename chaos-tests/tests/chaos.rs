@@ -1,16 +1,22 @@
-//! `chaos smoke`, and the command line of `chaos`.
+//! `chaos smoke`, `chaos drill`, and the command line of `chaos`.
 
 use std::{
     io::{self, Write},
     process::Command,
 };
 
+use parking_lot::Mutex;
 use weir_chaos_tests::{
+    builds,
+    drill::DRILLS,
     program::{self, PROGRAM_VARIABLE},
     rig,
     scenario::SMOKE,
     skip::skip,
 };
+
+/// Held while clusters run: two selections at once would measure each other.
+static MACHINE: Mutex<()> = Mutex::new(());
 
 fn chaos(words: &[&str]) -> (bool, String) {
     // By itself `chaos` would have it built with the features of a release, and most
@@ -31,6 +37,7 @@ fn chaos(words: &[&str]) -> (bool, String) {
 /// kill and pause.
 #[test]
 fn promises_hold_under_the_selection() {
+    let _machine = MACHINE.lock();
     let rig = rig::available();
     if let Err(why) = &rig {
         skip(&format!("nodes are only killed and paused: {why}"));
@@ -54,6 +61,22 @@ fn promises_hold_under_the_selection() {
     }
 }
 
+/// Under one case of each partial failure no build fails, nodes agree afterwards, and a node that
+/// is called safe to stop is.
+#[test]
+fn builds_survive_partial_failures_and_nodes_agree_afterwards() {
+    let _machine = MACHINE.lock();
+    let bst = || builds::available().map_err(|why| format!("{why:#}"));
+    if let Err(why) = rig::available().and_then(|()| bst()) {
+        return skip(&why);
+    }
+    let (passed, said) = chaos(&["drill"]);
+    assert!(passed, "{said}");
+    let _ = writeln!(io::stderr(), "{said}");
+    let short = DRILLS.iter().filter_map(|drill| drill.short_case(1));
+    assert_eq!(total(&said, "cases passed in"), short.count(), "{said}");
+}
+
 /// The number before these words in the totals, which are the last to have them.
 fn total(said: &str, unit: &str) -> usize {
     let before = said.rsplit_once(unit).map(|(before, _)| before);
@@ -68,6 +91,8 @@ fn total(said: &str, unit: &str) -> usize {
 fn a_mistake_is_told_from_a_failed_run() {
     let (passed, said) = chaos(&["run", "--scenario", "happiness"]);
     assert!(!passed && said.contains("chaos list"), "{said}");
+    let (passed, said) = chaos(&["drill", "--only", "happiness"]);
+    assert!(!passed && said.contains("slow-dns"), "{said}");
     let (passed, said) = chaos(&["list"]);
     assert!(passed && said.contains("kill-leader"), "{said}");
     let (passed, said) = chaos(&["replay", "/nowhere"]);

@@ -1,5 +1,6 @@
 //! Command line of `chaos`.
 
+mod drill;
 mod failover;
 mod mutants;
 mod smoke;
@@ -50,6 +51,7 @@ const LISTED: usize = 5;
 ///   chaos run --scenario mixed-two --seed 7
 ///   chaos run --scenario endurance --minutes 60
 ///   chaos smoke
+///   chaos drill
 ///   chaos soak --minutes 60
 ///   chaos failover --kills 200
 ///   chaos run --scenario calm --target nodes.toml
@@ -69,6 +71,9 @@ enum Command {
     /// Run a fixed selection of scenarios with fixed seeds, and one with a
     /// fresh seed, each in a process of its own. For every change of the code.
     Smoke(SmokeArgs),
+    /// Run real builds through partial failures, and print for each fault how many builds
+    /// failed and how long pushes waited. Without options, one short case of each kind.
+    Drill(drill::DrillArgs),
     /// Run drawn scenarios with fresh seeds until the time is up.
     Soak(SoakArgs),
     /// Kill leaders, one after the other, and say how long the next push took
@@ -220,6 +225,7 @@ pub fn main() -> ExitCode {
         Command::List => list(),
         Command::Run(args) => run_one(&args),
         Command::Smoke(args) => smoke::run(&args),
+        Command::Drill(args) => drill::run(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Failover(args) => failover::run(&args),
         Command::Mutants(args) => mutants::run(&args),
@@ -252,7 +258,9 @@ fn say(line: impl Display) {
 fn can_be_had(scenario: &Scenario) -> Result<bool> {
     Ok(match scenario.needs()? {
         Needs::Processes => true,
-        Needs::Testbed | Needs::Clocks => rig::available().is_ok(),
+        Needs::Testbed | Needs::HostNames | Needs::PipedLogs | Needs::Clocks => {
+            rig::available().is_ok()
+        }
         Needs::Disks => rig::faultdisk::available().is_ok(),
     })
 }
@@ -269,7 +277,7 @@ fn list() -> Result<bool> {
         let rows: Vec<_> = scenario.rows.iter().map(ToString::to_string).collect();
         let needs = match scenario.needs()? {
             Needs::Processes => "",
-            Needs::Testbed => " (networks and volumes)",
+            Needs::Testbed | Needs::HostNames | Needs::PipedLogs => " (networks and volumes)",
             Needs::Disks => " (disks that fail)",
             Needs::Clocks => " (clocks)",
         };

@@ -15,7 +15,7 @@ use super::{Cut, Fleet, clock};
 use crate::{process::Process, rig::faultdisk::Keep};
 
 /// From SIGTERM until a node has ended by itself.
-const STOP_LIMIT: Duration = Duration::from_secs(45);
+pub(super) const STOP_LIMIT: Duration = Duration::from_secs(45);
 
 /// Limit from the start of a node that may not take part until it has ended: it asks
 /// the others first.
@@ -46,7 +46,10 @@ impl Fleet {
     }
 
     fn serve_command(&self, number: usize) -> Command {
-        let mut serve = Command::new(self.program(number));
+        let mut serve = match &self.nodes[number].log_pipe {
+            Some(pipe) => pipe.command(self.program(number)),
+            None => Command::new(self.program(number)),
+        };
         serve.args(self.with_config("serve", number));
         serve.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
         serve

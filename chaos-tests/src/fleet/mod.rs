@@ -4,6 +4,9 @@
 //! ```text
 //!  Fleet ── nodes by number, the order in which they were made; never reused
 //!    ├── lifecycle  init, join, start, kill, stop, pause, power cut, erase
+//!    ├── exit       nodes that exit by themselves, or take their time to
+//!    ├── copies     snapshots of volumes in use, and clones of nodes
+//!    ├── agreed     the replicated state, as each node has applied it
 //!    ├── disks      slow and failing disks below the volumes
 //!    ├── members    drain, remove, replace: the commands of an operator
 //!    ├── status     status, leader, metrics; waiting for conditions
@@ -21,10 +24,13 @@
 //! faults of the network; every change of a node is in the [`EventLog`]; nodes die with the
 //! fleet.
 
+mod agreed;
 mod certs;
 pub mod clock;
 mod commands;
+mod copies;
 mod disks;
+mod exit;
 mod lifecycle;
 mod members;
 mod node;
@@ -41,6 +47,7 @@ use serde_json::json;
 
 pub use self::{
     commands::Begun,
+    exit::Exit,
     node::Node,
     options::Options,
     prepared_refs::{PREPARED_BLOB, prepared_uri},
@@ -49,7 +56,10 @@ pub use self::{
 use crate::{
     load::Nodes,
     program,
-    rig::{Backing, EventLog, Namespace, Testbed, namespace::NetworkGuard},
+    rig::{
+        Backing, EventLog, Namespace, Testbed, VolumeSpec, log_pipe::LogPipe,
+        namespace::NetworkGuard,
+    },
     trial::Trial,
 };
 
@@ -65,6 +75,8 @@ pub struct Fleet {
     options: Options,
     weir: PathBuf,
     commands: std::cell::Cell<u32>,
+    /// Number of calls of [`change_state`](Self::change_state).
+    changes: std::cell::Cell<u32>,
     clients: Nodes,
     pids: Arc<Mutex<Vec<u32>>>,
     cuts: Vec<Cut>,
@@ -95,7 +107,10 @@ impl Fleet {
     /// Starts a fleet in a testbed of its own, and waits until all nodes serve.
     pub fn in_testbed(trial: &Trial, options: Options) -> Result<Fleet> {
         let events = record(trial, &options)?;
-        let testbed = Testbed::new(trial, options.seed, events.clone())?;
+        let mut testbed = Testbed::new(trial, options.seed, events.clone())?;
+        if options.host_names {
+            testbed.start_name_server()?;
+        }
         Fleet::found(trial, options, events, Some(testbed))
     }
 
@@ -126,6 +141,7 @@ impl Fleet {
                 None => program::weir(trial)?,
             },
             commands: std::cell::Cell::new(0),
+            changes: std::cell::Cell::new(0),
             clients: Nodes::default(),
             pids: Arc::default(),
             cuts: Vec::new(),
@@ -186,19 +202,27 @@ impl Fleet {
         let name = format!("n{}", number + 1);
         let dir = self.dir().join("nodes").join(&name);
         fs::create_dir_all(&dir)?;
+        let (spec, capacity_bytes) = self.volume_and_capacity(number);
         let node = match &mut self.testbed {
             Some(testbed) => {
                 let namespace = testbed.add_namespace()?;
-                let volume = testbed.volume(&name, self.options.volume)?;
+                let volume = testbed.volume(&name, spec)?;
                 Node::in_namespace(&name, zone, dir, testbed, namespace, volume)
             }
             None => Node::on_loopback(&name, zone, dir, self.plain.clone())?,
         };
-        let node = match self.options.tls {
+        let mut node = match self.options.tls {
             true => node.with_tls(),
             false => node,
         };
-        node.write_config(self.capacity())?;
+        if self.options.host_names {
+            node.advertise_host_name()?;
+        }
+        if self.options.piped_logs {
+            node.log_pipe = Some(LogPipe::new(&node.log())?);
+        }
+        node.capacity_bytes = capacity_bytes;
+        node.write_config()?;
         clock::set(&node, 0)?;
         self.events.enter(
             "made",
@@ -211,9 +235,15 @@ impl Fleet {
         Ok(number)
     }
 
-    /// Bytes that each node may use for blobs, unless its settings say otherwise.
-    fn capacity(&self) -> u64 {
-        self.options.volume.bytes / 4 * 3
+    /// The volume of a node, and the part of it that is for blobs.
+    fn volume_and_capacity(&self, number: usize) -> (VolumeSpec, u64) {
+        let mut spec = self.options.volume;
+        if self.options.small_last && number + 1 == self.options.nodes {
+            spec.bytes /= 8;
+            // Raft and the file system need as much as on a large volume.
+            return (spec, spec.bytes / 4);
+        }
+        (spec, spec.bytes / 4 * 3)
     }
 
     /// The fleet's folder: configurations, logs, data on loopback, and records.
@@ -297,7 +327,8 @@ impl Fleet {
         move || pids.lock().clone()
     }
 
-    pub(super) fn set_member(&mut self, number: usize, is_member: bool) {
+    /// Counts a node among the members, to which clients send requests, or not.
+    pub(crate) fn set_member(&mut self, number: usize, is_member: bool) {
         let node = &mut self.nodes[number];
         node.is_member = is_member;
         let url = is_member.then(|| node.client.clone());
@@ -342,7 +373,7 @@ impl Fleet {
         ensure!(!first.is_running() && !second.is_running(), "they run");
         first.swap_addresses(second);
         for (fleet, number) in [one, two] {
-            fleet.nodes[number].write_config(fleet.capacity())?;
+            fleet.nodes[number].write_config()?;
             let is_member = fleet.nodes[number].is_member;
             fleet.set_member(number, is_member);
         }

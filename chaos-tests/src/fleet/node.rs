@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use crate::{
     ports,
     process::Process,
-    rig::{Namespace, Testbed, Volume},
+    rig::{Namespace, Testbed, Volume, log_pipe::LogPipe, name_server::host_name},
 };
 
 /// Default ports, for a node in a namespace of its own.
@@ -34,9 +34,12 @@ pub struct Node {
     known: [String; 3],
     // Dropped in this order: the process before what it uses.
     pub(super) process: Option<Process>,
+    pub(super) log_pipe: Option<LogPipe>,
     pub(super) volume: Option<Volume>,
     pub(super) namespace: Arc<Namespace>,
     pub(super) namespace_number: Option<usize>,
+    /// Bytes that it may use for blobs, unless its settings say otherwise.
+    pub(super) capacity_bytes: u64,
     /// Its own `weir`, if it is not that of the fleet.
     pub(super) weir: Option<PathBuf>,
     pub(super) is_member: bool,
@@ -94,6 +97,8 @@ impl Node {
             listen,
             known,
             process: None,
+            log_pipe: None,
+            capacity_bytes: 0,
             namespace,
             namespace_number: None,
             volume: None,
@@ -110,6 +115,19 @@ impl Node {
             *url = url.replacen("http://", "https://", 1);
         }
         self
+    }
+
+    /// Advertises a host name to other nodes instead of an address.
+    pub(super) fn advertise_host_name(&mut self) -> Result<()> {
+        let number = self.namespace_number.context("host names need a testbed")?;
+        self.known[1] = format!("{}:{}", host_name(number), PORTS[1]);
+        Ok(())
+    }
+
+    /// The pipe that is its standard error; see [`Options::piped_logs`](super::Options).
+    pub fn log_pipe(&self) -> Result<&LogPipe> {
+        let pipe = self.log_pipe.as_ref();
+        pipe.with_context(|| format!("{} logs to a file", self.name))
     }
 
     /// Address of its port for other nodes, as they know it.
@@ -185,8 +203,8 @@ impl Node {
         self.dir.join("clock")
     }
 
-    pub(super) fn write_config(&self, capacity_bytes: u64) -> Result<()> {
-        let name = &self.name;
+    pub(super) fn write_config(&self) -> Result<()> {
+        let (name, capacity_bytes) = (&self.name, self.capacity_bytes);
         let mut text = format!(
             "[node]\nname = {name:?}\nzone = {:?}\nhost = {name:?}\ndata = {:?}\n\
              [store]\ncapacity = {capacity_bytes}\n\

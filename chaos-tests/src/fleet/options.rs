@@ -21,6 +21,12 @@ pub struct Options {
     pub earlier_pushes: usize,
     /// Size and disk of each node's volume.
     pub volume: VolumeSpec,
+    /// `true` if the last of the first nodes has an eighth of that volume.
+    pub small_last: bool,
+    /// `true` if nodes know each other by host names, from the name server of the testbed.
+    pub host_names: bool,
+    /// `true` if standard error of each node is a pipe, which can be blocked.
+    pub piped_logs: bool,
     /// `true` if a node may be full while all is well: its store is that small.
     pub may_fill: bool,
     /// `true` if clients connect by TLS, with certificates of [`super::Fleet::certs`].
@@ -52,6 +58,9 @@ impl Default for Options {
             refs: 0,
             earlier_pushes: 0,
             volume: VolumeSpec::default(),
+            small_last: false,
+            host_names: false,
+            piped_logs: false,
             may_fill: false,
             tls: false,
             clocks: false,

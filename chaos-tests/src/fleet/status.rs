@@ -8,8 +8,9 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
-use tonic::transport::Endpoint;
+use tonic::{Code, transport::Endpoint};
 use weir_proto::{
+    asset::{PushBlobRequest, push_client::PushClient},
     cluster::{StatusRequest, admin_client::AdminClient},
     reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
 };
@@ -100,6 +101,19 @@ impl Fleet {
         Ok(self.call(number, PROBE_LIMIT, probe)?.flatten().is_some())
     }
 
+    /// `true` if BuildStream would push through a node: it sends a push without URIs at its
+    /// start, and expects INVALID_ARGUMENT.
+    pub fn passes_push_probe(&self, number: usize) -> Result<bool> {
+        let endpoint = self.endpoint(number)?;
+        let probe = async {
+            let mut client = PushClient::new(endpoint.connect().await?);
+            anyhow::Ok(client.push_blob(PushBlobRequest::default()).await)
+        };
+        let response = self.call(number, ANSWER_LIMIT, probe)?;
+        let response = response.context("no response to the push probe")??;
+        Ok(response.is_err_and(|status| status.code() == Code::InvalidArgument))
+    }
+
     /// The number of the node that leads, as the first healthy member that
     /// knows one sees it.
     pub fn leader(&self) -> Result<Option<usize>> {
@@ -113,6 +127,14 @@ impl Fleet {
             }
         }
         Ok(None)
+    }
+
+    /// The members that vote, by the status of the leader.
+    pub fn voters(&self) -> Result<Vec<usize>> {
+        let status = self.status(self.wait_leader()?)?;
+        let mut voters = self.members();
+        voters.retain(|number| votes(row(&status, &self.node(*number).name)));
+        Ok(voters)
     }
 
     /// Waits until a node serves clients.
@@ -224,7 +246,7 @@ impl Fleet {
         is_apart.then(|| node.namespace.enter()).transpose()
     }
 
-    fn call<F: Future>(
+    pub(super) fn call<F: Future>(
         &self,
         number: usize,
         limit: Duration,
@@ -240,6 +262,10 @@ impl Fleet {
 
 fn rows(status: &Value) -> &[Value] {
     status["nodes"].as_array().map_or(&[][..], Vec::as_slice)
+}
+
+fn votes(row: &Value) -> bool {
+    row["role"] == "leader" || row["role"] == "voter"
 }
 
 /// The row of a node in a status document; null where there is none.
@@ -268,8 +294,7 @@ fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
         let (name, state, volume) = (&row["name"], &row["state"], &row["volume"]);
         return Some(format!("{name} is {state}, its volume {volume}"));
     }
-    let votes = |row: &&Value| row["role"] == "leader" || row["role"] == "voter";
-    let voters = rows.iter().filter(votes).count();
+    let voters = rows.iter().filter(|row| votes(row)).count();
     // An odd number, five at most.
     let wanted = rows.len().min(5).div_ceil(2) * 2 - 1;
     (voters < wanted).then(|| format!("{voters} nodes vote, not {wanted}"))

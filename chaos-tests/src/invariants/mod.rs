@@ -11,6 +11,7 @@
 //!  bounds         P11          memory, files and threads of the nodes
 //!  levels         P11          files, threads and disk space stop growing in a long run
 //!  convergence    P2, P9       the cluster is whole again, and says so
+//!  agreement      P4, P9       all nodes have applied the same state
 //!  honesty        P12          the status named whatever was broken
 //!  logs           P10, P12     no panic, no error that nothing explains
 //! ```
@@ -18,6 +19,7 @@
 //! Checks that ask nodes have a time limit of their own, ask again while the
 //! answer is "not now", and say what they waited for.
 
+pub mod agreement;
 pub mod availability;
 pub mod bounds;
 pub mod complete;

@@ -21,7 +21,7 @@ use super::{
     verify::{self, SMALL_BYTES},
 };
 use crate::{
-    history::{ABSENT, Kind, Outcome},
+    history::{ABSENT, Kind, Outcome, UNCONFIRMED},
     rng::Rng,
 };
 
@@ -211,7 +211,9 @@ impl ArtifactsClient {
         let (uri, blob) = match found {
             Ok(found) => found,
             Err(refusal) => {
-                if !refusal.is_absence() {
+                if refusal.is_unconfirmed_miss() {
+                    told.value = UNCONFIRMED;
+                } else if !refusal.is_absence() {
                     told.outcome = refusal.outcome;
                 }
                 self.context.record(told);

@@ -15,7 +15,7 @@ use super::{
     verify,
 };
 use crate::{
-    history::{ABSENT, Kind, Outcome},
+    history::{ABSENT, Kind, Outcome, UNCONFIRMED},
     rng::Rng,
 };
 
@@ -184,7 +184,9 @@ impl RefsClient {
                 }
             }
             Err(refusal) => {
-                if !refusal.is_absence() {
+                if refusal.is_unconfirmed_miss() {
+                    told.value = UNCONFIRMED;
+                } else if !refusal.is_absence() {
                     told.outcome = refusal.outcome;
                 }
                 self.context.record(told);

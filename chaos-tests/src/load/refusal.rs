@@ -5,12 +5,21 @@
 //! it says, the call may have happened. So do UNKNOWN and INTERNAL count,
 //! which the client library makes up for streams that break, and CANCELLED,
 //! which it makes up for its own deadline.
+//!
+//! A NOT_FOUND that its node marks as unconfirmed is no proof of absence. It counts as
+//! UNAVAILABLE here, and [`Refusal::is_unconfirmed_miss`] tells the two apart.
 
 use std::{error::Error, fmt};
 
 use tonic::{Code, Status};
 
 use crate::history::Outcome;
+
+/// Metadata of a NOT_FOUND for which the node had no quorum, or could not read the closure.
+const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
+
+/// Start of the message of such a refusal.
+const UNCONFIRMED_MISS: &str = "unconfirmed miss";
 
 /// A call that was not answered with OK.
 #[derive(Clone, Debug)]
@@ -26,6 +35,12 @@ impl Refusal {
     #[must_use]
     pub fn is_absence(&self) -> bool {
         self.code == Code::NotFound
+    }
+
+    /// `true` if the node answered NOT_FOUND, and said that it could not confirm that.
+    #[must_use]
+    pub fn is_unconfirmed_miss(&self) -> bool {
+        self.code == Code::Unavailable && self.message.starts_with(UNCONFIRMED_MISS)
     }
 
     /// The refusal of one blob of a batch.
@@ -46,6 +61,15 @@ pub fn is_told(status: &Status) -> bool {
 impl From<&Status> for Refusal {
     fn from(status: &Status) -> Refusal {
         let code = status.code();
+        if code == Code::NotFound
+            && let Some(reason) = status.metadata().get(UNCONFIRMED_KEY)
+        {
+            return Refusal {
+                outcome: Outcome::Unknown,
+                code: Code::Unavailable,
+                message: format!("{UNCONFIRMED_MISS} {reason:?}: {}", status.message()),
+            };
+        }
         let may_have_happened = matches!(
             code,
             Code::Unavailable
@@ -77,6 +101,16 @@ impl Error for Refusal {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unconfirmed_miss_is_no_absence() {
+        let mut status = Status::not_found("");
+        assert!(!Refusal::from(&status).is_unconfirmed_miss());
+        let reason = "no_quorum".parse().unwrap();
+        status.metadata_mut().insert(UNCONFIRMED_KEY, reason);
+        let refusal = Refusal::from(&status);
+        assert!(refusal.is_unconfirmed_miss() && !refusal.is_absence());
+    }
 
     #[test]
     fn codes_mean_what_is_promised() {

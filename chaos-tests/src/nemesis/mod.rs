@@ -16,12 +16,17 @@
 //! Files have the names of their faults. The simplest faults are in the table of
 //! `node_fault`.
 
+mod blocked_stderr;
 mod churn;
+mod cloned;
 mod crowd;
 mod damage;
+mod descriptors;
 mod disk_errors;
 mod disk_full;
+mod firewall;
 mod flap;
+mod frozen_disk;
 mod lost_alone;
 mod names;
 mod network;
@@ -29,10 +34,13 @@ mod node_fault;
 mod old_image;
 mod partition;
 mod power_cut;
+mod raft_deleted;
 mod refusal;
 mod removed_unaware;
+mod restored;
 mod rot;
 mod script;
+mod slow_dns;
 mod starve;
 mod target;
 mod zone_loss;
@@ -40,12 +48,17 @@ mod zone_loss;
 use anyhow::{Context, Result};
 
 use self::{
+    blocked_stderr::BlockedStderr,
     churn::Churn,
+    cloned::Cloned,
     crowd::Crowd,
     damage::{Damage, Part},
+    descriptors::NoDescriptors,
     disk_errors::DiskErrors,
     disk_full::DiskFull,
+    firewall::Firewall,
     flap::Flap,
+    frozen_disk::FrozenDisk,
     lost_alone::LostAlone,
     names::Names,
     network::{Network, Trouble},
@@ -56,8 +69,11 @@ use self::{
     old_image::OldImage,
     partition::{Partition, Shape},
     power_cut::PowerCut,
+    raft_deleted::{Others, RaftDeleted},
     removed_unaware::RemovedUnaware,
+    restored::{Restored, StartOrder},
     rot::Rot,
+    slow_dns::SlowDns,
     starve::{Scarce, Starve},
     target::Target,
     zone_loss::ZoneLoss,
@@ -101,6 +117,10 @@ pub enum Needs {
     Processes,
     /// Networks and volumes.
     Testbed,
+    /// A testbed in which nodes know each other by host names.
+    HostNames,
+    /// A testbed in which nodes log to pipes.
+    PipedLogs,
     /// Volumes on disks that fail as ordered.
     Disks,
     /// Wall clocks that step.
@@ -126,6 +146,8 @@ impl Kind {
         match self.needs {
             Needs::Processes => true,
             Needs::Testbed => fleet.has_testbed(),
+            Needs::HostNames => fleet.has_testbed() && fleet.options().host_names,
+            Needs::PipedLogs => fleet.has_testbed() && fleet.options().piped_logs,
             Needs::Disks => fleet.has_disks(),
             Needs::Clocks => fleet.options().clocks,
         }
@@ -160,7 +182,7 @@ fn on_nodes(seed: u64, target: Target, actions: &'static Actions) -> Box<dyn Fau
     Box::new(NodeFault::new(seed, target, actions))
 }
 
-use Needs::{Clocks, Disks, Processes, Testbed};
+use Needs::{Clocks, Disks, HostNames, PipedLogs, Processes, Testbed};
 
 /// Table of all faults.
 #[rustfmt::skip]
@@ -220,6 +242,19 @@ pub static KINDS: &[Kind] = &[
     losing("old-image", Testbed, |seed| Box::new(OldImage::new(seed))),
     passing("starve-files", Processes, |seed| Box::new(Starve::new(seed, Scarce::Files))),
     passing("starve-cpu", Testbed, |seed| Box::new(Starve::new(seed, Scarce::Cpu))),
+    passing("unreachable", Testbed, |seed| Box::new(Firewall::new(seed, Target::Any))),
+    passing("unreachable-leader", Testbed, |seed| Box::new(Firewall::new(seed, Target::Leader))),
+    passing("slow-dns", HostNames, |seed| Box::new(SlowDns::new(seed))),
+    passing("blocked-stderr", PipedLogs, |seed| Box::new(BlockedStderr::new(seed))),
+    passing("frozen-disk", Testbed, |seed| Box::new(FrozenDisk::new(seed, Target::Any))),
+    passing("frozen-disk-leader", Testbed, |seed| Box::new(FrozenDisk::new(seed, Target::Leader))),
+    passing("no-descriptors", Processes, |seed| Box::new(NoDescriptors::new(seed))),
+    passing("majority-down", Processes, |seed| on_nodes(seed, Target::Majority, &KILL)),
+    losing("restored", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::Any))),
+    losing("restored-newest-last", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::NewestLast))),
+    losing("cloned-volume", Testbed, |seed| Box::new(Cloned::new(seed))),
+    losing("raft-deleted", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Running))),
+    losing("raft-deleted-behind", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Behind))),
 ];
 
 #[cfg(test)]

@@ -8,6 +8,9 @@ use serde_json::json;
 use super::BELIEVED;
 use crate::{fleet::Fleet, wait::until};
 
+/// Part of the message with which a node exits that the others know to be outdated.
+pub(super) const OLDER_COPY: &str = "older copy";
+
 /// Time until a node has asked the others, is refused and has ended.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 

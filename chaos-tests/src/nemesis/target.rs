@@ -18,6 +18,8 @@ pub(super) enum Target {
     Leader,
     /// All of a zone, which is drawn at random.
     Zone,
+    /// The smallest majority of the voters, drawn at random.
+    Majority,
     /// All.
     All,
 }
@@ -43,6 +45,11 @@ impl Target {
                 let zone = &fleet.node(drawn).zone;
                 healthy.retain(|number| fleet.node(*number).zone == *zone);
                 healthy
+            }
+            Target::Majority => {
+                let mut voters = shuffled(fleet.voters()?, rng);
+                voters.truncate(voters.len() / 2 + 1);
+                voters
             }
             Target::All => healthy,
         })

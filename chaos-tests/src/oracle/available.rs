@@ -6,6 +6,8 @@
 //!   question and the answer. A hit, however old, is proof that its push had
 //!   taken effect when it was answered, and a miss may not be later.
 //!
+//! Unconfirmed misses during faults do not get here: see [`degraded`](super::degraded).
+//!
 //! Not promised: that answers of one node, or to one client, never go back. A
 //! node that is started again may be further behind than before.
 

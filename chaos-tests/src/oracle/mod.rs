@@ -5,6 +5,7 @@
 //!  history    ──► linear     linearizable refs: one register a key
 //!             ──► available  the weaker promise of `refs.reads = "available"`
 //!             ──► blobs      acknowledged and present blobs are found
+//!  faults     ──► degraded   responses that only a degraded cluster may give
 //!  power cuts ──► doubt      answers that are no evidence
 //!  members    ──► placement  the owners of each slot
 //! ```
@@ -14,6 +15,7 @@
 
 pub mod available;
 pub mod blobs;
+pub mod degraded;
 pub mod doubt;
 mod frontier;
 pub mod linear;

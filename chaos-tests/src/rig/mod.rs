@@ -6,8 +6,9 @@
 //!    │                 clients. Processes that it starts share its network
 //!    ├── Switch ── the only wire between namespaces: delay, jitter, loss,
 //!    │              duplicates, reordering, rate, cuts, for each direction
+//!    ├── NameServer ── where a fleet asks for it: host names, with slow lookups
 //!    └── Volume ── an ext4 file system in a file: power cuts, no space, read-only,
-//!          │        gone, flipped bytes, put back in an older state
+//!          │        frozen, gone, flipped bytes, put back in an older state
 //!          └── FaultDisk ── where a scenario asks for it, a disk below: torn power
 //!                            cuts, errors by place, delays
 //! ```
@@ -26,6 +27,8 @@
 pub mod event_log;
 pub mod faultdisk;
 mod ioctl;
+pub mod log_pipe;
+pub mod name_server;
 pub mod namespace;
 mod reaper;
 pub mod switch;

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::{
     EventLog, Namespace, Switch, Volume, VolumeSpec,
+    name_server::NameServer,
     namespace::NetworkGuard,
     reaper::Reaper,
     switch::{Pair, tun},
@@ -44,6 +45,7 @@ static TESTBEDS: AtomicU32 = AtomicU32::new(0);
 pub struct Testbed {
     // In this order they are dropped: wires first, then the mounts with the
     // last namespace, then the files.
+    name_server: Option<NameServer>,
     switch: Switch,
     endpoints: Vec<Endpoint>,
     base: Arc<Namespace>,
@@ -80,6 +82,7 @@ impl Testbed {
         let base = Namespace::with_mounts()?;
         events.enter("testbed", json!({"seed": seed, "dir": dir}));
         let mut testbed = Testbed {
+            name_server: None,
             switch: Switch::new(seed, events.clone())?,
             endpoints: Vec::new(),
             base,
@@ -130,6 +133,19 @@ impl Testbed {
     /// The switch between the namespaces.
     pub fn switch(&self) -> &Switch {
         &self.switch
+    }
+
+    /// Starts a name server for the processes of this testbed, and for no others.
+    pub fn start_name_server(&mut self) -> Result<()> {
+        let server = NameServer::start(self.namespace(CLIENTS), self.address(CLIENTS), &self.dir)?;
+        self.name_server = Some(server);
+        Ok(())
+    }
+
+    /// The name server, if one was started.
+    pub fn name_server(&self) -> Result<&NameServer> {
+        let server = self.name_server.as_ref();
+        server.context("this testbed has no name server")
     }
 
     /// The event log of this run.

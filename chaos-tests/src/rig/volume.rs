@@ -2,6 +2,7 @@
 
 mod disk;
 mod files;
+mod freeze;
 
 use std::{
     cell::Cell,
@@ -14,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 
+pub use self::freeze::Frozen;
 use super::{
     faultdisk::{FaultDisk, Order},
     ioctl,

@@ -43,6 +43,9 @@ const CROWDED: f64 = 4.0;
 const WARM_UP: f64 = 1.5;
 const AFTERWARDS: f64 = 1.0;
 
+/// Microseconds after healing in which a node may still take a peer for unreachable.
+const RECONNECT_MICROS: u64 = 5_000_000;
+
 /// Work between two rounds of faults, in the same seconds.
 const BETWEEN_ROUNDS: f64 = 30.0;
 
@@ -263,7 +266,9 @@ fn judge_all(
     } = judged;
     let mut times = Vec::new();
     let doubt = Doubt::of(&cluster.cuts(clock));
-    let terms = Terms::new(spec.work.reads, spec.is_calm, doubt, spec.lease);
+    let degraded = faults.start..faults.end + RECONNECT_MICROS;
+    let degraded = Vec::from_iter((!spec.is_calm).then_some(degraded));
+    let terms = Terms::new(spec.work.reads, degraded, doubt, spec.lease);
     note(report, "reading", reading);
     let kinds = parts.iter().map(|part| part.kind).collect();
     Record {

@@ -4,7 +4,8 @@
 //! [`TABLE`] has, for each fault, the state that the other nodes must report of its
 //! victims. The reports are checked just before a step is healed, if every fault of the
 //! step is in the table. The rest of a minority, and nodes that are cut off, must
-//! report that there is no leader. A missing report is entered as an event, and the run
+//! report that there is no leader, and fail the quorum check and the push probe.
+//! A missing report is entered as an event, and the run
 //! goes on.
 
 use std::{
@@ -135,7 +136,10 @@ fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
             honesty::measured(&fleet.get(number, "/metrics")?.1, broken)?;
             let ready = fleet.get(number, "/readyz")?;
             ensure!(ready.0 == 200, "readiness is told as {ready:?}");
-            Ok(())
+            match broken.no_quorum {
+                true => rejects_pushes(fleet, number),
+                false => Ok(()),
+            }
         });
         match told {
             Ok(()) => Ok(Some(())),
@@ -146,6 +150,15 @@ fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
         }
     });
     named.map_err(|error| anyhow!("{error}: {last:#}"))
+}
+
+/// Fails unless a node without a quorum tells load balancers and BuildStream so.
+fn rejects_pushes(fleet: &Fleet, number: usize) -> Result<()> {
+    let quorum = fleet.get(number, "/readyz/quorum")?;
+    ensure!(quorum.0 == 503, "/readyz/quorum is {quorum:?}");
+    let passes = fleet.passes_push_probe(number)?;
+    ensure!(!passes, "it passes BuildStream's push probe");
+    Ok(())
 }
 
 /// The expected reports; `None` where a fault is in no table. Of two things that hit a

@@ -1,13 +1,13 @@
 //! Choice of the judge for each history.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, ops::Range, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use super::workloads::Kind;
 use crate::{
     history::{ABSENT, Kind as Call, Operation, Outcome},
-    oracle::{Verdict, available, blobs, doubt::Doubt, is_leased, linear},
+    oracle::{Verdict, available, blobs, degraded, doubt::Doubt, is_leased, linear},
     scenario::Reads,
 };
 
@@ -23,18 +23,22 @@ pub(super) struct Terms {
     /// Microseconds for which a blob or a ref is kept; for good if there are none.
     #[serde(default)]
     pub(super) lease: Option<u64>,
+    /// Times of faults, in which a node may lack a quorum or a closure.
+    #[serde(default)]
+    pub(super) faults: Vec<Range<u64>>,
 }
 
 impl Terms {
     pub(super) fn new(
         reads: Reads,
-        undisturbed: bool,
+        faults: Vec<Range<u64>>,
         doubt: Doubt,
         lease: Option<Duration>,
     ) -> Terms {
         Terms {
             linearizable: reads == Reads::Linearizable,
-            undisturbed,
+            undisturbed: faults.is_empty(),
+            faults,
             doubt,
             lease: lease.map(|lease| lease.as_micros() as u64),
         }
@@ -46,6 +50,12 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
     let mut history = terms.doubt.leave(history);
     match kind {
         Kind::Refs | Kind::Artifacts => {
+            let excused = if terms.linearizable {
+                &[][..]
+            } else {
+                &terms.faults
+            };
+            degraded::excuse_misses(&mut history, excused);
             if let Some(lease) = terms.lease {
                 leave_unleased(&mut history, lease, |read| read.value == ABSENT);
             }
@@ -55,6 +65,7 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
             }
         }
         Kind::Results => {
+            degraded::excuse_unacknowledged(&mut history);
             if let Some(lease) = terms.lease {
                 leave_unleased(&mut history, lease, |_| true);
             }
@@ -94,7 +105,7 @@ mod tests {
         let write = Operation::done(Call::Write, 1, 10, 19);
         let miss = |start, end| Operation::done(Call::Read, ABSENT, start, end);
         let judged = |miss, lease| {
-            let terms = Terms::new(Reads::Available, false, Doubt::default(), lease);
+            let terms = Terms::new(Reads::Available, Vec::new(), Doubt::default(), lease);
             let verdict = judge(Kind::Refs, &terms, &[write, miss]);
             verdict.insist().is_ok()
         };

@@ -97,6 +97,7 @@ mod tests {
                         undisturbed: true,
                         doubt: Doubt::default(),
                         lease: None,
+                        faults: Vec::new(),
                     },
                     kinds: kinds.to_vec(),
                 };

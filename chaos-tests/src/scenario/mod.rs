@@ -238,6 +238,8 @@ impl Scenario {
             zones: (0..zones).map(|zone| format!("z{zone}")).collect(),
             refs: self.shape.refs,
             may_fill: self.shape.lease.is_some(),
+            host_names: self.has_fault_with(Needs::HostNames)?,
+            piped_logs: self.has_fault_with(Needs::PipedLogs)?,
             clocks: self.has_fault_with(Needs::Clocks)?,
             seed,
             ..fleet::Options::default()

@@ -1,6 +1,6 @@
 //! Fault injection: every fault can be ordered by its name, happens, and is healed, so
 //! that all members serve again. Here are those that no scenario of `chaos smoke`
-//! orders.
+//! and no drill orders.
 //!
 //! What must hold of the data meanwhile is said by the scenarios.
 
@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
+    drill::DRILLS,
     fleet::{Fleet, Options, clock},
     nemesis::{KINDS, Script},
     rig::{self, Backing, faultdisk},
@@ -88,6 +89,7 @@ fn faults_of_no_other_test_happen_and_heal() {
 fn is_ordered_elsewhere(fault: &str) -> bool {
     // Errors of a disk are met only by a node with work.
     fault.ends_with("-errors")
+        || DRILLS.iter().any(|drill| drill.fault == fault)
         || SMOKE.iter().any(|name| {
             let scenario = scenario::find(name).expect("it is one of them");
             scenario.plan.faults().contains(&fault)

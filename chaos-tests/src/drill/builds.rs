@@ -1,0 +1,67 @@
+//! Real builds during a fault: `bst build` with the configuration that Weir prints.
+
+use std::{
+    collections::BTreeMap,
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
+    fleet::Fleet,
+};
+
+/// Timeout of `weir client-config`.
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// Developers with empty caches, who build elements that nobody has built.
+pub(super) struct Developers {
+    bst: BuildStream,
+    /// The output of `weir client-config` before the fault, by node.
+    configs: BTreeMap<usize, String>,
+}
+
+impl Developers {
+    /// Gets the configuration for each node, and pushes the element that all projects share.
+    pub(super) fn prepare(fleet: &Fleet, bst: BuildStream) -> Result<Developers> {
+        let mut configs = BTreeMap::new();
+        for number in fleet.members() {
+            let config = fleet.weir(number, &["client-config"], COMMAND_LIMIT)?;
+            ensure!(config.contains("push: true"), "no push in {config}");
+            configs.insert(number, config);
+        }
+        let developers = Developers { bst, configs };
+        let (machine, project) = developers.machine(fleet, "before", 0)?;
+        let _inside = fleet.enter()?;
+        let queues = machine.build(&project, "base.bst")?;
+        queues.insist("Push", 1, 0)?;
+        Ok(developers)
+    }
+
+    /// `true` if there is a configuration for this node: it existed before the fault.
+    pub(super) fn know(&self, number: usize) -> bool {
+        self.configs.contains_key(&number)
+    }
+
+    /// Starts a build through a node. It pulls one element if it can, and builds and pushes two.
+    /// The result is an error unless `bst` exits with 0.
+    pub(super) fn build(&self, fleet: &Fleet, number: usize) -> Result<JoinHandle<Result<()>>> {
+        let name = format!("through-{}", fleet.node(number).name);
+        let (machine, project) = self.machine(fleet, &name, number)?;
+        project.change_to(number as u64)?;
+        let _inside = fleet.enter()?;
+        let build = move || machine.build(&project, "app.bst").map(drop);
+        Ok(thread::Builder::new().name(name).spawn(build)?)
+    }
+
+    fn machine(&self, fleet: &Fleet, name: &str, number: usize) -> Result<(Machine, Project)> {
+        let trial = fleet.trial();
+        let machine = Machine::new(trial, &self.bst, name, &Remotes::none())?;
+        machine.paste(self.configs.get(&number).context("an unknown node")?)?;
+        let dir = trial.dir().join(format!("project-{name}"));
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 1)?;
+        Ok((machine, project))
+    }
+}

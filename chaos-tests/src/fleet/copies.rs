@@ -1,0 +1,34 @@
+//! Snapshots of volumes that are in use, and clones of nodes.
+
+use std::{fs, path::Path};
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::Fleet;
+
+impl Fleet {
+    /// Copies the volume of a running node to a file, for
+    /// [`restore_volume`](Self::restore_volume).
+    pub fn snapshot_volume(&self, number: usize, file: &Path) -> Result<()> {
+        let node = self.node(number);
+        self.events.enter("snapshot", json!({"node": node.name}));
+        node.volume()?.snapshot_to(file)
+    }
+
+    /// Makes a machine with a snapshot of a running node's volume, the same name and another
+    /// address; returns its number. It counts as a member, and is not started.
+    pub fn clone_node(&mut self, original: usize) -> Result<usize> {
+        let zone = self.node(original).zone.clone();
+        let clone = self.make_in(&zone)?;
+        self.nodes[clone].name = self.node(original).name.clone();
+        self.nodes[clone].capacity_bytes = self.node(original).capacity_bytes;
+        self.node(clone).write_config()?;
+        let file = self.testbed()?.dir().join("cloned-volume");
+        self.snapshot_volume(original, &file)?;
+        self.restore_volume(clone, &file)?;
+        fs::remove_file(file)?;
+        self.set_member(clone, true);
+        Ok(clone)
+    }
+}

@@ -1,0 +1,164 @@
+//! Name server of a testbed, whose responses can be delayed.
+//!
+//! It knows one name for each namespace, [`host_name`], and listens in the namespace of the
+//! clients. Only the processes of the testbed use it: their `/etc/resolv.conf` is replaced in
+//! the testbed's private mount namespace.
+
+use std::{
+    collections::VecDeque,
+    fs,
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    path::Path,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+
+use super::{Namespace, testbed::NETWORK};
+
+const HEADER_BYTES: usize = 12;
+
+/// Largest message over UDP (RFC 1035).
+const MESSAGE_BYTES: usize = 512;
+
+/// Type and class of a query for an IPv4 address.
+const A_IN: [u8; 4] = [0, 1, 0, 1];
+
+/// Delayed responses at once; further queries are dropped.
+const PENDING_MAX: usize = 4096;
+
+/// Resolution of the delays.
+const POLL: Duration = Duration::from_millis(20);
+
+/// The host name of the namespace with this number.
+#[must_use]
+pub fn host_name(namespace: usize) -> String {
+    format!("host-{namespace}.weir.test")
+}
+
+/// A running name server. It stops when it is dropped.
+pub struct NameServer(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    delay_ms: AtomicU64,
+    delayed: AtomicU64,
+}
+
+impl NameServer {
+    /// Listens at `address` in `namespace`, and makes that the only name server of all
+    /// processes that share its mounts. The resolver's files are written to `dir`.
+    pub(super) fn start(namespace: &Namespace, address: Ipv4Addr, dir: &Path) -> Result<Self> {
+        let socket = namespace.run(move || UdpSocket::bind((address, 53)))??;
+        socket.set_read_timeout(Some(POLL))?;
+        for (name, text) in [
+            ("resolv.conf", format!("nameserver {address}\n")),
+            // Otherwise a lookup may go to a resolver daemon of this machine.
+            ("nsswitch.conf", "hosts: files dns\n".to_owned()),
+        ] {
+            let (file, target) = (dir.join(name), format!("/etc/{name}"));
+            fs::write(&file, text)?;
+            namespace.command("mount", &["--bind", &file.to_string_lossy(), &target])?;
+        }
+        let shared = Arc::<Shared>::default();
+        let weak = Arc::downgrade(&shared);
+        let thread = thread::Builder::new().name("name server".into());
+        thread.spawn(move || serve(&socket, &weak))?;
+        Ok(NameServer(shared))
+    }
+
+    /// Delays the responses to all queries from now on.
+    pub fn set_delay(&self, delay: Duration) {
+        let delay_ms = delay.as_millis() as u64;
+        self.0.delay_ms.store(delay_ms, Ordering::Relaxed);
+    }
+
+    /// Number of queries that were delayed so far.
+    #[must_use]
+    pub fn delayed(&self) -> u64 {
+        self.0.delayed.load(Ordering::Relaxed)
+    }
+}
+
+fn serve(socket: &UdpSocket, shared: &Weak<Shared>) {
+    let mut pending: VecDeque<(Instant, Vec<u8>, SocketAddr)> = VecDeque::new();
+    let mut query = [0; MESSAGE_BYTES];
+    while let Some(shared) = shared.upgrade() {
+        if let Ok((length, client)) = socket.recv_from(&mut query)
+            && let Some(response) = respond(&query[..length])
+            && pending.len() < PENDING_MAX
+        {
+            let delay = Duration::from_millis(shared.delay_ms.load(Ordering::Relaxed));
+            let delayed = u64::from(!delay.is_zero());
+            shared.delayed.fetch_add(delayed, Ordering::Relaxed);
+            pending.push_back((Instant::now() + delay, response, client));
+        }
+        pending.retain(|(due, response, client)| {
+            let is_due = *due <= Instant::now();
+            if is_due {
+                // A resolver repeats a query whose response is lost.
+                let _ = socket.send_to(response, client);
+            }
+            !is_due
+        });
+    }
+}
+
+/// The response to a query: one address, no record of another type, or NXDOMAIN.
+fn respond(query: &[u8]) -> Option<Vec<u8>> {
+    let mut labels = Vec::new();
+    let mut at = HEADER_BYTES;
+    while let length @ 1.. = usize::from(*query.get(at)?) {
+        labels.push(str::from_utf8(query.get(at + 1..at + 1 + length)?).ok()?);
+        at += 1 + length;
+    }
+    let question = query.get(HEADER_BYTES..at + 1 + A_IN.len())?;
+    let name = labels.join(".");
+    let octet = (1..=u8::MAX).find(|octet| host_name(usize::from(*octet)) == name);
+    let code = if octet.is_some() { 0 } else { 3 };
+    let octet = octet.filter(|_| question.ends_with(&A_IN));
+    let answers = u8::from(octet.is_some());
+    let mut response = query[..2].to_vec();
+    // A recursive response with one question.
+    response.extend([0x81, 0x80 | code, 0, 1, 0, answers, 0, 0, 0, 0]);
+    response.extend(question);
+    if let Some(octet) = octet {
+        // A pointer to the name in the question, a TTL of 0, and four bytes of data.
+        let record: [&[u8]; 5] = [&[0xc0, 12], &A_IN, &[0, 0, 0, 0, 0, 4], &NETWORK, &[octet]];
+        response.extend(record.concat());
+    }
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn query(name: &str, kind: u8) -> Vec<u8> {
+        let mut query = vec![7, 9, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        for label in name.split('.') {
+            query.push(label.len() as u8);
+            query.extend(label.bytes());
+        }
+        query.extend([0, 0, kind, 0, 1]);
+        query
+    }
+
+    #[test]
+    fn only_the_hosts_of_the_testbed_have_addresses() {
+        let known = query(&host_name(3), 1);
+        let response = respond(&known).unwrap();
+        assert_eq!(response[..8], [7, 9, 0x81, 0x80, 0, 1, 0, 1]);
+        assert!(response.ends_with(&[10, 99, 0, 3]));
+        let ipv6 = respond(&query(&host_name(3), 28)).unwrap();
+        assert_eq!(ipv6[3..8], [0x80, 0, 1, 0, 0]);
+        let unknown = respond(&query("other.test", 1)).unwrap();
+        assert_eq!(unknown[3..8], [0x83, 0, 1, 0, 0]);
+        assert!((0..known.len()).all(|cut| respond(&known[..cut]).is_none()));
+    }
+}
