@@ -16,11 +16,16 @@ use crate::{
 /// Timeout of `weir client-config`.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
+/// Builds during one fault, at most.
+const BUILDS: u64 = 2;
+
 /// Developers with empty caches, who build elements that nobody has built.
 pub(super) struct Developers {
     bst: BuildStream,
     /// The output of `weir client-config` before the fault, by node.
     configs: BTreeMap<usize, String>,
+    /// One for each build to come. They are written beforehand, so that builds start at once.
+    projects: Vec<Project>,
 }
 
 impl Developers {
@@ -32,10 +37,21 @@ impl Developers {
             ensure!(config.contains("push: true"), "no push in {config}");
             configs.insert(number, config);
         }
-        let developers = Developers { bst, configs };
-        let (machine, project) = developers.machine(fleet, "before", 0)?;
+        let trial = fleet.trial();
+        let project = |variant| {
+            let dir = trial.dir().join(format!("project-{variant}"));
+            let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 1)?;
+            project.change_to(variant)?;
+            Ok(project)
+        };
+        let developers = Developers {
+            bst,
+            configs,
+            projects: (0..BUILDS).map(project).collect::<Result<_>>()?,
+        };
+        let machine = developers.machine(fleet, "before", 0)?;
         let _inside = fleet.enter()?;
-        let queues = machine.build(&project, "base.bst")?;
+        let queues = machine.build(&developers.projects[0], "base.bst")?;
         queues.insist("Push", 1, 0)?;
         Ok(developers)
     }
@@ -47,21 +63,18 @@ impl Developers {
 
     /// Starts a build through a node. It pulls one element if it can, and builds and pushes two.
     /// The result is an error unless `bst` exits with 0.
-    pub(super) fn build(&self, fleet: &Fleet, number: usize) -> Result<JoinHandle<Result<()>>> {
+    pub(super) fn build(&mut self, fleet: &Fleet, number: usize) -> Result<JoinHandle<Result<()>>> {
         let name = format!("through-{}", fleet.node(number).name);
-        let (machine, project) = self.machine(fleet, &name, number)?;
-        project.change_to(number as u64)?;
+        let machine = self.machine(fleet, &name, number)?;
+        let project = self.projects.pop().context("no project is left")?;
         let _inside = fleet.enter()?;
         let build = move || machine.build(&project, "app.bst").map(drop);
         Ok(thread::Builder::new().name(name).spawn(build)?)
     }
 
-    fn machine(&self, fleet: &Fleet, name: &str, number: usize) -> Result<(Machine, Project)> {
-        let trial = fleet.trial();
-        let machine = Machine::new(trial, &self.bst, name, &Remotes::none())?;
+    fn machine(&self, fleet: &Fleet, name: &str, number: usize) -> Result<Machine> {
+        let machine = Machine::new(fleet.trial(), &self.bst, name, &Remotes::none())?;
         machine.paste(self.configs.get(&number).context("an unknown node")?)?;
-        let dir = trial.dir().join(format!("project-{name}"));
-        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 1)?;
-        Ok((machine, project))
+        Ok(machine)
     }
 }

@@ -92,10 +92,10 @@ use Volumes::{Equal, Unequal};
 /// All drills.
 #[rustfmt::skip]
 pub static DRILLS: &[Drill] = &[
-    disabling("unreachable-leader").resumes_within(10).reported_within(10).short(3, Equal),
-    disabling("unreachable").reported_within(10),
-    disabling("deaf-leader").resumes_within(10),
-    disabling("mute"),
+    disabling("unreachable-leader").resumes_within(10).reported_within(8).short(3, Equal),
+    disabling("unreachable").reported_within(8),
+    disabling("deaf-leader").resumes_within(10).reported_within(8),
+    disabling("mute").reported_within(8),
     tolerated("slow-dns").short(3, Equal),
     tolerated("blocked-stderr").short(2, Unequal),
     disabling("frozen-disk").reported_within(12).short(3, Equal),

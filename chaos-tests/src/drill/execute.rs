@@ -178,9 +178,10 @@ impl<'a> Run<'a> {
         });
         self.outcome.note(Check::Service, served);
 
-        let acknowledged = [self.earlier.clone(), probe.acknowledged()].concat();
+        let acknowledged = probe.acknowledged();
         let read = eventually("everything that was acknowledged", patience(), || {
-            service::read_back(fleet, &members, &acknowledged)
+            service::read_back(fleet, &members, &self.earlier)?;
+            service::read_back_once(fleet, &members, &acknowledged)
         });
         self.outcome.note(Check::Reads, read);
         if self.outcome.stops == 0 {

@@ -69,7 +69,6 @@ pub(super) fn stop(
     let what = format!("service without {name}, which was called safe to stop");
     eventually(what, limit, || {
         probe.served(&others, since)?;
-        let through = others.get(..1).context("no node is left")?;
-        service::read_back(fleet, through, &acknowledged)
+        service::read_back_once(fleet, &others, &acknowledged)
     })
 }

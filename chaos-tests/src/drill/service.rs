@@ -167,6 +167,14 @@ pub(super) fn read_back(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) -> Re
     })
 }
 
+/// As [`read_back`], but the nodes share the work: each ref is read through one of them.
+pub(super) fn read_back_once(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) -> Result<()> {
+    ensure!(!nodes.is_empty(), "no node is left");
+    let shares = pushes.chunks(pushes.len().div_ceil(nodes.len()).max(1));
+    let mut shares = nodes.iter().zip(shares);
+    shares.try_for_each(|(node, share)| read_back(fleet, &[*node], share))
+}
+
 async fn read(connection: &Connection, push: &Pushed) -> Result<()> {
     let uris = std::slice::from_ref(&push.uri);
     let (_, blob) = connection.fetch_blob(uris).await?;

@@ -21,8 +21,9 @@ pub fn settled(status: &Value) -> Result<()> {
 
 /// As [`settled`], and every comparison of repair is at most so old.
 fn settled_within(status: &Value, age: Duration) -> Result<()> {
-    // Where nodes are is no fault, and nothing heals it.
-    let heals = |text: &&str| !text.starts_with("copies share zones");
+    // The zones of nodes and the sizes of their volumes are no faults, and nothing heals them.
+    let lasting = ["copies share zones", "older blobs have fewer"];
+    let heals = |text: &&str| !lasting.iter().any(|start| text.starts_with(start));
     let mut open: Vec<String> = texts(status, "weaker")
         .into_iter()
         .filter(heals)
