@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use super::{connection::Connection, recorder::Recorder};
 use crate::{
     entropy,
-    peer::dial::{Channel, Dial},
+    peer::dial::{Channel, Dial, within_deadline},
 };
 
 /// Delay of a message, in milliseconds.
@@ -50,6 +50,8 @@ struct State {
     connections: Vec<(usize, usize, CancellationToken)>,
     /// Directions in which nothing arrives.
     cuts: BTreeSet<(usize, usize)>,
+    /// Nodes that refuse connections, while their own calls go on.
+    firewalled: BTreeSet<usize>,
     /// Nodes without power: silent until they are started again.
     dark: BTreeSet<usize>,
     /// Additional delay of messages from and to a node, in milliseconds.
@@ -94,6 +96,12 @@ impl Network {
         self.change(|state| state.cuts.extend([(from, to)]));
     }
 
+    /// Refuses calls to a node until [`Self::heal`].
+    pub(super) fn firewall(&self, node: usize) {
+        self.change(|state| state.firewalled.extend([node]));
+        self.reset(node);
+    }
+
     pub(super) fn slow_down(&self, node: usize, millis: u64) {
         self.change(|state| state.slow.extend([(node, millis)]));
     }
@@ -113,6 +121,7 @@ impl Network {
         self.change(|state| {
             state.cuts.clear();
             state.slow.clear();
+            state.firewalled.clear();
         });
     }
 
@@ -165,11 +174,11 @@ impl Network {
         let network = self.clone();
         Arc::new(move |address| {
             let (network, life) = (network.clone(), life.clone());
-            async move {
+            within_deadline(async move {
                 let line = network.connect(from, &life, &address).await;
                 let line = line.ok_or_else(|| "connection refused".to_owned())?;
                 Ok(Channel::new(line))
-            }
+            })
             .boxed()
         })
     }
@@ -185,7 +194,7 @@ impl Network {
         let to: usize = number.parse().ok()?;
         self.pass(from, to).await;
         self.pass(to, from).await;
-        if life.is_cancelled() {
+        if life.is_cancelled() || self.state().firewalled.contains(&to) {
             return None;
         }
         let far = self.state().listeners.get(&to).map(Arc::downgrade)?;

@@ -17,7 +17,7 @@ use tracing::instrument;
 use weir_cluster::{
     raft::Consensus,
     replication::Replicated,
-    state::{Command, Response, refs::RefValue},
+    state::{Response, refs::RefValue},
 };
 
 use super::{
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     access::{Denied, Permit, Right},
-    clock::unix_now,
+    clock::cluster_now,
     listen::caller::Caller,
 };
 
@@ -145,13 +145,10 @@ impl Publisher {
             manifest,
             index_only,
             expire_at,
-            pushed_at: unix_now(),
+            pushed_at: cluster_now(&*self.consensus),
             pushed_by: caller.identity(),
         };
-        let set = Command::SetRefs {
-            keys: keys.clone(),
-            value,
-        };
+        let set = self.consensus.state().borrow().push(keys.clone(), value);
         if let Response::Refused { reason } = self.consensus.propose(set).await? {
             return Err(Error::invalid(reason));
         }

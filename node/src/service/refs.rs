@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     access::Denied,
-    clock::{unix_now, unix_seconds},
+    clock::{cluster_now, unix_seconds},
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup, Lookups, Unconfirmed},
 };
@@ -207,7 +207,7 @@ impl RefFinder {
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
             };
-            let now = unix_now();
+            let now = cluster_now(&*self.consensus);
             if hidden.contains(&found.revision) || !asked.may_be_shown(&found, now) {
                 continue;
             }
