@@ -11,7 +11,7 @@ use crate::{fleet::Fleet, rng::Rng, wait::until};
 const EXIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Part of the message with which the original exits.
-const SUPERSEDED: &str = "copy";
+const SUPERSEDED: &str = "was started elsewhere";
 
 /// One of the two has to exit with a message: the original, or the clone if the original has
 /// written to its log since the copy. Healed by moving the volume of the one that is left to the

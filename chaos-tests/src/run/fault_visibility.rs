@@ -45,6 +45,7 @@ enum Reported {
 const TABLE: &[(&str, Reported)] = &[
     ("kill", Reported::Down),
     ("kill-leader", Reported::Down),
+    ("majority-down", Reported::Down),
     ("stop", Reported::Down),
     ("stop-leader", Reported::Down),
     ("power-cut", Reported::Down),
