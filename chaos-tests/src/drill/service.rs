@@ -4,26 +4,32 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
 use weir_proto::asset::PushBlobRequest;
 
 use crate::{
     fleet::Fleet,
     load::{connection::Connection, content::Digest},
-    rng, runtime,
+    rng,
+    run::busy,
+    runtime,
 };
 
-/// Interval of the pushes through each node, and so the resolution of an outage. A push does not
-/// wait for the one before it.
-const PUSH_EVERY: Duration = Duration::from_millis(250);
+/// Pause after a push through a node, and so the resolution of an outage, on an idle machine.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Time after which the next push starts although the last one hangs. Pushing at a fixed rate
+/// instead would overload a busy machine for good.
+const OVERTAKE_AFTER: Duration = Duration::from_millis(800);
 
 /// Timeout of one call.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -43,7 +49,7 @@ pub(super) struct Pushed {
     blob: Digest,
 }
 
-/// Pushes through every member until it is stopped or dropped.
+/// Pushes through each node that is a member at its start, until it is stopped or dropped.
 pub(super) struct Probe(Arc<Mutex<Log>>);
 
 #[derive(Default)]
@@ -57,19 +63,11 @@ struct Log {
 impl Probe {
     pub(super) fn start(fleet: &Fleet) -> Result<Probe> {
         let log = Arc::<Mutex<Log>>::default();
-        let (weak, nodes) = (Arc::downgrade(&log), fleet.clients());
+        let (weak, nodes) = (Arc::downgrade(&log), fleet.clients().present());
         let _inside = fleet.enter()?;
         runtime::spawn("probe", async move || {
-            while weak.upgrade().is_some_and(|log| !log.lock().is_stopped) {
-                for (number, url) in nodes.present() {
-                    let (weak, number) = (weak.clone(), usize::from(number));
-                    tokio::spawn(async move {
-                        let result = push(number, &url).await;
-                        weak.upgrade().map(|log| log.lock().add(number, result))
-                    });
-                }
-                tokio::time::sleep(PUSH_EVERY).await;
-            }
+            let through = |(number, url)| keep_pushing(&weak, usize::from(number), url);
+            join_all(nodes.into_iter().map(through)).await
         })?;
         Ok(Probe(log))
     }
@@ -122,6 +120,18 @@ fn longest_gap(since: Instant, times: impl Iterator<Item = Instant>) -> Duration
     let later = times.filter(|time| *time >= since);
     let gaps = later.map(|time| time - std::mem::replace(&mut last, time));
     gaps.max().unwrap_or_default()
+}
+
+async fn keep_pushing(log: &Weak<Mutex<Log>>, node: usize, url: String) {
+    while log.upgrade().is_some_and(|log| !log.lock().is_stopped) {
+        let (log, url, slack) = (log.clone(), url.clone(), busy());
+        let pushing = tokio::spawn(async move {
+            let result = push(node, &url).await;
+            log.upgrade().map(|log| log.lock().add(node, result))
+        });
+        let _ = timeout(OVERTAKE_AFTER.mul_f64(slack), pushing).await;
+        sleep(PAUSE.mul_f64(slack)).await;
+    }
 }
 
 /// Uploads a new blob and pushes a ref to it, on a new connection.
