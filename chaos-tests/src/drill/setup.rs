@@ -21,8 +21,8 @@ const WRITE_QUORUM: usize = 2;
 /// Small enough for the smallest volume, and for a drill to fill one.
 const SEGMENT_BYTES: usize = 1 << 20;
 
-/// Blobs that fill the small volume: large ones, and small ones for what room these leave.
-const BALLAST_BYTES: [usize; 2] = [2 << 20, 64 << 10];
+/// Size of the blobs that fill the small volume.
+const BALLAST_BYTES: usize = 2 << 20;
 
 /// Time to fill the small volume.
 const FILL_LIMIT: Duration = Duration::from_secs(120);
@@ -102,14 +102,20 @@ fn fill(fleet: &Fleet, name: &str) -> Result<()> {
     let _inside = fleet.enter()?;
     let client = BlockingClient::of(fleet.node(0))?;
     let mut seed = 0;
+    let mut upload = |bytes| {
+        seed += 1;
+        client.upload(rng::bytes(seed, bytes).into())
+    };
     eventually(format!("{name} to be full"), FILL_LIMIT, || {
-        for bytes in BALLAST_BYTES {
-            seed += 1;
-            client.upload(rng::bytes(seed, bytes).into())?;
-        }
+        upload(BALLAST_BYTES)?;
         let status = fleet.status(0)?;
         let volume = &row(&status, name)["volume"];
         ensure!(volume == "refusing", "its volume is {volume}");
         Ok(())
-    })
+    })?;
+    // Ever smaller blobs take the room that is left.
+    for halvings in 1..=BALLAST_BYTES.ilog2() - 8 {
+        upload(BALLAST_BYTES >> halvings)?;
+    }
+    Ok(())
 }

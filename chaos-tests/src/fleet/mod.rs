@@ -239,9 +239,9 @@ impl Fleet {
     fn volume_and_capacity(&self, number: usize) -> (VolumeSpec, u64) {
         let mut spec = self.options.volume;
         if self.options.small_last && number + 1 == self.options.nodes {
-            spec.bytes /= 8;
+            spec.bytes /= 4;
             // Raft and the file system need as much as on a large volume.
-            return (spec, spec.bytes / 4);
+            return (spec, spec.bytes / 8);
         }
         (spec, spec.bytes / 4 * 3)
     }

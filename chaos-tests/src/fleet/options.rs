@@ -21,7 +21,8 @@ pub struct Options {
     pub earlier_pushes: usize,
     /// Size and disk of each node's volume.
     pub volume: VolumeSpec,
-    /// `true` if the last of the first nodes has an eighth of that volume.
+    /// `true` if the last of the first nodes has a quarter of that volume, and a store of
+    /// 1/24 of the capacity.
     pub small_last: bool,
     /// `true` if nodes know each other by host names, from the name server of the testbed.
     pub host_names: bool,

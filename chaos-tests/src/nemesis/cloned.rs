@@ -1,8 +1,9 @@
-//! Fault `cloned-volume`: a copy of a running node's volume starts on another machine.
+//! Faults `cloned-…`: a copy of a running node's volume starts on another machine.
 
 use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 
 use super::{Fault, Target, refusal::OLDER_COPY};
 use crate::{fleet::Fleet, rng::Rng, wait::until};
@@ -18,14 +19,16 @@ const SUPERSEDED: &str = "was started elsewhere";
 /// original's machine.
 pub(super) struct Cloned {
     rng: Rng,
+    target: Target,
     /// The original, then the clone.
     victims: Vec<usize>,
 }
 
 impl Cloned {
-    pub(super) fn new(seed: u64) -> Cloned {
+    pub(super) fn new(seed: u64, target: Target) -> Cloned {
         Cloned {
             rng: Rng::new(seed),
+            target,
             victims: Vec::new(),
         }
     }
@@ -33,7 +36,7 @@ impl Cloned {
 
 impl Fault for Cloned {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
-        let original = Target::Any.pick_one(fleet, &mut self.rng)?;
+        let original = self.target.pick_one(fleet, &mut self.rng)?;
         let clone = fleet.clone_node(original)?;
         self.victims = vec![original, clone];
         fleet.start_node(clone)?;
@@ -56,6 +59,8 @@ impl Fault for Cloned {
         let exit = fleet.exit(original)?;
         if let Some(refused) = fleet.exit(clone)? {
             fleet.kill(clone);
+            let detail = json!(refused.to_string());
+            fleet.events().enter("the clone has exited", detail);
             ensure!(refused.is_failure_with(OLDER_COPY), "the clone: {refused}");
             ensure!(exit.is_none(), "the original and its clone have exited");
             return Ok(());

@@ -252,7 +252,8 @@ pub static KINDS: &[Kind] = &[
     passing("majority-down", Processes, |seed| on_nodes(seed, Target::Majority, &KILL)),
     losing("restored", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::Any))),
     losing("restored-newest-last", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::NewestLast))),
-    losing("cloned-volume", Testbed, |seed| Box::new(Cloned::new(seed))),
+    losing("cloned-volume", Testbed, |seed| Box::new(Cloned::new(seed, Target::Follower))),
+    losing("cloned-leader", Testbed, |seed| Box::new(Cloned::new(seed, Target::Leader))),
     losing("raft-deleted", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Running))),
     losing("raft-deleted-behind", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Behind))),
 ];

@@ -16,6 +16,8 @@ pub(super) enum Target {
     Any,
     /// The leader; if there is none, the first.
     Leader,
+    /// One that does not lead, at random.
+    Follower,
     /// All of a zone, which is drawn at random.
     Zone,
     /// The smallest majority of the voters, drawn at random.
@@ -39,6 +41,12 @@ impl Target {
                     Ok(leader.filter(|number| healthy.contains(number)))
                 });
                 vec![leader.unwrap_or(healthy[0])]
+            }
+            Target::Follower => {
+                let leader = fleet.leader()?;
+                healthy.retain(|number| Some(*number) != leader);
+                ensure!(!healthy.is_empty(), "no follower is well");
+                vec![healthy[rng.below(healthy.len())]]
             }
             Target::Zone => {
                 let drawn = healthy[rng.below(healthy.len())];
