@@ -267,7 +267,7 @@ const PASSING: &[&str] = &[
 ];
 
 /// Faults that every process outlives, so that a leak would show. None cuts a node off from its
-/// peers alone: builds that pull through it would fail (docs/known-issues.md).
+/// peers alone: a pull that is under way through it may fail.
 const SURVIVED: &[&str] = &[
     "pause",
     "pause-leader",
