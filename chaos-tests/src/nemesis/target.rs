@@ -16,8 +16,12 @@ pub(super) enum Target {
     Any,
     /// The leader; if there is none, the first.
     Leader,
+    /// One that does not lead, at random.
+    Follower,
     /// All of a zone, which is drawn at random.
     Zone,
+    /// The smallest majority of the voters, drawn at random.
+    Majority,
     /// All.
     All,
 }
@@ -38,11 +42,22 @@ impl Target {
                 });
                 vec![leader.unwrap_or(healthy[0])]
             }
+            Target::Follower => {
+                let leader = fleet.leader()?;
+                healthy.retain(|number| Some(*number) != leader);
+                ensure!(!healthy.is_empty(), "no follower is well");
+                vec![healthy[rng.below(healthy.len())]]
+            }
             Target::Zone => {
                 let drawn = healthy[rng.below(healthy.len())];
                 let zone = &fleet.node(drawn).zone;
                 healthy.retain(|number| fleet.node(*number).zone == *zone);
                 healthy
+            }
+            Target::Majority => {
+                let mut voters = shuffled(fleet.voters()?, rng);
+                voters.truncate(voters.len() / 2 + 1);
+                voters
             }
             Target::All => healthy,
         })

@@ -267,7 +267,7 @@ const PASSING: &[&str] = &[
 ];
 
 /// Faults that every process outlives, so that a leak would show. None cuts a node off from its
-/// peers alone: builds that pull through it would fail (docs/known-issues.md).
+/// peers alone: a pull that is under way through it may fail.
 const SURVIVED: &[&str] = &[
     "pause",
     "pause-leader",
@@ -332,6 +332,8 @@ pub static SCENARIOS: &[Scenario] = &[
         "one node has a disk that flushes slowly"),
     scenario("slow-disk-leader", &[16], (THREE, REFS, SLOW), turns!(1: ["slow-disk-leader"] 8000),
         "whoever leads has a disk that flushes slowly"),
+    scenario("frozen-disk", &[16], (THREE, ALL, ANY), turns!(1: ["frozen-disk"] 12_000),
+        "writes to one node's volume neither finish nor fail"),
 
     scenario("rot", &[12], (THREE, BLOBS, ONE), turns!(2: ["rot"] 2000),
         "stored bytes change under running nodes"),
@@ -375,6 +377,10 @@ pub static SCENARIOS: &[Scenario] = &[
         "a node that hears nobody is asked for refs that were pushed since"),
     scenario("one-way-leader", &[18], (FIVE, REFS, ANY.elections(3)), turns!(1: ["deaf-leader"] 2500, ["mute-leader"] 2500),
         "whoever leads hears nobody, then nobody hears it"),
+    scenario("unreachable-leader", &[18], (THREE, ALL, limits(12, 20)), turns!(1: ["unreachable-leader"] 8000),
+        "nobody can call the leader, while its own calls leave"),
+    scenario("majority-down", &[1, 17], (THREE, ALL, ANY), turns!(1: ["majority-down"] 5000),
+        "two of three nodes are killed, and the last one serves what it has"),
     scenario("ring", &[19], (FIVE, REFS, ANY), turns!(1: ["ring"] 5000),
         "each node hears another majority"),
     scenario("bridge", &[19], (FIVE, REFS, ANY), turns!(1: ["bridge"] 5000),
