@@ -3,14 +3,25 @@
 //! An upload is begun on each owner of a blob that does not exist, and dropped, which leaves
 //! nothing behind. That tests what a real upload meets: the network, a fenced or stalled
 //! volume, and free space. Reports of volumes would miss a full one that has had no upload lately.
+//!
+//! Then a blob of eight random bytes is really stored: a disk that has just begun to hang shows
+//! only in a write. That blob is evicted like any other.
 
 use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::{Shared, shortfall::write_shortfall};
-use crate::{Digest, Error, Keyspace, blob::SMALL_BLOB_BYTES, peer::deadline::with_deadline};
+use super::{
+    Shared, growth,
+    shortfall::{shortfall, write_shortfall},
+};
+use crate::{
+    Digest, Error, Keyspace,
+    blob::{SMALL_BLOB_BYTES, Verified},
+    entropy,
+    peer::deadline::with_deadline,
+};
 
 /// Head start of the owners. In a healthy cluster no stand-in is asked.
 const STAND_IN_DELAY: Duration = Duration::from_millis(500);
@@ -19,6 +30,18 @@ const STAND_IN_DELAY: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(8);
 
 pub(super) async fn check_writable(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error> {
+    begin_upload(shared, space).await?;
+    let bytes = entropy::random::<u64>().to_be_bytes().to_vec();
+    let blob = Verified::of_within(bytes.into(), space);
+    let storing = async {
+        let outcomes = growth::put_batch(shared, vec![blob]).await;
+        outcomes.into_iter().collect::<Result<(), Error>>()
+    };
+    let stored = timeout(DEADLINE, storing).await;
+    stored.unwrap_or_else(|_| Err(shortfall("write blob in time", 1, 0, Vec::new())))
+}
+
+async fn begin_upload(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error> {
     let view = shared.ready_view().await;
     let digest = Digest {
         size: SMALL_BLOB_BYTES,

@@ -245,7 +245,7 @@ async fn the_write_probe_fails_as_an_upload_would() {
     let fill = |id| network.stores[&node(id)].set_limit(Some(0));
     network.down(node(2));
     probe().await.unwrap();
-    assert!(network.stores.values().all(|it| it.digests().is_empty()));
+    assert_eq!(network.stores[&node(3)].digests().len(), 1, "it writes");
     hang_disk(&network, 3);
     assert!(matches!(probe().await, Err(Error::NoQuorum(_))));
     network.fault(node(3), Faults::default());
