@@ -3,12 +3,14 @@
 use std::{
     io::{self, Write},
     process::Command,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use weir_chaos_tests::{
-    builds,
+    Trial, builds,
     drill::DRILLS,
+    fleet::{Fleet, Options},
     program::{self, PROGRAM_VARIABLE},
     rig,
     scenario::SMOKE,
@@ -75,6 +77,29 @@ fn builds_survive_partial_failures_and_nodes_agree_afterwards() {
     let _ = writeln!(io::stderr(), "{said}");
     let short = DRILLS.iter().filter_map(|drill| drill.short_case(1));
     assert_eq!(total(&said, "cases passed in"), short.count(), "{said}");
+}
+
+/// The comparison of nodes would pass whatever they hold if it did not see all of their state.
+#[test]
+fn the_applied_state_of_a_node_shows_refs_pins_settings_and_access_rules() {
+    Trial::run("applied-state", Duration::from_secs(300), |trial| {
+        let options = Options {
+            nodes: 1,
+            ..Options::default()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let before = fleet.applied_state(0)?;
+        let uri = fleet.change_state(0)?;
+        let after = fleet.applied_state(0)?;
+        let changed: Vec<_> = after.difference(&before).collect();
+        let [access, pushed, setting] = changed[..] else {
+            panic!("{changed:#?}");
+        };
+        assert!(access.starts_with("access") && access.contains(&uri));
+        assert!(pushed.contains("pin: Some") && pushed.contains("revision: "));
+        assert!(setting.contains("scrub.every"), "{setting}");
+        Ok(())
+    });
 }
 
 /// The number before these words in the totals, which are the last to have them.
