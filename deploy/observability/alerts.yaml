@@ -91,7 +91,7 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "{{ $labels.instance }} does not vote and takes no pushes of refs"
+      summary: "{{ $labels.instance }} takes no pushes of refs"
       runbook_url: docs/operations/alerts.md#weirnodeisoutsideraft
 
   - alert: WeirStateWasReloaded

@@ -120,7 +120,6 @@ async fn serve(store: impl BlobStore) -> Channel {
         refusals: Arc::new(|| Box::pin(async { false })),
         action_cache: action_cache(&MemoryStore::new(), &consensus),
         store: Arc::new(store),
-        cluster: None,
         consensus: Arc::new(consensus),
         suspects: mpsc::channel(1).0,
         usage: Arc::new(Usage::default),

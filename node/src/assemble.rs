@@ -169,7 +169,6 @@ impl Node {
                     capacity_bytes: report.capacity_bytes,
                 }
             }),
-            cluster: Some(replicated.clone()),
             store: Arc::new(MeteredStore::new(replicated, metrics.sizes.clone())),
             consensus: Arc::clone(&consensus) as _,
             action_cache: ActionCache::new(

@@ -257,7 +257,6 @@ async fn client_port() -> Routes {
         refusals: Arc::new(|| Box::pin(async { false })),
         action_cache: action_cache(&store, &consensus),
         store: Arc::new(store),
-        cluster: None,
         consensus: Arc::new(consensus),
         suspects: mpsc::channel(1).0,
         usage: Arc::new(Usage::default),

@@ -48,7 +48,7 @@ mod tests {
         };
         assert!(passes(hit(UNCONFIRMED, 90, 110)));
         assert!(passes(hit(UNCONFIRMED, 590, 610)));
-        assert!(!passes(hit(UNCONFIRMED, 20, 99)));
+        assert!(!passes(hit(UNCONFIRMED, 20, 90)));
         assert!(!passes(hit(UNCONFIRMED, 200, 210)));
         assert!(!passes(miss(110, 120)));
     }

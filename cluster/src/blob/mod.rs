@@ -2,7 +2,8 @@
 //! and the test doubles.
 //!
 //! Three verbs: `find_missing`, `get`, `put`, the latter two also for batches
-//! of small blobs. Beside them `size_of`, for clients that know a blob by its hash alone.
+//! of small blobs. Beside them `size_of`, for clients that know a blob by its hash alone,
+//! and three questions whose answers differ only in a replicated store that is degraded.
 //!
 //! Invariants every implementation keeps (`testing::conformance` checks them):
 //!
@@ -18,13 +19,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
 
-use crate::{BlobHash, Digest, Error};
+use crate::{BlobHash, Digest, Error, Keyspace};
 
+mod copies;
 mod gather;
 pub mod inventory;
 pub mod listing;
 pub mod stage;
 
+pub use copies::Copies;
 pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
@@ -98,6 +101,23 @@ pub trait BlobStore: Send + Sync + 'static {
 
     /// Stores whole blobs; one answer per blob, in order, when all are durable.
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>>;
+
+    /// Finds out which blobs have at least one copy, and renews the leases of all copies.
+    /// Unlike [`Self::find_missing`], it needs no quorum.
+    async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
+        self.find_missing(digests, lease).await.map(Copies::lacking)
+    }
+
+    /// `true` if a blob that had a write quorum of copies is still within reach. Sends no message.
+    fn reaches_every_quorum(&self) -> bool {
+        true
+    }
+
+    /// Checks that enough nodes would accept an upload to this keyspace now. The error is the
+    /// one that the upload would get: [`Error::Exhausted`] if the cluster is only full.
+    async fn check_writable(&self, _space: Keyspace) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// An upload under way. Dropping it aborts it and leaves nothing behind.

@@ -28,7 +28,7 @@ pub struct Report {
     pub unkept_pushes: u64,
     /// Refs that this node withdrew since the start because their blobs were gone.
     pub withdrawn_refs: u64,
-    /// Reason why it takes no part in Raft: it neither votes nor takes pushes of refs.
+    /// Reason why it takes no part in Raft: it takes no pushes of refs, and may not vote.
     /// Empty if it does.
     pub raft_trouble: String,
     /// `true` if it knows no leader that a majority follows.

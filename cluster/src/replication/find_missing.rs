@@ -15,7 +15,7 @@
 //! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
 //!   asked for what is undecided, in one further round. Where an owner is known
 //!   to be dead that is done at once.
-//! - after [`STRAGGLER_PATIENCE`]: a blob that a quorum of nodes has responded
+//! - after [`STRAGGLER_PATIENCE`]: a blob that a quorum of owners has responded
 //!   for, and one of them lacks, is missing. An owner whose disk hangs is not
 //!   worth waiting for, since "missing" only costs an upload.
 //! - on cancel: messages under way finish.
@@ -112,6 +112,8 @@ struct Message {
     replaced: bool,
     /// `true` if the node counted as dead: it may be back.
     to_dead: bool,
+    /// `false` if the node is asked in place of an owner.
+    to_owner: bool,
     open: bool,
 }
 
@@ -122,6 +124,8 @@ struct Tally {
     open: u16,
     dead: u16,
     answers: u16,
+    /// Those of the answers that came from owners. A stand-in's "missing" says little.
+    owner_answers: u16,
     decided: Option<bool>,
 }
 
@@ -131,10 +135,10 @@ impl Tally {
         self.quorum.status(std::iter::empty()) == QuorumStatus::Reached
     }
 
-    /// `true` if enough nodes have responded for a quorum, and too few of them have a copy.
+    /// `true` if enough owners have responded for a quorum, and too few of them have a copy.
     fn is_likely_missing(&self) -> bool {
         let need = self.quorum.size().acks();
-        usize::from(self.answers) >= need && self.quorum.acks() < need
+        usize::from(self.owner_answers) >= need && self.quorum.acks() < need
     }
 }
 
@@ -172,6 +176,7 @@ impl<'a> Search<'a> {
             open: 0,
             dead: 0,
             answers: 0,
+            owner_answers: 0,
             decided: digest.is_empty_blob().then_some(true),
         };
         let tallies: Vec<_> = digests.iter().map(tally).collect();
@@ -252,6 +257,7 @@ impl<'a> Search<'a> {
                 digests,
                 replaced: false,
                 to_dead,
+                to_owner: true,
                 open: true,
             });
             let (shared, answered) = (Arc::clone(self.shared), self.answered.clone());
@@ -269,7 +275,7 @@ impl<'a> Search<'a> {
         let message = &mut self.messages[number];
         message.open = false;
         let (node, dead) = (message.node, u16::from(message.to_dead));
-        let zone = self.view.zone_number(node);
+        let (zone, owner) = (self.view.zone_number(node), u16::from(message.to_owner));
         let digests = std::mem::take(&mut message.digests);
         let failed = answer.is_err();
         match answer {
@@ -280,6 +286,7 @@ impl<'a> Search<'a> {
                     tally.open -= 1;
                     tally.dead -= dead;
                     tally.answers += 1;
+                    tally.owner_answers += owner;
                     match missing.next_if_eq(&position) {
                         None => tally.quorum.ack(zone),
                         Some(_) => tally.quorum.lacks(zone),
@@ -338,7 +345,7 @@ impl<'a> Search<'a> {
         let first = self.messages.len();
         self.send(plan);
         for message in &mut self.messages[first..] {
-            message.replaced = true;
+            (message.replaced, message.to_owner) = (true, false);
         }
     }
 

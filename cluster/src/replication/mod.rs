@@ -57,7 +57,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-pub use find_missing::copies::Copies;
 use latency::Latencies;
 use liveness::Liveness;
 use parking_lot::Mutex;
@@ -68,7 +67,7 @@ use tracing::Instrument;
 
 use crate::{
     BlobHash, Digest, Error, Keyspace, NodeId,
-    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, Verified},
+    blob::{BlobStore, BlobStream, ByteRange, Copies, Lease, Put, Verified},
     peer::{Foreground, Peers},
     placement::view::View,
 };
@@ -148,34 +147,6 @@ impl Replicated {
         self.shared.foreground.clone()
     }
 
-    /// Finds out which blobs have at least one copy, and renews the leases of all copies on
-    /// their owners. Unlike `find_missing`, it needs no quorum.
-    pub async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Copies {
-        let span = self.span("find_copies");
-        find_missing::copies::find_copies(&self.shared, digests, lease)
-            .instrument(span)
-            .await
-    }
-
-    /// `true` if a blob that had a write quorum of copies is still within reach: fewer than
-    /// that many other nodes have been silent for the last seconds. Sends no message.
-    #[must_use]
-    pub fn reaches_every_quorum(&self) -> bool {
-        let view = self.shared.view();
-        let members = view.state().members.keys().copied();
-        let peers = members.filter(|node| *node != self.shared.me);
-        self.shared.liveness.count_unheard(peers) < view.write_quorum()
-    }
-
-    /// Checks that enough nodes would accept an upload to this keyspace now. The error is the
-    /// one that the upload would get: [`Error::Exhausted`] if the cluster is only full.
-    pub async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {
-        let span = self.span("check_writable");
-        writable::check_writable(&self.shared, space)
-            .instrument(span)
-            .await
-    }
-
     fn span(&self, verb: &'static str) -> tracing::Span {
         self.shared.foreground.bump();
         let view = self.shared.view();
@@ -223,6 +194,26 @@ impl BlobStore for Replicated {
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
         let span = self.span("put_batch");
         growth::put_batch(&self.shared, blobs)
+            .instrument(span)
+            .await
+    }
+
+    async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
+        let finding = find_missing::copies::find_copies(&self.shared, digests, lease);
+        Ok(finding.instrument(self.span("find_copies")).await)
+    }
+
+    /// Fewer than a write quorum of other nodes have been silent for the last seconds.
+    fn reaches_every_quorum(&self) -> bool {
+        let view = self.shared.view();
+        let members = view.state().members.keys().copied();
+        let peers = members.filter(|node| *node != self.shared.me);
+        self.shared.liveness.count_unheard(peers) < view.write_quorum()
+    }
+
+    async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {
+        let span = self.span("check_writable");
+        writable::check_writable(&self.shared, space)
             .instrument(span)
             .await
     }

@@ -73,12 +73,12 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("leader", "P3, P4", what, until))
 }
 
-/// A node that answers, but neither votes nor takes pushes of refs.
+/// A node that answers, but does not vote, or cannot have anything agreed.
 fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (report, name) = (reports.report(id)?, reports.name(id));
     let (what, until) = if !report.raft_trouble.is_empty() {
         let why = &report.raft_trouble;
-        let what = format!("{name} does not vote and takes no pushes of refs: {why}");
+        let what = format!("{name} takes no pushes of refs: {why}");
         (what, format!("{name} takes part in Raft again"))
     } else if report.leaderless && reports.leader().is_some() && !reports.is_starting(id) {
         let what = format!("{name} knows no leader: pushes through it wait");

@@ -7,8 +7,7 @@ use tokio::sync::mpsc;
 use tonic::service::Routes;
 use tonic_reflection::server::Error;
 use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, raft::Consensus, replication::Replicated,
-    retention::Suspect,
+    action_cache::ActionCache, blob::BlobStore, raft::Consensus, retention::Suspect,
 };
 
 use crate::{
@@ -23,8 +22,6 @@ use crate::{
 /// Dependencies of the client port.
 pub struct ClientPortParts {
     pub store: Arc<dyn BlobStore>,
-    /// The cluster behind `store`; none if that is a single store.
-    pub cluster: Option<Replicated>,
     pub consensus: Arc<dyn Consensus>,
     pub action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
@@ -55,7 +52,6 @@ impl ClientPort {
         let limits = Limits::new(config);
         let services = Services::new(ServiceParts {
             store: parts.store,
-            cluster: parts.cluster,
             consensus: parts.consensus,
             action_cache: parts.action_cache,
             suspects: parts.suspects,

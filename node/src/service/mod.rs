@@ -19,8 +19,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, raft::Consensus, replication::Replicated,
-    retention::Suspect,
+    action_cache::ActionCache, blob::BlobStore, raft::Consensus, retention::Suspect,
 };
 
 use self::{
@@ -61,8 +60,6 @@ pub(crate) use error::Error;
 /// Dependencies of the services.
 pub(crate) struct ServiceParts<'a> {
     pub(crate) store: Arc<dyn BlobStore>,
-    /// The cluster behind `store`; none if that is a single store.
-    pub(crate) cluster: Option<Replicated>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
@@ -85,7 +82,6 @@ impl Services {
     pub(crate) fn new(parts: ServiceParts<'_>) -> Self {
         let ServiceParts {
             store,
-            cluster,
             consensus,
             action_cache,
             suspects,
@@ -94,7 +90,7 @@ impl Services {
             config,
         } = parts;
         let settings = ClusterSettings::new(&*consensus);
-        let readable = ReadCheck::new(store.clone(), cluster.clone());
+        let readable = ReadCheck::new(store.clone());
         let leaderless = Leaderless::new(consensus.clone());
         let blobs = Blobs::new(
             store.clone(),
@@ -126,12 +122,12 @@ impl Services {
         };
         let results = ResultFinder {
             cache: action_cache,
-            store,
+            store: store.clone(),
             settings,
         };
         let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
         let results = ActionResults::new(results, closures.clone(), reads);
-        let publisher = Publisher::new(closures, consensus, cluster, refusals);
+        let publisher = Publisher::new(closures, consensus, store, refusals);
         Self {
             blobs: Arc::new(blobs),
             finder,

@@ -15,8 +15,8 @@ use std::sync::{
 use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
+    blob::BlobStore,
     raft::Consensus,
-    replication::Replicated,
     state::{Response, refs::RefValue},
 };
 
@@ -49,8 +49,7 @@ pub(crate) enum Published {
 pub(crate) struct Publisher {
     closures: ClosureBuilder,
     consensus: Arc<dyn Consensus>,
-    /// The nodes that store the blobs; none for a single store.
-    cluster: Option<Replicated>,
+    store: Arc<dyn BlobStore>,
     settings: ClusterSettings,
     refusals: RefusalSource,
     unkept: Arc<AtomicU64>,
@@ -60,14 +59,14 @@ impl Publisher {
     pub(crate) fn new(
         closures: ClosureBuilder,
         consensus: Arc<dyn Consensus>,
-        cluster: Option<Replicated>,
+        store: Arc<dyn BlobStore>,
         refusals: RefusalSource,
     ) -> Self {
         Self {
             closures,
             settings: ClusterSettings::new(&*consensus),
             consensus,
-            cluster,
+            store,
             refusals,
             unkept: Arc::default(),
         }
@@ -88,12 +87,11 @@ impl Publisher {
             Err(error @ Denied::NoRules) => return Err(error.into()),
             Err(_) => return Ok(()),
         }
-        let stores_blobs = !self.settings.is_index_only(caller.instance());
         let volumes = async {
-            let Some(cluster) = self.cluster.as_ref().filter(|_| stores_blobs) else {
+            if self.settings.is_index_only(caller.instance()) {
                 return Ok(());
-            };
-            match cluster.check_writable(caller.keyspace()).await {
+            }
+            match self.store.check_writable(caller.keyspace()).await {
                 Err(weir_cluster::Error::Exhausted(_)) => Ok(()),
                 outcome => outcome,
             }

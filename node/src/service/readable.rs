@@ -10,10 +10,9 @@ use tokio::sync::Semaphore;
 use weir_cluster::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES},
-    replication::{Copies, Replicated},
 };
 
-use super::{closure_builder, directories, read_repair};
+use super::{directories, read_repair};
 
 /// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
 const REPAIRS_AT_ONCE: usize = 4;
@@ -22,8 +21,6 @@ const REPAIRS_AT_ONCE: usize = 4;
 #[derive(Clone)]
 pub(crate) struct ReadCheck {
     store: Arc<dyn BlobStore>,
-    /// The cluster behind `store`, if there is one.
-    cluster: Option<Replicated>,
     repairs: Arc<Semaphore>,
 }
 
@@ -48,10 +45,9 @@ impl Readable {
 }
 
 impl ReadCheck {
-    pub(super) fn new(store: Arc<dyn BlobStore>, cluster: Option<Replicated>) -> Self {
+    pub(super) fn new(store: Arc<dyn BlobStore>) -> Self {
         Self {
             store,
-            cluster,
             repairs: Arc::new(Semaphore::new(REPAIRS_AT_ONCE)),
         }
     }
@@ -59,13 +55,7 @@ impl ReadCheck {
     /// Checks the blobs and renews their leases. An error if one can neither be read nor be
     /// shown to be absent.
     pub(super) async fn check(&self, digests: &[Digest], lease: Lease) -> Result<Readable, Error> {
-        let copies = match &self.cluster {
-            Some(cluster) => cluster.find_copies(digests, lease).await,
-            None => {
-                let missing = closure_builder::missing(&*self.store, digests, lease).await?;
-                Copies::lacking(missing.into_iter().map(|index| index as u32).collect())
-            }
-        };
+        let copies = self.store.find_copies(digests, lease).await?;
         if !copies.is_degraded {
             return Ok(Readable::Replicated);
         }
@@ -82,7 +72,7 @@ impl ReadCheck {
     /// `true` if blobs that were [`Readable::Replicated`] earlier, and are still leased, can be
     /// read through this node now.
     pub(super) fn earlier_checks_hold(&self) -> bool {
-        (self.cluster.as_ref()).is_none_or(Replicated::reaches_every_quorum)
+        self.store.reaches_every_quorum()
     }
 
     fn repair_in_background(&self, digests: Vec<Digest>) {

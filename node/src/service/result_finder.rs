@@ -96,7 +96,7 @@ impl ResultFinder {
     /// too few nodes answer to tell.
     pub(crate) async fn find(&self, instance: &str, action: BlobHash) -> Result<Finding, Error> {
         let record = self.newest(instance, action).await?;
-        let readable = ReadCheck::new(Arc::clone(&self.store), None);
+        let readable = ReadCheck::new(Arc::clone(&self.store));
         self.check(record, action, &readable).await
     }
 

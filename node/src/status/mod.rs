@@ -162,7 +162,7 @@ pub struct NodeStatus {
     /// it shows them as down.
     #[serde(default)]
     pub unreachable: Vec<String>,
-    /// The reason why it neither votes nor takes pushes of refs; empty if it does both.
+    /// The reason why it takes no pushes of refs, and may not vote either; empty if it does both.
     #[serde(default)]
     pub raft_trouble: String,
     /// `true` if it evicts blobs that a node with more room keeps.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use weir_cluster::{
-    BlobHash, Digest, Error,
-    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, Verified},
+    BlobHash, Digest, Error, Keyspace,
+    blob::{BlobStore, BlobStream, ByteRange, Copies, Lease, Put, Verified},
 };
 
 use super::blob_sizes::BlobSizes;
@@ -90,6 +90,33 @@ impl<S: BlobStore> BlobStore for MeteredStore<S> {
         let sizes = blobs.iter().map(|blob| blob.digest().size);
         self.sizes.written.observe(sizes);
         self.inner.put_batch(blobs)
+    }
+
+    fn find_copies<'store, 'digests, 'answer>(
+        &'store self,
+        digests: &'digests [Digest],
+        lease: Lease,
+    ) -> BoxFuture<'answer, Result<Copies, Error>>
+    where
+        'store: 'answer,
+        'digests: 'answer,
+    {
+        self.sizes.asked.observe(digests.len() as f64);
+        self.inner.find_copies(digests, lease)
+    }
+
+    fn reaches_every_quorum(&self) -> bool {
+        self.inner.reaches_every_quorum()
+    }
+
+    fn check_writable<'store, 'answer>(
+        &'store self,
+        space: Keyspace,
+    ) -> BoxFuture<'answer, Result<(), Error>>
+    where
+        'store: 'answer,
+    {
+        self.inner.check_writable(space)
     }
 }
 

@@ -125,6 +125,7 @@ const OTHER_SERVICES: &[Service] = &[
             "Forward",
             "ReadIndex",
             "AgreedState",
+            "Compare",
         ],
     ),
     (

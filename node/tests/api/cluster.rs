@@ -71,7 +71,6 @@ impl Cluster {
         let parts = ClientPortParts {
             refusals: Arc::new(|| Box::pin(async { false })),
             store: Arc::new(gateway.clone()),
-            cluster: Some(gateway.clone()),
             consensus: Arc::clone(&consensus) as _,
             action_cache: ActionCache::new(
                 me,

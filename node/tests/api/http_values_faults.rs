@@ -48,8 +48,7 @@ impl Cluster {
             let gateway = Replicated::new(*id, local.clone(), others.clone(), views(*id));
             let parts = ClientPortParts {
                 refusals: Arc::new(|| Box::pin(async { false })),
-                store: Arc::new(gateway.clone()),
-                cluster: Some(gateway),
+                store: Arc::new(gateway),
                 consensus: consensus.clone(),
                 action_cache: ActionCache::new(*id, local, others, views(*id), events),
                 suspects: mpsc::channel(1).0,

@@ -68,7 +68,6 @@ impl Server {
         let parts = ClientPortParts {
             refusals: Arc::new(move || Box::pin(ready(asked.load(Ordering::Relaxed)))),
             store: Arc::new(store.clone()),
-            cluster: None,
             consensus: consensus.clone(),
             action_cache: action_cache(&store.inner, &*consensus),
             suspects: mpsc::channel(1).0,

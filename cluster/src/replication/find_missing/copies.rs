@@ -6,35 +6,15 @@
 use std::sync::Arc;
 
 use super::{Goal, MESSAGE_DIGESTS, Search, Shared, find_slice};
-use crate::{Digest, blob::Lease};
+use crate::{
+    Digest,
+    blob::{Copies, Lease},
+};
 
-/// What the owners of some blobs hold, by indices into the digests that were asked for.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Copies {
-    /// No node confirmed a copy. Only a read can tell whether one exists elsewhere.
-    pub unseen: Vec<u32>,
-    /// Readable, but below the write quorum while a responding node has no copy.
-    pub repairable: Vec<u32>,
-    /// `true` if any blob was confirmed by less than a write quorum.
-    pub is_degraded: bool,
-}
-
-impl Copies {
-    /// The result for a single store that lacks these blobs.
-    #[must_use]
-    pub fn lacking(unseen: Vec<u32>) -> Self {
-        Self {
-            is_degraded: !unseen.is_empty(),
-            unseen,
-            repairable: Vec::new(),
-        }
-    }
-
-    /// The result if nobody could be asked. Reads may still work: unlike leases, they need
-    /// neither a current epoch nor a writable disk.
-    fn unknown(digests: &[Digest]) -> Self {
-        Self::lacking((0..).take(digests.len()).collect())
-    }
+/// The result if nobody could be asked. Reads may still work: unlike leases, they need
+/// neither a current epoch nor a writable disk.
+fn unknown(digests: &[Digest]) -> Copies {
+    Copies::lacking((0..).take(digests.len()).collect())
 }
 
 pub(in crate::replication) async fn find_copies(
@@ -44,13 +24,13 @@ pub(in crate::replication) async fn find_copies(
 ) -> Copies {
     if shared.ready_view().await.is_alone() {
         let missing = shared.local.find_missing(digests, lease).await;
-        return missing.map_or_else(|_| Copies::unknown(digests), Copies::lacking);
+        return missing.map_or_else(|_| unknown(digests), Copies::lacking);
     }
     let mut all = Copies::default();
     let firsts = (0_u32..).step_by(MESSAGE_DIGESTS);
     for (slice, first) in digests.chunks(MESSAGE_DIGESTS).zip(firsts) {
         let found = find_slice(shared, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
-        let found = found.unwrap_or_else(|_| Copies::unknown(slice));
+        let found = found.unwrap_or_else(|_| unknown(slice));
         let shift = |index: &u32| first + index;
         all.unseen.extend(found.unseen.iter().map(shift));
         all.repairable.extend(found.repairable.iter().map(shift));
@@ -61,13 +41,13 @@ pub(in crate::replication) async fn find_copies(
 
 impl Search<'_> {
     /// `true` if only dead nodes are left to respond, or if every blob has been seen and
-    /// the other nodes have had their time. Later any response will do, since the blob can still
+    /// the other nodes have had their time. Later any owner's response will do, since the blob can still
     /// be looked for by a read; but not silence, or a busy cluster would read whole closures.
     pub(super) fn has_enough_for_a_read(&self, hedged: bool, is_late: bool) -> bool {
         let mut open = self.messages.iter().filter(|message| message.open);
         open.all(|message| message.to_dead)
             || hedged && self.undecided().all(|tally| tally.quorum.acks() > 0)
-            || is_late && self.undecided().all(|tally| tally.answers > 0)
+            || is_late && self.undecided().all(|tally| tally.owner_answers > 0)
     }
 
     fn copies(&self) -> Copies {

@@ -72,7 +72,9 @@ async fn an_owner_that_is_away_stalls_no_answer_for_long() {
         let gateway = network.gateway(1);
         let mut missing = Vec::new();
         // It may only be busy, until it does not even say how it is.
-        for limit in [6_000, 1_000] {
+        let began = Instant::now();
+        for (after, limit) in [(0, 2_000), (6, 1_000)] {
+            tokio::time::sleep_until(began + Duration::from_secs(after)).await;
             let since = Instant::now();
             missing = gateway.find_missing(&digests, Lease::SHORT).await.unwrap();
             let took = since.elapsed().as_millis();
@@ -225,7 +227,7 @@ async fn one_copy_is_enough_for_a_reader() {
     let digests = scatter(&network, 64).await;
     let gateway = network.gateway(1);
     let with_copies = |count| (0..64_u32).filter(move |seed| (seed % 8).count_ones() == count);
-    let copies = gateway.find_copies(&digests, Lease::SHORT).await;
+    let copies = gateway.find_copies(&digests, Lease::SHORT).await.unwrap();
     assert!(copies.unseen.into_iter().eq(with_copies(0)));
     assert!(copies.repairable.into_iter().eq(with_copies(1)));
 
@@ -233,7 +235,10 @@ async fn one_copy_is_enough_for_a_reader() {
     let own: Vec<_> = digests.into_iter().filter(is_own).collect();
     (2..=3).for_each(|id| hang_disk(&network, id));
     let finding = gateway.find_copies(&own, Lease::SHORT);
-    let copies = timeout(Duration::from_secs(1), finding).await.unwrap();
+    let copies = timeout(Duration::from_secs(1), finding)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((copies.unseen, copies.repairable), (vec![], vec![]));
     assert!(copies.is_degraded);
 }

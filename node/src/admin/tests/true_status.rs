@@ -252,7 +252,7 @@ async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
 async fn a_node_outside_raft_is_no_part_of_the_majority() {
     let mut scene = Scene::of(3, 3, 2).await;
     scene.node(3).raft_trouble = "its log was lost".into();
-    let said = "n3 does not vote and takes no pushes of refs: its log was lost";
+    let said = "n3 takes no pushes of refs: its log was lost";
     scene.check(Health::Degraded, &["n3"], said);
     scene.node(3).raft_trouble.clear();
     scene.node(3).leaderless = true;

@@ -1,0 +1,24 @@
+//! Presence of blobs for readers, to whom one copy is enough.
+
+/// What the owners of some blobs hold, by indices into the digests that were asked for.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Copies {
+    /// No node confirmed a copy. Only a read can tell whether one exists elsewhere.
+    pub unseen: Vec<u32>,
+    /// Readable, but below the write quorum while a responding node has no copy.
+    pub repairable: Vec<u32>,
+    /// `true` if any blob was confirmed by less than a write quorum.
+    pub is_degraded: bool,
+}
+
+impl Copies {
+    /// The result for a single store that lacks these blobs.
+    #[must_use]
+    pub fn lacking(unseen: Vec<u32>) -> Self {
+        Self {
+            is_degraded: !unseen.is_empty(),
+            unseen,
+            repairable: Vec::new(),
+        }
+    }
+}
