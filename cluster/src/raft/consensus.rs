@@ -160,7 +160,7 @@ impl RaftConsensus {
     }
 
     /// Fails while this node's refs are missing, or may not be those of the cluster.
-    pub(super) fn check_refs(&self) -> Result<(), Error> {
+    pub(crate) fn check_refs(&self) -> Result<(), Error> {
         self.network.require(Stage::serves_refs)
     }
 

@@ -71,7 +71,7 @@ impl DeferredConsensus {
     /// Answers the check-in of another node; none while Raft is still starting here.
     #[must_use]
     pub fn answer_check_in(&self, node: NodeId, start: &Start) -> Option<CheckIn> {
-        Some(self.raft()?.answer_check_in(node, start))
+        self.raft()?.answer_check_in(node, start)
     }
 
     async fn wait(&self) -> Result<Arc<RaftConsensus>, Error> {

@@ -244,7 +244,7 @@ pub(super) async fn start(
             ..Report::default()
         }),
         offered,
-        check_in: Arc::new(move |node, start| Some(checking.answer_check_in(node, start))),
+        check_in: Arc::new(move |node, start| checking.answer_check_in(node, start)),
         scrub: Arc::new(|| {}),
         foreground: gateway.foreground(),
         results: ResultEvents::default(),

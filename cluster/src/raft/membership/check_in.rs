@@ -108,15 +108,18 @@ pub struct Divergence {
 }
 
 impl RaftConsensus {
-    /// Answers the check-in of another node, which has just started.
+    /// Answers the check-in of another node. None while this one has to catch up: it may have
+    /// forgotten that node's starts, and must not count towards a majority.
     #[must_use]
-    pub fn answer_check_in(&self, node: NodeId, start: &Start) -> CheckIn {
-        membership::check_in(
+    pub fn answer_check_in(&self, node: NodeId, start: &Start) -> Option<CheckIn> {
+        self.check_refs().ok()?;
+        let record = self.leader_record(node);
+        Some(membership::check_in(
             &self.state().borrow(),
             node,
             start,
-            self.leader_record(node),
-        )
+            record,
+        ))
     }
 
     /// Checks in with the other nodes. Returns once this node takes part in Raft, though it may

@@ -180,7 +180,10 @@ impl RaftConsensus {
             self.check_in_again(start, &voters),
             join_all(comparing)
         );
-        again?;
+        // A voter that was removed may still be needed to elect its successor.
+        if let Err(superseded @ Barred::Superseded { .. }) = again {
+            return Err(superseded);
+        }
         let verdicts: Vec<_> = verdicts.into_iter().collect::<Result<_, _>>()?;
         let names_me =
             |verdict: &Verdict| matches!(verdict, Verdict::NoLeader(Some(id)) if *id == self.me.0);
