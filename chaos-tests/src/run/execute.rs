@@ -43,8 +43,9 @@ const CROWDED: f64 = 4.0;
 const WARM_UP: f64 = 1.5;
 const AFTERWARDS: f64 = 1.0;
 
-/// Microseconds after healing in which a node may still take a peer for unreachable.
-const RECONNECT_MICROS: u64 = 5_000_000;
+/// Time after the last fault in which nodes may still lack a quorum. A connection that the fault
+/// has broken silently is replaced only when its keepalive fails, after up to 10 s.
+const RECONNECT_MICROS: u64 = 12_000_000;
 
 /// Work between two rounds of faults, in the same seconds.
 const BETWEEN_ROUNDS: f64 = 30.0;
@@ -266,7 +267,7 @@ fn judge_all(
     } = judged;
     let mut times = Vec::new();
     let doubt = Doubt::of(&cluster.cuts(clock));
-    let degraded = faults.start..faults.end + RECONNECT_MICROS;
+    let degraded = faults.start..faults.end + (RECONNECT_MICROS as f64 * slack) as u64;
     let degraded = Vec::from_iter((!spec.is_calm).then_some(degraded));
     let terms = Terms::new(spec.work.reads, degraded, doubt, spec.lease);
     note(report, "reading", reading);

@@ -127,46 +127,28 @@ fn a_dead_voter_is_replaced_and_its_old_data_disturbs_nobody() {
 
 #[test]
 fn spreading_voters_over_zones_never_costs_the_majority() {
-    check(|cluster| async move {
-        cluster.begin(5).await;
-        let node = raft_of(&cluster, 0);
-        until("all vote", async || node.roles().voters.len() == 5).await;
-        sleep(Duration::from_secs(2)).await;
-        cluster.end(2, false);
-        cluster.end(4, false);
-        sleep(Duration::from_secs(12)).await;
-        // Now those that live are in one zone, and each of the dead is alone in its own.
-        let relabel = Command::Relabel {
-            id: id_of(&cluster, 1),
-            zone: "z0".into(),
-            host: "moved".into(),
-            weight: 1,
-        };
-        node.propose(relabel).await.unwrap();
-        sleep(Duration::from_secs(2)).await;
-        node.propose(set_ref("after", 1).1).await.unwrap();
-    });
-}
-
-#[test]
-fn voters_that_died_a_moment_ago_are_not_counted_on() {
-    check(|cluster| async move {
-        cluster.begin(5).await;
-        let node = raft_of(&cluster, 0);
-        until("all vote", async || node.roles().voters.len() == 5).await;
-        sleep(Duration::from_secs(2)).await;
-        cluster.end(2, false);
-        cluster.end(4, false);
-        let relabel = Command::Relabel {
-            id: id_of(&cluster, 1),
-            zone: "z0".into(),
-            host: "moved".into(),
-            weight: 1,
-        };
-        node.propose(relabel).await.unwrap();
-        sleep(Duration::from_secs(2)).await;
-        node.propose(set_ref("after", 1).1).await.unwrap();
-    });
+    // Seconds since two voters died.
+    for silence in [0, 12] {
+        check(|cluster| async move {
+            cluster.begin(5).await;
+            let node = raft_of(&cluster, 0);
+            until("all vote", async || node.roles().voters.len() == 5).await;
+            sleep(Duration::from_secs(2)).await;
+            cluster.end(2, false);
+            cluster.end(4, false);
+            sleep(Duration::from_secs(silence)).await;
+            // Now those that live are in one zone, and each of the dead is alone in its own.
+            let relabel = Command::Relabel {
+                id: id_of(&cluster, 1),
+                zone: "z0".into(),
+                host: "moved".into(),
+                weight: 1,
+            };
+            node.propose(relabel).await.unwrap();
+            sleep(Duration::from_secs(2)).await;
+            node.propose(set_ref("after", 1).1).await.unwrap();
+        });
+    }
 }
 
 #[test]
