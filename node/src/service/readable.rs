@@ -1,12 +1,12 @@
 //! Readability check: can every one of these blobs be read from some node?
 //!
-//! Refs, action results and values are served if so (promise P8). Nothing is written before the
-//! response; blobs with too few copies are stored again in the background.
+//! Refs, action results and values are served if so (promise P8). The response does not
+//! depend on any write; blobs with too few copies are stored again in the background.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 use weir_cluster::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES},
@@ -16,6 +16,10 @@ use super::{directories, read_repair};
 
 /// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
 const REPAIRS_AT_ONCE: usize = 4;
+
+/// Head start of a repair before the response. Some clients follow a hit with FindMissingBlobs,
+/// which wants a write quorum of copies, and would take the hit for a miss.
+const REPAIR_HEAD_START: Duration = Duration::from_millis(750);
 
 /// Checks that blobs are readable. Cheap to clone.
 #[derive(Clone)]
@@ -65,7 +69,7 @@ impl ReadCheck {
             return Ok(Readable::Lacks(absent));
         }
         scarce.extend(copies.repairable.iter().map(digest_at));
-        self.repair_in_background(scarce);
+        self.repair_in_background(scarce).await;
         Ok(Readable::Degraded)
     }
 
@@ -75,7 +79,7 @@ impl ReadCheck {
         self.store.reaches_every_quorum()
     }
 
-    fn repair_in_background(&self, digests: Vec<Digest>) {
+    async fn repair_in_background(&self, digests: Vec<Digest>) {
         if digests.is_empty() {
             return;
         }
@@ -83,10 +87,11 @@ impl ReadCheck {
             return;
         };
         let store = Arc::clone(&self.store);
-        tokio::spawn(async move {
+        let repair = tokio::spawn(async move {
             read_repair::restore(&*store, digests).await;
             drop(turn);
         });
+        let _ = timeout(REPAIR_HEAD_START, repair).await;
     }
 }
 
