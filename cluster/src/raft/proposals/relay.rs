@@ -5,7 +5,7 @@
 //! ever it would be refused by all others from the next epoch on, and every
 //! handoff would wait for its account. So it asks the others for the node table,
 //! the settings and the epochs, and has its own changes of them agreed through
-//! the others. Refs are no part of that: pushes and misses stay UNAVAILABLE here.
+//! the others. Refs are no part of that: pushes fail here, and misses are unconfirmed.
 //!
 //! The tempting alternative, to end the process and have it started again, takes
 //! away what can still be read where the disk is broken for good.
