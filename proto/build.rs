@@ -14,6 +14,7 @@ const FILES: &[&str] = &[
     "v1/peer.proto",
     "v1/raft.proto",
     "v1/admin.proto",
+    "v1/authority.proto",
     "v1/joining.proto",
     "v1/result.proto",
 ];

@@ -49,6 +49,7 @@ nav:
   - operations/monitoring.md
   - operations/alerts.md
   - operations/backup.md
+  - operations/disaster-recovery.md
   - operations/upgrade.md
   - operations/chaos.md
 - Reference:
@@ -87,3 +88,7 @@ nav:
     - adr/0017-degraded-clusters-and-builds.md
     - adr/0018-nodes-compare-their-history.md
     - adr/0019-guards-around-openraft.md
+    - adr/0020-recovery-begins-a-new-cluster.md
+    - adr/0021-rotating-the-cluster-ca.md
+    - adr/0022-purges-of-blobs.md
+    - adr/0023-migration-of-format-1.md

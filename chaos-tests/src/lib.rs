@@ -45,6 +45,7 @@ pub mod gate;
 pub mod history;
 pub mod installed;
 pub mod invariants;
+pub mod last_release;
 pub mod load;
 pub mod mutants;
 pub mod nemesis;

@@ -42,12 +42,17 @@ pub struct Scene {
 impl Scene {
     /// Three nodes, a loop of builds and a light load, all of them under way.
     pub fn start(trial: &Trial) -> Result<Scene> {
+        Scene::start_with(trial, fleet::Options::plain())
+    }
+
+    /// As [`Self::start`], with another fleet.
+    pub fn start_with(trial: &Trial, options: fleet::Options) -> Result<Scene> {
         let seed = seed();
         trial.step(format!("WEIR_SEED={seed}"));
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, seed)?;
-        let fleet = Fleet::on_loopback(trial, fleet::Options::plain())?;
+        let fleet = Fleet::on_loopback(trial, options)?;
         let gate = Gate::new(fleet.urls());
         let artifacts = Artifacts {
             keys: ARTIFACTS,

@@ -169,7 +169,7 @@ fn open_journal(disk: &SimDisk) -> Result<(Journal, Records), JournalError> {
 
 fn manifest(input: &[u8]) {
     if let Ok(digests) = manifest::decode(input, ArtifactParts::all()) {
-        assert!(digests.len() * 41 <= input.len());
+        assert!(digests.len() * 40 <= input.len());
     }
 }
 

@@ -32,7 +32,7 @@ use weir_cluster::{
         server::{PeerParts, PeerService, ReportSource, ScrubTrigger},
     },
     placement::view,
-    raft::{Consensus, DeferredConsensus, Setup, Standing},
+    raft::{Consensus, DeferredConsensus, Location, Setup, Standing},
     replication::Replicated,
     retention::{self, Keeper, Retention, RetentionParts},
     state::{ClusterVersion, Member},
@@ -44,7 +44,7 @@ use crate::{
     background::{self, BackgroundParts},
     clock::unix_now,
     config::Config,
-    data_dir::{DataDir, HISTORY, Identity, REMOVED, STATE},
+    data_dir::{CA_FILE, DataDir, HISTORY, Identity, REMOVED, STATE},
     grpc::{self, Health},
     http::Usage,
     joining::JoiningService,
@@ -52,7 +52,7 @@ use crate::{
     removals::RemovalLog,
     store::LocalStore,
     telemetry::{self, MeteredStore, metrics::Metrics},
-    tls::{NodeTls, Tls},
+    tls::{NodeCa, NodeTls, Tls},
 };
 
 mod client_port;
@@ -111,9 +111,15 @@ impl Node {
 
         let removal_notice = RemovalNotice::default();
         let consensus = DeferredConsensus::new(me, state_cache.clone());
-        let ca = data.ca()?;
         let mode = config.tls.peer;
-        let peer_tls = NodeTls::new(mode, &ca, (cluster, me), consensus.state())?;
+        let (ids, former) = ((cluster, me), &identity.former);
+        let peer_tls = NodeTls::succeeding(mode, &data.ca()?, ids, former, consensus.state())?;
+        let ca = NodeCa::new(
+            data.path().join(CA_FILE),
+            Arc::clone(&peer_tls),
+            tls.clone().zip(config.certificate_names()),
+            Arc::clone(&consensus) as _,
+        );
         let dial = peer_tls.dial();
         let (removal_log, removed_refs) = RemovalLog::open(data.subfolder(REMOVED)?);
         let setup = Setup {
@@ -121,6 +127,10 @@ impl Node {
             cluster,
             me,
             config: config.raft.clone(),
+            location: Location {
+                address: member.peer_address.clone(),
+                seeds: [&config.node.seeds[..], &identity.seeds].concat(),
+            },
             standing: Standing::new(boots.catch_up()),
             clock: Arc::new(unix_now),
             disk: raft_files.disk(),
@@ -214,10 +224,6 @@ impl Node {
             scrubbing.scrub_now();
             comparing.wake();
         });
-        let client_ca = match config.tls.is_issued() {
-            true => ca.public_pem().to_owned(),
-            false => String::new(),
-        };
         let keeper = Keeper::new(
             me,
             Arc::clone(&store) as _,
@@ -238,7 +244,7 @@ impl Node {
             scrub: Arc::clone(&scrub),
             readiness: Arc::clone(&readiness),
             metrics: metrics.clone(),
-            client_ca,
+            ca,
         });
         let checking = Arc::clone(&consensus);
         let peer = PeerService::new(PeerParts {
@@ -256,14 +262,17 @@ impl Node {
         let joining = JoiningService {
             admin: Arc::clone(&admin),
             tls: Arc::clone(&peer_tls),
-            ca,
         };
         let routes = NodeRoutes {
             client: client.routes,
-            peer: peer_port::for_nodes(
-                Routes::new(peer.into_server())
-                    .add_service(consensus.service())
-                    .add_service(joining.into_server()),
+            peer: peer_port::with_notice_of_recovery(
+                &identity,
+                peer_port::for_nodes(
+                    Routes::new(peer.into_server())
+                        .add_service(consensus.service())
+                        .add_service(admin.ca_rotation_service())
+                        .add_service(joining.into_server()),
+                ),
             ),
             admin: grpc::admit_operators(admin.routes(), &config.api).prepare(),
         };

@@ -1,5 +1,7 @@
-//! Background tasks of a node: repair, scrubbing as the cluster's settings say, and requests for
-//! retention passes.
+//! Background tasks of a node: repair, scrubbing as the cluster's settings say, erasure of purged
+//! blobs, and requests for retention passes.
+
+mod purges;
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,6 +46,7 @@ pub(crate) fn start(
 ) -> (Arc<Repair>, mpsc::Sender<Digest>) {
     let (offered, offers) = mpsc::channel(OFFERS_WAITING);
     let consensus = Arc::clone(&parts.consensus);
+    purges::start(parts.me, Arc::clone(&parts.store), Arc::clone(&consensus));
     // Taken once, here; a second call for the same gateway would receive nothing.
     let lacking = replicated
         .take_lacking()

@@ -13,14 +13,19 @@
 //!   removed/    which refs were removed, and why; may be deleted
 //!   history/    traffic for the dashboard; may be deleted
 //!   left/       state of clusters that were lost, or that differed from the leader's; may be deleted
+//!   migration/  only while the directory is migrated from format 1
 //! ```
 //!
-//! Invariants: a directory belongs to one node of one cluster for ever; an
-//! identity is never written over; a directory of another format version is
+//! Invariants: a directory belongs to one node for ever; an identity is written over only by a
+//! recovery, which keeps the old one; a directory of an unknown format version is
 //! not touched.
 
 mod boots;
 mod diverged;
+mod format1;
+mod migration;
+mod replacement;
+mod stopped;
 
 use std::{
     fs, io,
@@ -39,6 +44,8 @@ use weir_cluster::{
 
 pub use boots::Boots;
 pub use diverged::set_aside;
+pub(crate) use migration::migrate;
+pub use stopped::Salvaged;
 
 use crate::tls::ClusterCa;
 
@@ -65,9 +72,9 @@ pub const HISTORY: &str = "history";
 const LEFT: &str = "left";
 
 const IDENTITY_FILE: &str = "node.json";
-const CA_FILE: &str = "ca.pem";
+pub(crate) const CA_FILE: &str = "ca.pem";
 
-/// Identity of a node (`node.json`). Written once, by `weir init` or `weir join`.
+/// Identity of a node (`node.json`). Written by `weir init`, `weir join` or `weir recover`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub format: u32,
@@ -77,6 +84,35 @@ pub struct Identity {
     /// Name given when it was created; only a label.
     pub name: String,
     pub origin: Origin,
+    /// Peer addresses through which it joined; it starts from them if nobody calls it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub seeds: Vec<String>,
+    /// Clusters from which it has recovered this one, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<ClusterId>,
+}
+
+impl Identity {
+    #[must_use]
+    pub fn new(cluster: ClusterId, node: NodeId, name: &str, origin: Origin) -> Self {
+        Self {
+            format: FORMAT,
+            cluster,
+            node,
+            name: name.into(),
+            origin,
+            seeds: Vec::new(),
+            former: Vec::new(),
+        }
+    }
+
+    /// Writes `node.json` in a directory, durably.
+    fn write(&self, dir: &Path) -> Result<(), DataDirError> {
+        let mut text = serde_json::to_vec_pretty(self).map_err(|it| failed(dir, it.into()))?;
+        text.push(b'\n');
+        let written = replace_file(&RealDisk::new(dir), Path::new(IDENTITY_FILE), &text);
+        written.map_err(|source| failed(dir, source))
+    }
 }
 
 /// Origin of a node: founder of its cluster, or joined later.
@@ -132,8 +168,8 @@ pub enum DataDirError {
     )]
     Foreign { path: PathBuf },
     #[error(
-        "{path} is in use by another process; stop that one first, \
-         or choose another folder as node.data"
+        "{path} is in use by another process; stop that one first. \
+         A second node needs another directory as node.data"
     )]
     InUse { path: PathBuf },
     #[error(
@@ -141,6 +177,8 @@ pub enum DataDirError {
          start it with the weir that wrote it"
     )]
     OtherFormat { path: PathBuf, found: u32 },
+    #[error("{path} was written by an earlier weir; run `weir serve`, which migrates it")]
+    NotMigrated { path: PathBuf, found: u32 },
     #[error(
         "{path} does not say who this node is: {cause}; restore the file, or join anew with an empty folder"
     )]
@@ -162,6 +200,12 @@ pub enum DataDirError {
         owner: u32,
         user: u32,
     },
+    #[error(
+        "the cluster of this node was recovered on another node, as cluster {successor}. To rejoin \
+         with its blobs, run `weir token create` there, and `weir join --keep-blobs TOKEN` here. \
+         To save refs that only this node has: weir backup --data {path} FILE"
+    )]
+    Recovered { path: PathBuf, successor: ClusterId },
     #[error("{path}: {cause}. Copy the file from the data directory of another node")]
     Ca { path: PathBuf, cause: String },
     #[error("cannot use {path}")]
@@ -175,6 +219,7 @@ pub enum DataDirError {
 impl DataDir {
     /// Opens the directory of an existing node and locks it.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
+        replacement::finish(path)?;
         let identity = read_identity(path)?.ok_or_else(|| DataDirError::Empty {
             path: path.to_owned(),
         })?;
@@ -187,13 +232,18 @@ impl DataDir {
 
     /// `true` if the directory holds a node.
     pub fn holds_node(path: &Path) -> Result<bool, DataDirError> {
-        Ok(read_identity(path)?.is_some())
+        replacement::finish(path)?;
+        match read_identity(path) {
+            Err(DataDirError::NotMigrated { .. }) => Ok(true),
+            identity => Ok(identity?.is_some()),
+        }
     }
 
     /// Checks that a node may be created here: the folder is missing or empty, and can be
     /// written to. Creates the folder.
     pub fn prepare(path: &Path) -> Result<(), DataDirError> {
         fs::create_dir_all(path).map_err(|source| failed(path, source))?;
+        replacement::finish(path)?;
         if let Some(Identity { node, cluster, .. }) = read_identity(path)? {
             let path = path.to_owned();
             return Err(DataDirError::Taken {
@@ -211,6 +261,7 @@ impl DataDir {
             "ca.new",
             CA_FILE,
             "node.json.tmp",
+            replacement::UNFINISHED,
             BLOBS,
             LEFT,
         ];
@@ -229,6 +280,7 @@ impl DataDir {
     /// it, and the same labels, it owns the same blobs again. The same id if it has left
     /// already: no other cluster has taken it in yet.
     pub fn leave_cluster(path: &Path) -> Result<NodeId, DataDirError> {
+        replacement::finish(path)?;
         let Some(Identity { cluster, node, .. }) = read_identity(path)? else {
             let left = last_left(path)?;
             return left.ok_or_else(|| DataDirError::Empty {
@@ -259,24 +311,16 @@ impl DataDir {
         origin: Origin,
         ca: &ClusterCa,
     ) -> Result<(), DataDirError> {
+        Self::create_as(path, &Identity::new(cluster, node, name, origin), ca)
+    }
+
+    /// The same with any identity.
+    pub fn create_as(path: &Path, identity: &Identity, ca: &ClusterCa) -> Result<(), DataDirError> {
         Self::prepare(path)?;
         let _lock = lock(path)?;
         let file = path.join(CA_FILE);
         ca.write(&file).map_err(|error| ca_error(&file, &error))?;
-        let identity = Identity {
-            format: FORMAT,
-            cluster,
-            node,
-            name: name.into(),
-            origin,
-        };
-        let mut text = serde_json::to_vec_pretty(&identity).map_err(|error| DataDirError::Io {
-            path: path.to_owned(),
-            source: error.into(),
-        })?;
-        text.push(b'\n');
-        let disk = RealDisk::new(path);
-        replace_file(&disk, Path::new(IDENTITY_FILE), &text).map_err(|source| failed(path, source))
+        identity.write(path)
     }
 
     #[must_use]
@@ -320,6 +364,11 @@ fn lock(path: &Path) -> Result<fs::File, DataDirError> {
         .write(true)
         .open(path.join("LOCK"))
         .map_err(|source| failed(path, source))?;
+    hold(file, path)
+}
+
+/// Locks the lock file of a directory.
+fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
     let since = Instant::now();
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -375,6 +424,12 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
         cause: error.to_string(),
     };
     let AnyFormat { format } = serde_json::from_slice(&text).map_err(unreadable)?;
+    if migration::applies_to(format) {
+        return Err(DataDirError::NotMigrated {
+            path: path.to_owned(),
+            found: format,
+        });
+    }
     if format != FORMAT {
         return Err(DataDirError::OtherFormat {
             path: path.to_owned(),

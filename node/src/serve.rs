@@ -17,7 +17,7 @@ use crate::{
     access::{Access, AccessSource},
     assemble::Node,
     config::Config,
-    data_dir::DataDir,
+    data_dir::{self, DataDir},
     listen::{Listener, PortSettings, RunningServer},
     open_files::{self, OpenFiles},
     telemetry::{
@@ -40,6 +40,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // It asks for TLS files to be read again. Where there are none, it would end the process.
     let _hangup = signal(SignalKind::hangup())?;
     open_files::raise_limit();
+    tokio::select! {
+        // First, so that a node with nothing to migrate starts and stops as usual.
+        biased;
+        migrated = data_dir::migrate(&config) => migrated?,
+        _ = interrupt.recv() => return Ok(()),
+        _ = terminate.recv() => return Ok(()),
+    }
     let data = DataDir::open(&config.node.data)?;
     let names = config.certificate_names();
     let issue = |names| data.ca()?.issue_for_clients(names);

@@ -99,6 +99,32 @@ impl Project {
         Ok(project)
     }
 
+    /// Writes a project for BuildStream 2 with only `src.bst`, whose artifact is the contents of
+    /// `files`. It compresses to a few kilobytes, so it fits into a committed archive. Any change of
+    /// it changes the cache key, and the archives have to keep theirs.
+    pub fn write_small(dir: &Path) -> Result<Project> {
+        for number in 0..20 {
+            let folder = dir.join(format!("files/{}", number % 4));
+            fs::create_dir_all(&folder)?;
+            let repeats = if number == 0 { 700_000 } else { number * 50 };
+            fs::write(
+                folder.join(format!("file-{number}")),
+                format!("{number} ").repeat(repeats),
+            )?;
+        }
+        fs::write(dir.join("project.conf"), "name: small\nmin-version: 2.0\n")?;
+        fs::write(
+            dir.join("src.bst"),
+            "kind: import\nsources:\n- kind: local\n  path: files\n",
+        )?;
+        Ok(Project {
+            release: Release::Two,
+            sources: SourceKind::Local,
+            seed: 0,
+            dir: dir.to_owned(),
+        })
+    }
+
     /// Gives `src.bst` and `app.bst` new contents and with them new keys;
     /// most small files and the large one stay as they are.
     pub fn change(&self) -> Result<()> {

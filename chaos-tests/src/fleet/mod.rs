@@ -33,6 +33,7 @@ mod disks;
 mod exit;
 mod lifecycle;
 mod members;
+mod moving;
 mod node;
 mod options;
 mod prepared_refs;

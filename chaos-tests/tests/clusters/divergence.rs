@@ -145,7 +145,7 @@ fn a_single_node_without_its_raft_directory_says_what_to_do() {
         push(&fleet, 0, "urn:kept")?;
         fleet.stop(0)?;
         fs::remove_dir_all(fleet.node(0).data().join("raft"))?;
-        says(&fleet.start_refused(0)?, "weir init --keep-blobs")
+        says(&fleet.start_refused(0)?, "weir recover")
     });
 }
 

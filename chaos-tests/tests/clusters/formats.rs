@@ -5,6 +5,8 @@
 //! content is checked only in the archives that have it. The CA keys in them are of clusters that
 //! never served anybody.
 
+mod format1;
+
 use std::{
     env, fs,
     path::{Path, PathBuf},
@@ -31,7 +33,8 @@ use crate::{support::ask, tls::one_node};
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Environment variable that has the archive of this version written, if there is none yet.
+/// Environment variable that has an archive written, if there is none yet: 1 for that of this
+/// version, or the name of a commit whose program is given as `WEIR_PROGRAM`.
 const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
 
 /// Refs of each of the node's two lives: more than [`SNAPSHOT_ENTRIES`].
@@ -50,8 +53,12 @@ fn data_directories_of_all_versions_are_opened() {
         let folder = program::workspace().join("chaos-tests/data-directories");
         let own = folder.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
         let fresh = archive(trial)?;
-        if env::var_os(WRITE_VARIABLE).is_some() && !own.exists() {
-            fs::copy(&fresh, &own)?;
+        let wanted = env::var(WRITE_VARIABLE).map(|name| match &*name {
+            "1" => own.clone(),
+            commit => folder.join(format!("{commit}.tar.gz")),
+        });
+        if let Some(file) = wanted.ok().filter(|file| !file.exists()) {
+            fs::copy(&fresh, file)?;
         }
         ensure!(
             own.exists(),
@@ -65,7 +72,13 @@ fn data_directories_of_all_versions_are_opened() {
         };
         let mut readers = Fleet::on_loopback(trial, options)?;
         check(&mut readers, &fresh)?;
-        fs::read_dir(&folder)?.try_for_each(|entry| check(&mut readers, &entry?.path()))
+        for entry in fs::read_dir(&folder)? {
+            let path = entry?.path();
+            if path.is_file() {
+                check(&mut readers, &path)?;
+            }
+        }
+        Ok(())
     });
 }
 
@@ -116,7 +129,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     fill(&fleet, killed)?;
     fleet.kill(0);
     let archive = trial.dir().join("data.tar.gz");
-    tar(trial, &data, &archive, &["--create", "--sparse", "."])?;
+    pack(trial, &data, &archive)?;
     Ok(archive)
 }
 
@@ -137,13 +150,7 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     fleet.trial().step(archive.display());
     let node = fleet.make()?;
     let data = fleet.node(node).data();
-    fs::create_dir_all(&data)?;
-    tar(
-        fleet.trial(),
-        &data,
-        archive,
-        &["--extract", "--no-same-owner"],
-    )?;
+    unpack(fleet.trial(), archive, &data)?;
     fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_LIMIT)?;
     fleet.start_node(node)?;
     let client = BlockingClient::of(fleet.node(node))?;
@@ -173,6 +180,15 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     // A stop would wait for its connection.
     drop(client);
     fleet.stop(node)
+}
+
+fn pack(trial: &Trial, data: &Path, archive: &Path) -> Result<()> {
+    tar(trial, data, archive, &["--create", "--sparse", "."])
+}
+
+fn unpack(trial: &Trial, archive: &Path, data: &Path) -> Result<()> {
+    fs::create_dir_all(data)?;
+    tar(trial, data, archive, &["--extract", "--no-same-owner"])
 }
 
 fn tar(trial: &Trial, folder: &Path, archive: &Path, words: &[&str]) -> Result<()> {

@@ -6,12 +6,15 @@
 //! other: no two clusters share the machine. A test without a `Trial` has to be light.
 
 mod actions;
+mod addresses;
 mod attacks;
 mod backup;
 mod bazel;
 mod buildstream1;
 mod buildstream2;
+mod ca_rotation;
 mod commands;
+mod compatibility;
 mod dashboard;
 mod degraded;
 mod dev;
@@ -27,7 +30,10 @@ mod key_value;
 mod lifecycle;
 mod moon;
 mod observability;
+mod pinned_release;
 mod power_cuts;
+mod purge;
+mod recovery;
 mod retention;
 mod rig;
 mod rights;

@@ -1,16 +1,19 @@
-//! A rolling upgrade to the next version of weir, and back, under real builds.
+//! Rolling upgrades under real builds, and back: from the last release of weir to this version, and
+//! from this one to the next.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
-    Trial, next_version,
+    Trial,
+    fleet::Options,
+    last_release, next_version, program,
     scene::{BUILD_LIMIT, Scene},
     wait::until,
 };
 
-/// The trial builds a program, and starts nine nodes one after the other.
-const LIMIT: Duration = Duration::from_secs(1_200);
+/// A trial builds a program, and starts nine nodes one after the other.
+const LIMIT: Duration = Duration::from_secs(2_400);
 
 /// Limit of one command.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
@@ -87,15 +90,67 @@ fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
         weir(&scene, &greet)?;
         scene.builds.more(1, BUILD_LIMIT)?;
 
-        let client = scene.client(1);
-        scene.gate.close(&client, BUILD_LIMIT)?;
-        scene.fleet.stop(1)?;
-        scene.fleet.set_program(1, None);
-        let log = scene.fleet.start_refused(1)?;
-        ensure!(log.contains("start a newer one"), "{log}");
-        scene.fleet.set_program(1, Some(&next));
-        scene.fleet.start_all(&[1])?;
-        scene.gate.open(&client);
+        shut_out_older_program(&mut scene, &next)?;
         scene.finish()
     });
+}
+
+/// The same from the real program of the last release. What it built and pinned is pulled at the end.
+#[test]
+fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
+    Trial::run("upgrade-release", LIMIT, |trial| {
+        let present = program::weir(trial)?;
+        let options = Options {
+            program: Some(last_release::program(trial)?),
+            ..Options::plain()
+        };
+        let mut scene = Scene::start_with(trial, options)?;
+        weir(
+            &scene,
+            &["ref", "pin", "--element", "app.bst", "--note", "a release"],
+        )?;
+        let version =
+            |scene: &Scene| anyhow::Ok(scene.fleet.status(0)?["cluster_version"].as_u64());
+        let released = version(&scene)?;
+
+        for (step, program) in [
+            ("forward", Some(&*present)),
+            ("back again", None),
+            ("for good", Some(&*present)),
+        ] {
+            trial.step(step);
+            for number in NODES {
+                change(&mut scene, number, program)?;
+                scene.builds.more(1, BUILD_LIMIT)?;
+            }
+            ensure!(
+                version(&scene)? == released,
+                "the cluster version has changed"
+            );
+        }
+        weir(&scene, &["finalize"])?;
+        scene.builds.more(1, BUILD_LIMIT)?;
+        let pinned = weir(&scene, &["ref", "show", "--pinned"])?;
+        ensure!(pinned.contains("a release"), "{pinned}");
+
+        // Unless this version adds nothing that needs a cluster version.
+        if version(&scene)? != released {
+            shut_out_older_program(&mut scene, &present)?;
+        }
+        scene.finish()
+    });
+}
+
+/// Checks that the program with which the fleet began is refused, and goes on with `newer`.
+fn shut_out_older_program(scene: &mut Scene, newer: &Path) -> Result<()> {
+    let client = scene.client(1);
+    scene.gate.close(&client, BUILD_LIMIT)?;
+    scene.fleet.stop(1)?;
+    scene.fleet.set_program(1, None);
+    let log = scene.fleet.start_refused(1)?;
+    ensure!(log.contains("start a newer one"), "{log}");
+    scene.fleet.set_program(1, Some(newer));
+    scene.fleet.start_all(&[1])?;
+    scene.gate.open(&client);
+    Ok(())
 }

@@ -91,7 +91,7 @@ pub trait Inventory: BlobStore {
     async fn hold(&self, blobs: &[Held]) -> Vec<bool>;
 
     /// `true` if this store has evicted blobs that were used later than this one,
-    /// so that it would soon evict it again. Never true of a leased blob.
+    /// so that it would soon evict it again. Never true of a leased blob, unless that is purged.
     fn declines(&self, blob: &Held) -> bool;
 
     /// As [`BlobStore::get`] of the whole blob, without using it.

@@ -1,5 +1,6 @@
 //! Connection setup between nodes: name lookup, transport settings and the hook for TLS.
 
+mod renewal;
 mod resolver;
 
 use std::{sync::Arc, time::Duration};
@@ -11,6 +12,7 @@ use futures::{
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
+pub use self::renewal::{RenewableChannel, Renewal};
 use self::resolver::Resolver;
 use super::http2::{BETWEEN_NODES, FRAME_BYTES};
 
@@ -31,7 +33,7 @@ const ADDRESSES_MAX: u32 = 8;
 
 /// A connection.
 #[cfg(not(all(test, tokio_unstable)))]
-pub type Channel = tonic::transport::Channel;
+pub type Channel = RenewableChannel;
 
 /// A connection, or what stands in for one in a simulation.
 #[cfg(all(test, tokio_unstable))]
@@ -42,12 +44,12 @@ pub type Channel = tower::util::BoxCloneSyncService<
 >;
 
 #[cfg(not(all(test, tokio_unstable)))]
-fn channel(opened: tonic::transport::Channel) -> Channel {
+fn channel(opened: RenewableChannel) -> Channel {
     opened
 }
 
 #[cfg(all(test, tokio_unstable))]
-fn channel(opened: tonic::transport::Channel) -> Channel {
+fn channel(opened: RenewableChannel) -> Channel {
     Channel::new(tower::ServiceExt::map_err(opened, |error| {
         tonic::Status::from_error(Box::new(error))
     }))
@@ -66,23 +68,34 @@ pub fn plain() -> Dial {
 /// Opens connections with the settings that a function gives for an address: those of
 /// [`endpoint`], with TLS.
 pub fn by(settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static) -> Dial {
-    resolving(Resolver::system(), settings)
+    renewed(Renewal::default(), settings)
+}
+
+/// As [`by`], for settings that change: `renewal` applies them to the open channels.
+pub fn renewed(
+    renewal: Renewal,
+    settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static,
+) -> Dial {
+    resolving(Resolver::system(), renewal, settings)
 }
 
 fn resolving(
     resolver: Arc<Resolver>,
+    renewal: Renewal,
     settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static,
 ) -> Dial {
     let settings = Arc::new(settings);
     Arc::new(move |address| {
         let (resolver, settings) = (Arc::clone(&resolver), Arc::clone(&settings));
+        let renewal = renewal.clone();
         async move {
             // Requests carry the name, for proxies that route by it.
             let origin = settings(&address)?.uri().clone();
             let mut attempts = Vec::new();
             for (turn, found) in (0..ADDRESSES_MAX).zip(resolver.resolve(&address).await?) {
-                let endpoint = settings(&found.to_string())?.origin(origin.clone());
-                attempts.push(connect(endpoint, turn).boxed());
+                let (settings, origin) = (Arc::clone(&settings), origin.clone());
+                let endpoint = move || Ok(settings(&found.to_string())?.origin(origin.clone()));
+                attempts.push(connect(renewal.clone(), Box::new(endpoint), turn).boxed());
             }
             Ok(select_ok(attempts).await?.0)
         }
@@ -91,12 +104,17 @@ fn resolving(
 }
 
 /// Connects to the address that is at this place among those of its name.
-async fn connect(endpoint: Endpoint, turn: u32) -> Result<Channel, String> {
+async fn connect(
+    renewal: Renewal,
+    settings: renewal::Settings,
+    turn: u32,
+) -> Result<Channel, String> {
     if turn > 0 {
         sleep(NEXT_ADDRESS_DELAY * turn).await;
     }
-    let opened = async { endpoint.connect().await.map_err(|error| root_cause(&error)) };
-    within_deadline(opened).await.map(channel)
+    within_deadline(renewal.connect(settings))
+        .await
+        .map(channel)
 }
 
 /// Limits an attempt to connect to [`CONNECT_DEADLINE`].
@@ -154,7 +172,9 @@ mod tests {
             let slow = sleep(CONNECT_DEADLINE + Duration::from_millis(200));
             slow.map(move |()| Ok(found.to_vec())).boxed()
         });
-        let dial = resolving(resolver, |address| endpoint(&format!("http://{address}")));
+        let dial = resolving(resolver, Renewal::default(), |address| {
+            endpoint(&format!("http://{address}"))
+        });
         let link = Link::new(NodeId(1), "node.test:8981".into());
         let mut client = PeerClient::new(link.connection(&dial).await.unwrap().channel);
         let answer = client.report(ReportRequest {}).await.unwrap_err();

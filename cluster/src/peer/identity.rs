@@ -24,6 +24,8 @@ pub const NODE_KEY: &str = "weir-node";
 pub const FROM_KEY: &str = "weir-from";
 /// Marks a refusal because the sender was removed from the cluster.
 pub const REMOVED_KEY: &str = "weir-removed";
+/// Marks a refusal because the sender's cluster was recovered; it has the id of the new one.
+const SUCCESSOR_KEY: &str = "weir-recovered-as";
 
 /// Adds the cluster, the recipient and the sender to a request, and the trace that it is
 /// a part of.
@@ -74,6 +76,23 @@ pub fn check_sender(metadata: &MetadataMap, removed: &BTreeSet<NodeId>) -> Resul
     Err(status)
 }
 
+/// The refusal for a member of a cluster that has been recovered as `successor`.
+#[must_use]
+pub fn recovered_as(successor: ClusterId) -> Status {
+    let what = format!("the cluster was recovered as cluster {successor}");
+    let mut status = Status::failed_precondition(what);
+    if let Ok(value) = successor.to_string().parse() {
+        status.metadata_mut().insert(SUCCESSOR_KEY, value);
+    }
+    status
+}
+
+/// The cluster that a refusal of [`recovered_as`] names.
+#[must_use]
+pub fn successor(status: &Status) -> Option<ClusterId> {
+    value(status.metadata(), SUCCESSOR_KEY)
+}
+
 /// The node that a request names as its sender.
 #[must_use]
 pub fn sender(metadata: &MetadataMap) -> Option<NodeId> {
@@ -90,19 +109,13 @@ pub fn is_misdirected(status: &Status) -> bool {
         && !status.metadata().contains_key(REMOVED_KEY)
 }
 
-/// Notice that this node was removed from the cluster, as its peers report it.
-/// Clones share it. It is hearsay: whoever waits for it asks again before it acts.
-#[derive(Clone, Debug)]
+/// Notice that this node was removed from the cluster, or that its cluster was recovered without
+/// it, as its peers report it. Clones share it. A removal is hearsay: whoever waits for it asks
+/// again before it acts.
+#[derive(Clone, Debug, Default)]
 pub struct RemovalNotice {
     heard: watch::Sender<bool>,
-}
-
-impl Default for RemovalNotice {
-    fn default() -> Self {
-        Self {
-            heard: watch::Sender::new(false),
-        }
-    }
+    successor: watch::Sender<Option<ClusterId>>,
 }
 
 impl RemovalNotice {
@@ -111,6 +124,25 @@ impl RemovalNotice {
         if status.metadata().contains_key(REMOVED_KEY) {
             self.heard
                 .send_if_modified(|heard| !std::mem::replace(heard, true));
+        }
+        if let Some(cluster) = successor(status) {
+            self.report_successor(cluster);
+        }
+    }
+
+    pub(crate) fn report_successor(&self, cluster: ClusterId) {
+        self.successor.send_replace(Some(cluster));
+    }
+
+    /// Waits until a peer has said that it recovered this node's cluster; returns the new one.
+    pub async fn successor(&self) -> ClusterId {
+        let mut successor = self.successor.subscribe();
+        loop {
+            if let Some(cluster) = *successor.borrow_and_update() {
+                return cluster;
+            }
+            // The sender is this value.
+            let _ = successor.changed().await;
         }
     }
 

@@ -117,3 +117,11 @@ pub fn last_copies(placements: &[Arc<Placement>], node: NodeId, gone: &BTreeSet<
     let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
     slots.count() as u64
 }
+
+/// Number of slots that none of these nodes owns in some live epoch.
+#[must_use]
+pub fn slots_without(placements: &[Arc<Placement>], nodes: &BTreeSet<NodeId>) -> u64 {
+    let lost = |placement: &Placement, slot| !placement.owners(slot).any(|it| nodes.contains(&it));
+    let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
+    slots.count() as u64
+}

@@ -27,6 +27,7 @@ use crate::{
         Consensus, Raft, Roles,
         clock::Clocks,
         membership::{
+            addresses::Addresses,
             contact::Contact,
             gate::{Gate, Stage, UnknownVoter},
             leader_liveness::LeaderLiveness,
@@ -55,6 +56,9 @@ pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 /// even a longer patience.
 const LEAST_PATIENCE: Duration = Duration::from_secs(1);
 
+/// The next step when a majority does not respond.
+pub(crate) const IF_LOST: &str = "if the majority is lost for good, see `weir recover --help`";
+
 /// Raft on this node.
 pub struct RaftConsensus {
     pub(crate) me: NodeId,
@@ -64,6 +68,7 @@ pub struct RaftConsensus {
     pub(crate) network: Network,
     pub(crate) gate: Gate,
     pub(crate) contact: Contact,
+    pub(crate) addresses: Addresses,
     pub(crate) clocks: Clocks,
     pub(crate) unknown_voter: UnknownVoter,
     pub(crate) removal_notice: RemovalNotice,
@@ -120,6 +125,7 @@ impl RaftConsensus {
             liveness: self.liveness.clone(),
             liveness_limit: self.liveness_limit,
             contact: self.contact.clone(),
+            addresses: self.addresses.clone(),
             clocks: self.clocks.clone(),
             appending: Arc::clone(&self.appending),
             in_flight: self.in_flight.clone(),
@@ -179,13 +185,12 @@ impl RaftConsensus {
         Duration::from_millis(patience_ms.into()).max(LEAST_PATIENCE)
     }
 
-    /// The leader, or else any other member, which may know it. A node whose address
+    /// The leader, or else any other node, which may know it. A node whose address
     /// changed gets no message from a leader until it has announced the new one.
     pub(crate) fn probable_leader(&self) -> Option<u64> {
         self.leader().or_else(|| {
-            let state = self.machine.state();
-            let state = state.borrow();
-            let others = state.members.keys().filter(|id| **id != self.me);
+            let nodes = self.addresses.nodes(&self.machine.state().borrow());
+            let others = nodes.into_iter().filter(|id| *id != self.me);
             others.choose(&mut entropy::rng()).map(|id| id.0)
         })
     }
@@ -239,7 +244,7 @@ impl RaftConsensus {
             doing,
             needed: voters.len() / 2 + 1,
             got: usize::from(voters.contains(&self.me.0)),
-            causes: vec![(self.me, cause)],
+            causes: vec![(self.me, format!("{cause} ({IF_LOST})"))],
         })
     }
 }

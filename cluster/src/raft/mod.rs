@@ -6,13 +6,15 @@
 //!   startup          starts Raft, and a cluster on its first node
 //!   deferred         Consensus of a process whose Raft is still starting
 //!   proposals/       ways of a proposal and of a read barrier to the leader
-//!   membership/      who takes part: check-in, comparison with the leader, voters, leadership
+//!   membership/      who takes part and where: check-in, addresses, comparison with the leader, voters, leadership
 //!   clock            cluster time, from the voters' clocks
 //!   log/             log and vote on disk; log compaction
 //!   state_machine/   applies committed entries
 //!   rows/            the applied state in a database
 //!   snapshot/        the applied state as a file: built, received, repaired
+//!   recovery/        the state of a stopped node, and a new cluster that begins with it
 //!   transport/       Raft's messages over gRPC
+//!   import           writes a log and a snapshot that were stored in another format
 //!   codec/           values of Raft as bytes, on disk and between nodes
 //! ```
 
@@ -24,9 +26,11 @@ mod consensus;
 mod deferred;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
+pub mod import;
 mod log;
 mod membership;
 mod proposals;
+pub mod recovery;
 mod rows;
 #[cfg(test)]
 mod seeded_runtime;
@@ -48,6 +52,7 @@ pub use consensus::RaftConsensus;
 pub use deferred::DeferredConsensus;
 pub use log::{LogConfig, LogStore};
 pub use membership::{
+    addresses::Location,
     check_in::{Barred, Divergence},
     gate::CatchUp,
 };
@@ -55,6 +60,7 @@ pub use membership::{
 pub(crate) use rows::memory::{Applied, MemoryRows};
 pub use startup::{Setup, Standing, StartError};
 pub use state_machine::{RemovedRefs, RemovedRefsSink, StateCache};
+pub use transport::{Located, Reply, locate};
 
 use crate::{
     Error,

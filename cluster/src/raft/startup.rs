@@ -23,10 +23,11 @@ use crate::{
         consensus::{QUEUE_LIMIT, RaftConsensus},
         log::compaction,
         membership::{
+            addresses::{Addresses, Location},
             contact::Contact,
             gate::{CatchUp, Gate, Stage, UnknownVoter},
             leader_liveness::LeaderLiveness,
-            reconciler,
+            reconciler, search,
         },
         proposals::{self, in_flight::InFlight, read_index, relay},
         snapshot::repair,
@@ -85,6 +86,7 @@ pub struct Setup {
     pub cluster: ClusterId,
     pub me: NodeId,
     pub config: RaftConfig,
+    pub location: Location,
     pub standing: Standing,
     pub clock: WallClock,
     /// Holds snapshots.
@@ -173,6 +175,7 @@ impl RaftConsensus {
             cluster,
             me,
             config,
+            location,
             standing: Standing(stage),
             clock,
             dial,
@@ -183,7 +186,7 @@ impl RaftConsensus {
         let liveness_limit = Duration::from_millis(LIVENESS_TIMEOUTS * config.election_max_ms);
         let snapshots = machine.snapshots().clone();
         let (gate, contact) = (Gate::new(stage), Contact::default());
-        let clocks = Clocks::new(me.0, clock);
+        let (clocks, addresses) = (Clocks::new(me.0, clock), Addresses::new(location));
         let nodes = NetworkParts {
             cluster,
             me,
@@ -192,6 +195,7 @@ impl RaftConsensus {
             gate: gate.clone(),
             clocks: clocks.clone(),
             contact: contact.clone(),
+            addresses: addresses.clone(),
             removal_notice: removal_notice.clone(),
             snapshots,
         };
@@ -230,6 +234,7 @@ impl RaftConsensus {
             network,
             gate,
             contact,
+            addresses,
             clocks,
             appending: Arc::default(),
             unknown_voter: UnknownVoter::default(),
@@ -250,6 +255,7 @@ impl RaftConsensus {
         tokio::spawn(read_index::run(Arc::clone(&this), asked));
         tokio::spawn(reconciler::run(Arc::clone(&this)));
         tokio::spawn(compaction::run(Arc::clone(&this), log, snapshot_entries));
+        tokio::spawn(search::run(Arc::clone(&this)));
         tokio::spawn(relay::run(Arc::clone(&this)));
         Ok(this)
     }

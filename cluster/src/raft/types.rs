@@ -39,6 +39,7 @@ impl fmt::Display for Proposal {
             Command::CreateJoinToken { .. } => "create join token",
             Command::SpendJoinToken { .. } => "spend join token",
             Command::RevokeJoinTokens => "revoke join tokens",
+            Command::RotateCa { .. } => "rotate the cluster CA",
             Command::RaiseVersion { .. } => "raise cluster version",
             Command::SetRetention { .. } => "set retention rules",
             Command::PinRefs { .. } => "pin refs",
@@ -46,6 +47,9 @@ impl fmt::Display for Proposal {
             Command::RequestPass => "request a retention pass",
             Command::EndPass { .. } => "end a retention pass",
             Command::PurgeResults { .. } => "remove action results",
+            Command::PurgeBlob { .. } => "purge a blob",
+            Command::LiftPurges { .. } => "lift purges",
+            Command::BlobsErased { .. } => "blobs erased",
         };
         write!(f, "{what} ({:032x})", self.request.0)
     }

@@ -4,6 +4,7 @@
 
 pub mod codec;
 mod events;
+mod inlined;
 mod scan;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use weir_proto::cluster::ActionRecord;
 
 pub use self::{
     events::{ResultEvent, ResultEvents},
+    inlined::{inlines_purged, stored_inlines_purged},
     scan::find,
 };
 use crate::{

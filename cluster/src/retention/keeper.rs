@@ -21,7 +21,7 @@ use crate::{
     peer::Peers,
     placement::view::View,
     raft::Consensus,
-    state::{Ref, RefKey},
+    state::{ContentHash, Ref, RefKey},
 };
 
 /// Handle on the stores of all nodes. Cheap to clone.
@@ -108,10 +108,31 @@ impl Keeper {
 
     /// Reads a blob from a node that has it, without using it.
     pub async fn read(&self, blob: Digest) -> Result<BlobStream, Error> {
+        // A node that lags behind may still have it.
+        if self
+            .stores
+            .view
+            .borrow()
+            .state()
+            .blob_purges
+            .contains(&blob.hash)
+        {
+            return Err(Error::NotFound(blob));
+        }
         match blob.is_empty_blob() {
             true => Ok(Box::pin(futures::stream::empty())),
             false => self.stores.open(blob).await,
         }
+    }
+
+    /// Tells for each ref whether it needs a blob with one of these hashes, without using any.
+    /// An error where its manifest cannot be read now.
+    pub async fn containing(
+        &self,
+        refs: &[&Ref],
+        hashes: &BTreeSet<ContentHash>,
+    ) -> Vec<Result<bool, Error>> {
+        self.stores.containing(refs, hashes).await
     }
 
     /// Asks for a blob without using it: the answers of its owners, and of others that hold it.

@@ -34,6 +34,7 @@
 //! Not promised: that a ref stays whose blob is uploaded again, without a push, in
 //! the moment in which it is withdrawn.
 
+mod containing;
 pub mod document;
 mod judge;
 mod keeper;

@@ -306,7 +306,7 @@ impl Stores {
 }
 
 /// Splits a list where the next blob would make a batch of more than so many bytes.
-fn batches(limit: u64) -> impl FnMut(&Digest, &Digest) -> bool {
+pub(super) fn batches(limit: u64) -> impl FnMut(&Digest, &Digest) -> bool {
     let mut sum = 0;
     move |last, next| {
         sum += last.size;

@@ -188,6 +188,10 @@ pub(super) async fn start(
         (BEGAN + timing.elapsed().as_secs()).saturating_add_signed(error.load(Ordering::Relaxed))
     });
     let setup = Setup {
+        location: crate::raft::Location {
+            address: address(number),
+            seeds: Vec::new(),
+        },
         standing: volume.standing,
         clock: Arc::clone(&clock),
         cluster: CLUSTER,

@@ -11,6 +11,7 @@
 
 mod join_tokens;
 mod members;
+mod recovery;
 mod retention;
 
 pub use members::is_next_boot;
@@ -117,6 +118,7 @@ pub fn apply(
         }
         Command::SpendJoinToken { name, id } => join_tokens::spend(state, name, id),
         Command::RevokeJoinTokens => Ok(join_tokens::revoke(state)),
+        Command::RotateCa { step } => super::authority::apply(state, step).map(|()| CHANGED),
         Command::RaiseVersion { version } => raise_version(state, version),
         Command::SetRetention { text, replaces } => {
             let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
@@ -141,6 +143,11 @@ pub fn apply(
             usage,
         } => retention::end_pass(state, pass, changed, &nodes, usage),
         Command::PurgeResults { results } => state.purges.add(revision, results).map(|()| CHANGED),
+        Command::PurgeBlob { hashes, at } => state.blob_purges.add(&hashes, at).map(|()| CHANGED),
+        Command::LiftPurges { hashes } => state.blob_purges.lift(&hashes).map(|()| CHANGED),
+        Command::BlobsErased { id, number } => {
+            super::blob_purges::mark_erased(state, id, number).map(|()| CHANGED)
+        }
     };
     Ok(match done {
         Ok(Change { changed, rows }) => Effects {

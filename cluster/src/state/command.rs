@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterVersion, JoinToken, Member, Pin, RefKey, RefValue, ResultFilter, Settings,
-    refs::manifest::ArtifactParts, retention::Usage,
+    ClusterVersion, ContentHash, JoinToken, Member, Pin, RefKey, RefValue, ResultFilter, Settings,
+    authority::RotationStep, refs::manifest::ArtifactParts, retention::Usage,
 };
 use crate::{ClusterId, Epoch, NodeId};
 
@@ -135,6 +135,8 @@ pub enum Command {
     },
     /// Makes a retention pass due at once.
     RequestPass,
+    /// Takes one step of a rotation of the cluster CA.
+    RotateCa { step: RotationStep },
     /// Ends a retention pass.
     EndPass {
         pass: u32,
@@ -146,6 +148,15 @@ pub enum Command {
     },
     /// Removes the action results that fit, wherever they are.
     PurgeResults { results: ResultFilter },
+    /// Purges one blob, known by one hash or by one per digest function. `at` is a Unix second.
+    PurgeBlob {
+        hashes: BTreeSet<ContentHash>,
+        at: u64,
+    },
+    /// Lifts the purges with these hashes. Refused if one of them is not purged.
+    LiftPurges { hashes: BTreeSet<ContentHash> },
+    /// A member has erased all purges up to this number from its disk.
+    BlobsErased { id: NodeId, number: u64 },
 }
 
 impl Command {
@@ -219,6 +230,10 @@ impl Command {
             | Self::RequestPass
             | Self::EndPass { .. } => ClusterVersion::RETENTION,
             Self::PurgeResults { .. } => ClusterVersion::ACTION_CACHE,
+            Self::PurgeBlob { .. } | Self::LiftPurges { .. } | Self::BlobsErased { .. } => {
+                ClusterVersion::BLOB_PURGES
+            }
+            Self::RotateCa { .. } => ClusterVersion::CA_ROTATION,
             Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
             Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
         }
@@ -250,9 +265,13 @@ impl Command {
             | Self::CreateJoinToken { .. }
             | Self::SpendJoinToken { .. }
             | Self::RevokeJoinTokens
+            | Self::RotateCa { .. }
             | Self::RaiseVersion { .. }
             | Self::RequestPass
             | Self::EndPass { .. }
+            | Self::PurgeBlob { .. }
+            | Self::LiftPurges { .. }
+            | Self::BlobsErased { .. }
             | Self::PurgeResults { .. } => 0,
         }
     }

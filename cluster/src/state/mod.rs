@@ -6,6 +6,8 @@
 //! same [`Effects`] on every node, whatever the time or the machine.
 
 pub mod apply;
+pub mod authority;
+pub mod blob_purges;
 pub mod command;
 pub mod purges;
 pub mod refs;
@@ -21,6 +23,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 pub use apply::apply;
+pub use blob_purges::{BlobPurges, ContentHash};
 pub use command::{ClusterTime, Command, RequestId, Response};
 pub use purges::{Purges, ResultFilter};
 pub use refs::{Ref, RefKey, RefKind, RefValue};
@@ -47,6 +50,9 @@ pub struct ClusterState {
     /// Placements not yet retired, oldest first. The last is the current one.
     pub epochs: Vec<EpochPlan>,
     pub access: Document,
+    /// The CAs that nodes trust, once the cluster CA has been rotated.
+    #[serde(default, skip_serializing_if = "authority::Authority::is_unused")]
+    pub authority: authority::Authority,
     /// By a name that is made from the token, and does not give it away.
     pub join_tokens: BTreeMap<u64, JoinToken>,
     #[serde(default, skip_serializing_if = "Retention::is_unused")]
@@ -54,6 +60,9 @@ pub struct ClusterState {
     /// Removals of action results.
     #[serde(default, skip_serializing_if = "Purges::is_empty")]
     pub purges: Purges,
+    /// Blobs that no node may store or serve.
+    #[serde(default, skip_serializing_if = "BlobPurges::is_unused")]
+    pub blob_purges: BlobPurges,
 }
 
 /// A secret with which machines become nodes, for some time and a number of them.

@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -50,6 +50,10 @@ impl ClusterVersion {
     pub(super) const CLUSTER_TIME: Self = Self(4);
     /// The running checksum of the applied log.
     pub(crate) const CHECKSUMS: Self = Self(4);
+    /// Rotation of the cluster CA.
+    pub const CA_ROTATION: Self = Self(5);
+    /// Erasure of blobs from all disks.
+    pub const BLOB_PURGES: Self = Self(5);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

@@ -80,7 +80,7 @@ impl Who {
                 all.any(|name| glob.fits(name))
             }
             (Self::Ca(glob), Identity::Certificate(names)) => {
-                names.issuer.as_ref().is_some_and(|name| glob.fits(name))
+                names.issuer_names().any(|name| glob.fits(name))
             }
             (Self::Token(glob), Identity::Token(name)) => glob.fits(name),
             _ => false,

@@ -3,7 +3,10 @@
 //! Their blobs are in a namespace of their own. So the same bytes are two blobs, and nobody
 //! learns from an answer, or from how long it takes, what an isolated instance has.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
@@ -108,6 +111,12 @@ fn namespace(name: &str) -> u32 {
 }
 
 impl Access {
+    /// The namespaces that instances use, the shared one included.
+    pub(crate) fn namespaces(&self) -> BTreeSet<u32> {
+        let isolated = self.instances.iter().map(|instance| instance.namespace);
+        isolated.chain([0]).collect()
+    }
+
     /// The shares of isolated instances: percent of each node's store, by namespace.
     pub(crate) fn shares(&self) -> HashMap<u32, u8> {
         let instances = self.instances.iter();

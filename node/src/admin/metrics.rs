@@ -5,6 +5,7 @@
 //! states, never of nodes or clients.
 
 mod cluster;
+mod deprecated;
 
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
         page.certificate(certificate);
     }
     page.repair(own);
+    page.deprecated(own);
     page.cluster(me, reports);
     page.retention(&reports.view.state().retention.usage);
     let mut text = String::new();

@@ -24,12 +24,15 @@ mod members;
 mod metrics;
 mod pages;
 mod plan;
+mod purge_blobs;
+mod purges;
 mod read_blobs;
 mod refs;
 mod restore;
 mod results;
 mod retention;
 mod room;
+mod rotate_ca;
 mod safe_to_stop;
 mod scrub;
 mod search;
@@ -69,9 +72,11 @@ use self::{
     service::AdminService,
     tracker::Tracker,
 };
+pub(crate) use self::{refs::row as row_of_ref, restore::ref_of_row};
 use crate::{
     clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
     service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
+    tls::NodeCa,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
@@ -111,8 +116,8 @@ pub struct AdminParts {
     pub scrub: ScrubTrigger,
     pub readiness: Arc<Readiness>,
     pub metrics: Metrics,
-    /// The CA (PEM) that clients have to trust, if it is the cluster's own; else empty.
-    pub client_ca: String,
+    /// This node's copy of the cluster CA.
+    pub(crate) ca: Arc<NodeCa>,
 }
 
 /// The admin services of a node, with the latest reports of all members.
@@ -150,6 +155,10 @@ impl Admin {
         let http = pages::routes().with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
+    }
+
+    pub(crate) fn node(&self) -> NodeId {
+        self.parts.me
     }
 
     /// This node's report for its peers: [`AdminParts::report`], and whom the node can reach.

@@ -27,7 +27,7 @@ use crate::clock::cluster_now;
 pub(super) const PAGE_REFS: usize = 2_000;
 
 /// Refs in one proposal: with the longest keys 2 MiB.
-const REFS_AT_ONCE: usize = 128;
+pub(super) const REFS_AT_ONCE: usize = 128;
 
 /// Refs whose blobs are marked at once, before they are pinned.
 const KEPT_AT_ONCE: usize = 8;
@@ -131,7 +131,9 @@ impl Admin {
         let consensus = &self.parts.consensus;
         let opened = consensus.opened().await;
         opened.map_err(to_status)?;
-        self.fresh_state().await?;
+        if !(filter.stale && matches!(action, Action::List)) {
+            self.fresh_state().await?;
+        }
         let (admin, filter) = (Arc::clone(self), Arc::new(Filter::new(filter, self.now())));
         let pages = stream::try_unfold(None, move |after: Option<RefKey>| {
             let (admin, filter, action) = (Arc::clone(&admin), Arc::clone(&filter), action.clone());
@@ -313,7 +315,7 @@ impl Admin {
     }
 }
 
-pub(super) fn row(key: RefKey, found: Ref) -> RefRow {
+pub(crate) fn row(key: RefKey, found: Ref) -> RefRow {
     let without = found.without.names();
     let Ref {
         value,

@@ -92,7 +92,7 @@ impl Admin {
                 (why.into(), Some(record))
             }
             Ok(Finding::Removed { record }) => {
-                let why = "a miss: an operator has removed it (weir ac rm, weir ac purge)";
+                let why = "a miss: an operator has removed it (weir ac rm, weir ac purge, weir blob purge)";
                 (why.into(), Some(record))
             }
             Ok(Finding::Incomplete { record, blob }) => {

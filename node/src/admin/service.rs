@@ -11,11 +11,12 @@ use weir_cluster::state::Pin as RefPin;
 use weir_proto::cluster::{
     ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest,
     DiagnosticsResponse, DrainRequest, ExplainResultRequest, ExplainResultResponse,
-    FinalizeRequest, GetAccessRequest, GetRetentionRequest, PinRefsRequest, PlanRequest,
-    PlanResponse, PlanRetentionRequest, PlanRetentionResponse, ReadBlobsRequest, ReadBlobsResponse,
-    RefFilter, RefRow, RelabelRequest, RemoveRequest, RemovedRef, RequestFilter, RequestRow,
-    RestoreRefsResponse, ResultFilter, ResultRow, RevokeJoinTokensRequest, Rules,
-    ScrubNodesRequest, SettleRequest, StatusRequest, StatusResponse,
+    FinalizeRequest, GetAccessRequest, GetRetentionRequest, LiftPurgesRequest, ListPurgesRequest,
+    ListPurgesResponse, PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest,
+    PlanRetentionResponse, PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest,
+    ReadBlobsResponse, RefFilter, RefRow, RelabelRequest, RemoveRequest, RemovedRef, RequestFilter,
+    RequestRow, RestoreRefsResponse, ResultFilter, ResultRow, RevokeJoinTokensRequest,
+    RotateCaRequest, Rules, ScrubNodesRequest, SettleRequest, StatusRequest, StatusResponse,
     admin_server::Admin as AdminApi,
 };
 
@@ -77,7 +78,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         operator(&request, Right::Pull)?;
         let json = json(&self.admin.status().await)?;
-        let client_ca = self.admin.parts.client_ca.clone();
+        let client_ca = self.admin.parts.ca.client_bundle().unwrap_or_default();
         Ok(Response::new(StatusResponse { json, client_ca }))
     }
 
@@ -123,6 +124,18 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Right::Admin)?;
         self.admin.revoke_join_tokens().await.map(done(operator))
+    }
+
+    type RotateCaStream = super::rotate_ca::Progress;
+
+    async fn rotate_ca(
+        &self,
+        request: Request<RotateCaRequest>,
+    ) -> Result<Response<Self::RotateCaStream>, Status> {
+        let operator = operator(&request, Right::Admin)?;
+        tracing::info!(%operator, "an operator rotates the cluster CA");
+        let progress = self.admin.rotate_ca(request.into_inner()).await?;
+        Ok(Response::new(progress))
     }
 
     async fn drain(
@@ -240,6 +253,37 @@ impl AdminApi for AdminService {
         operator(&request, Right::Admin)?;
         let read = self.admin.read_blobs(request.into_inner().blobs)?;
         Ok(Response::new(Box::pin(read)))
+    }
+
+    type PurgeBlobsStream = ReceiverStream<Result<PurgeBlobsResponse, Status>>;
+
+    async fn purge_blobs(
+        &self,
+        request: Request<PurgeBlobsRequest>,
+    ) -> Result<Response<Self::PurgeBlobsStream>, Status> {
+        let operator = operator(&request, Right::Admin)?;
+        let events = self
+            .admin
+            .purge_blobs(request.into_inner(), operator.to_string());
+        events.await.map(Response::new)
+    }
+
+    async fn list_purges(
+        &self,
+        request: Request<ListPurgesRequest>,
+    ) -> Result<Response<ListPurgesResponse>, Status> {
+        // The hash of a short secret is enough to guess it.
+        operator(&request, Right::Admin)?;
+        Ok(Response::new(self.admin.list_purges().await))
+    }
+
+    async fn lift_purges(
+        &self,
+        request: Request<LiftPurgesRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Right::Admin)?;
+        let lifted = self.admin.lift_purges(&request.get_ref().blobs).await;
+        lifted.map(done(operator))
     }
 
     type PinRefsStream = RefRows;

@@ -44,6 +44,7 @@ pub(super) fn document(
         let promises = promises_text(entry.promises);
         format!("{} ({promises})", entry.what)
     });
+    let authority = &view.state().authority;
     ClusterStatus {
         cluster: parts.cluster.to_string(),
         seen_by: reports.name(parts.me),
@@ -69,6 +70,8 @@ pub(super) fn document(
         retention: reports.view.state().retention.usage.clone(),
         copies,
         safe_to_stop: safe_to_stop::names(reports),
+        ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),
+        former_client_ca: authority.has_former_client_ca,
     }
 }
 

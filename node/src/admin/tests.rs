@@ -32,6 +32,7 @@ use crate::{
 };
 
 mod figures;
+mod purges;
 mod refs;
 mod results;
 mod rights;
@@ -98,7 +99,7 @@ impl Cluster {
             scrub: Arc::new(|| {}),
             history_folder: Arc::new(weir_cluster::testing::SimDisk::new()),
             metrics: Metrics::default(),
-            client_ca: String::new(),
+            ca: crate::tls::NodeCa::unwritable(consensus.clone()),
         });
         Self {
             admin,

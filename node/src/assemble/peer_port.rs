@@ -6,7 +6,10 @@ use axum::{
     response::Response,
 };
 use tonic::{Status, service::Routes};
-use weir_cluster::{NodeId, peer::identity::FROM_KEY};
+use weir_cluster::{
+    NodeId,
+    peer::identity::{self, CLUSTER_KEY, FROM_KEY},
+};
 
 use crate::{
     access::Identity,
@@ -22,6 +25,27 @@ pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
     let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()
+}
+
+/// Tells members of the clusters from which this node has recovered its own, so that they stop.
+pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services: Routes) -> Routes {
+    if own.former.is_empty() {
+        return services;
+    }
+    let former: Vec<String> = own.former.iter().map(ToString::to_string).collect();
+    let cluster = own.cluster;
+    let notice = move |request: Request, next: Next| {
+        let named = request.headers().get(CLUSTER_KEY);
+        let is_former = named.is_some_and(|named| former.iter().any(|id| named == id));
+        async move {
+            match is_former {
+                true => identity::recovered_as(cluster).into_http(),
+                false => next.run(request).await,
+            }
+        }
+    };
+    let router = services.into_axum_router();
+    Routes::from(router.layer(middleware::from_fn(notice))).prepare()
 }
 
 async fn check_node(joins: State<Joins>, request: Request, next: Next) -> Response {
@@ -86,6 +110,7 @@ mod tests {
         tls::{
             ClusterCa, NodeTls, PeerTlsMode,
             authority::{Authority, Purpose},
+            cluster_ca::tests::phases,
         },
     };
 
@@ -114,6 +139,10 @@ mod tests {
         let Ok(channel) = dial(address.to_string()).await else {
             return [NO_CONNECTION; 2];
         };
+        ask_on(channel, from).await
+    }
+
+    async fn ask_on(channel: dial::Channel, from: u64) -> [Option<Code>; 2] {
         let mut request = Request::new(ReportRequest {});
         stamp(&mut request, CLUSTER, NodeId(from), NodeId(1));
         let report = PeerClient::new(channel.clone()).report(request).await;
@@ -186,6 +215,44 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn after_a_rotation_the_old_ca_opens_and_keeps_no_connection() {
+        let [old, new] = [(); 2].map(|()| ClusterCa::create().unwrap());
+        let [server, member, former] = [1, 2, 3].map(|id| node(PeerTlsMode::Required, &old, id));
+        let (address, _server) = serve(Arc::clone(&server)).await;
+        let [trusting, using, dropped] = phases(&old, &new);
+        // It accepts both CAs, so that it is the server that has to reject it.
+        former.install(trusting.clone()).unwrap();
+        let connect = async |tls: &NodeTls| tls.dial()(address.to_string()).await.unwrap();
+        let (of_member, of_former) = (connect(&member).await, connect(&former).await);
+        let (former_address, _former) = serve(Arc::clone(&former)).await;
+        let to_former = member.dial()(former_address.to_string()).await.unwrap();
+        assert_eq!(ask_on(to_former.clone(), 2).await, [LET_IN; 2]);
+
+        for phase in [trusting, using, dropped] {
+            assert_eq!(ask_on(of_former.clone(), 3).await, [LET_IN; 2]);
+            for tls in [&server, &member] {
+                tls.install(phase.clone()).unwrap();
+                assert_eq!(ask_on(of_member.clone(), 2).await, [LET_IN; 2]);
+            }
+        }
+        // The second call reconnects, and offers the session of the first connection.
+        assert_eq!(ask_on(of_former, 3).await, [NO_CONNECTION; 2]);
+        assert_eq!(ask(address, &former.dial(), 3).await, [NO_CONNECTION; 2]);
+        assert_eq!(ask_on(to_former, 2).await, [NO_CONNECTION; 2]);
+    }
+
+    #[tokio::test]
+    async fn a_connection_for_secrets_reaches_one_node_and_uses_tls_in_every_mode() {
+        let ca = ClusterCa::create().unwrap();
+        let (address, _server) = serve(node(PeerTlsMode::Required, &ca, 1)).await;
+        let caller = node(PeerTlsMode::Off, &ca, 2);
+        for (meant, expected) in [(1, LET_IN), (3, NO_CONNECTION)] {
+            let dial = caller.dial_only(NodeId(meant));
+            assert_eq!(ask(address, &dial, 2).await, [expected; 2]);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn strangers_cannot_keep_calls_to_join_open_without_limit() {
         let path = format!("{JOINING}Join");
@@ -212,7 +279,7 @@ mod tests {
         let ids = (CLUSTER, NodeId(1));
         let tls = NodeTls::new(PeerTlsMode::Required, &ca, ids, watched).unwrap();
         let soon = std::time::Duration::from_secs(10);
-        let [second, third] = [2, 3].map(|id| tls.watch(NodeId(id)));
+        let [second, third] = [2, 3].map(|id| tls.watch(NodeId(id), &tls.certificates()[0]));
         state.send_modify(|state| {
             Arc::make_mut(state).removed.insert(NodeId(2));
         });

@@ -111,7 +111,8 @@ fn rejoin_advice(name: &str) -> String {
     format!(
         "Do this: run `weir node remove --dead {name}` on another node of the cluster, choose an \
          empty folder as node.data, and run `weir join`. The other nodes have the whole cluster \
-         state, and this one fetches its blobs from them"
+         state, and this one fetches its blobs from them. If it is the only node, or the majority \
+         is lost, run `weir recover` here instead"
     )
 }
 

@@ -44,6 +44,11 @@ pub(super) fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDi
         warn!(
             "the Raft log is gone; this node does not vote until it has reloaded it from the leader"
         );
+        if boots.catch_up() != Some(CatchUp::LogLost)
+            && let Err(error) = data.keep_state_without_log()
+        {
+            warn!(%error, "cannot keep the applied state for `weir recover`");
+        }
         boots.set_catch_up(Some(CatchUp::LogLost))?;
     }
     Ok(boots)
@@ -63,6 +68,24 @@ impl Starting {
 
     /// Takes part until this node cannot or may not; returns the reason.
     pub(super) async fn run(
+        self,
+        early: Arc<DeferredConsensus>,
+        identity: Identity,
+        member: Member,
+    ) -> anyhow::Error {
+        let (notice, boots) = (self.setup.removal_notice.clone(), Arc::clone(&self.boots));
+        let successor = tokio::select! {
+            biased;
+            successor = notice.successor() => successor,
+            error = self.run_raft(early, identity, member) => return error,
+        };
+        match spawn_blocking(move || boots.lock().recovered_as(successor)).await {
+            Ok(error) => error.into(),
+            Err(error) => error.into(),
+        }
+    }
+
+    async fn run_raft(
         mut self,
         early: Arc<DeferredConsensus>,
         identity: Identity,

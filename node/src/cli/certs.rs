@@ -1,4 +1,6 @@
-//! `weir certs`: a CA for servers and clients, in a folder.
+//! `weir certs`: a CA for servers and clients, in a folder; and the rotation of the cluster CA.
+
+mod rotate;
 
 use std::{
     path::{Path, PathBuf},
@@ -29,11 +31,14 @@ const RENEWAL_SECONDS: u64 = 30 * 86_400;
 ///
 /// With --keep it may run at every start of a machine.
 ///
+/// `rotate` and `switch` are about another CA: the one between the nodes of a cluster.
+///
 /// Examples:
 ///   weir certs server cache.example.com 10.0.0.7
 ///   weir certs client ci
 ///   weir certs revoke ci
 ///   weir certs show
+///   weir certs rotate
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Certs {
@@ -69,6 +74,8 @@ enum CertsCommand {
         #[arg(long)]
         json: bool,
     },
+    Rotate(rotate::Rotate),
+    Switch(rotate::Switch),
 }
 
 #[derive(Args)]
@@ -116,6 +123,8 @@ impl Certs {
             CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
             CertsCommand::Revoke { name } => self.revoke(name)?,
             CertsCommand::Show { json } => self.show(*json)?,
+            CertsCommand::Rotate(command) => command.run()?,
+            CertsCommand::Switch(command) => command.run()?,
         }
         Ok(ExitCode::SUCCESS)
     }

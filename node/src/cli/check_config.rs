@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::{ConfigArgs, say};
-use crate::tls::Tls;
+use super::{ConfigArgs, say, terminal::note};
+use crate::tls::{ClusterCa, Tls};
 
 /// Check a configuration file and print it with every default filled in
 ///
@@ -23,7 +23,12 @@ pub(super) struct CheckConfig {
 impl CheckConfig {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let config = self.config.load()?;
-        Tls::load(&config.tls, None)?;
+        // With tls.names, any certificate will do to check the other files.
+        let issue = |names| ClusterCa::create()?.issue_for_clients(names);
+        let issued = config.certificate_names().map(issue).transpose()?;
+        if let Some(warning) = Tls::load(&config.tls, issued)?.and_then(|tls| tls.warning()) {
+            note(&format!("warning: {warning}"));
+        }
         say(config.to_toml().trim_end());
         Ok(ExitCode::SUCCESS)
     }

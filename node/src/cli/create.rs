@@ -202,10 +202,11 @@ enum Found {
 async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<Found> {
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await?;
     let others = invitation.addresses.iter().cloned();
-    let gathering = Gathering::start(port, &invitation.secret, others)?;
+    let node = new_id();
+    let gathering = Gathering::start(port, node, &invitation.secret, others)?;
     let found = tokio::select! {
         complete = gathering.complete() => complete.map(|()| Found::NoCluster),
-        joined = join::register_and_create(config, invitation, new_id(), Patience::Endless) => {
+        joined = join::register_and_create(config, invitation, node, Patience::Endless) => {
             joined.map(|_| Found::Joined)
         }
         never = say_who_is_missing(&gathering) => match never {},

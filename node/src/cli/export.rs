@@ -54,8 +54,12 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut admin = admin_client::connect(node).await?;
+    let explain = match filter.stale {
+        true => admin_client::explain,
+        false => super::refs::suggest_stale,
+    };
     let rows = admin.list_refs(filter).await;
-    let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+    let mut rows = rows.map_err(explain)?.into_inner();
     let list = open_list(dir)?;
     let mut export = Export {
         dir: dir.to_owned(),

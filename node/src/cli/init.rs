@@ -9,7 +9,9 @@ use weir_cluster::{
     state::{JoinToken, Settings},
 };
 
-use super::{ConfigArgs, create_files_for_owner_alone, duration, join::read_secret, say};
+use super::{
+    ConfigArgs, backup::Restorable, create_files_for_owner_alone, duration, join::read_secret, say,
+};
 use crate::{
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
@@ -43,9 +45,15 @@ pub(super) struct Init {
     /// Keep the blobs in the data directory of a node whose cluster is lost
     ///
     /// It keeps its id, too, so that no blob moves. What it knew of the old cluster is put
-    /// aside in DATA/left. See `weir restore`.
+    /// aside in DATA/left. To keep the refs as well, use `weir recover`, or add --restore.
     #[arg(long)]
     keep_blobs: bool,
+
+    /// Begin with the refs, settings and rules of a file of `weir backup`; - is standard input
+    ///
+    /// Its access rules are in force from the first request.
+    #[arg(long, value_name = "FILE")]
+    restore: Option<PathBuf>,
 
     /// Begin with this CA between nodes instead of a new one: the ca.pem of a node's data
     /// directory. Clients that trust it go on
@@ -93,10 +101,16 @@ impl Init {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
-        let mut settings = Settings::default();
+        let backup = self.restore.as_deref().map(Restorable::open).transpose()?;
+        let mut settings = match &backup {
+            Some(backup) => backup.settings(self.keep_blobs)?,
+            None => Settings::default(),
+        };
         for text in &self.settings {
             apply_setting(&mut settings, text)?;
         }
+        check(&settings)?;
+        let nodes = settings.initial_nodes;
         let founding = Founding {
             settings,
             join_token: self.secret.token()?,
@@ -104,16 +118,29 @@ impl Init {
         };
         // First: it may be the one that is put aside.
         let ca = match &self.ca {
-            Some(file) => ClusterCa::read(file)?,
+            Some(file) => ClusterCa::read(file)?.without_rotation(),
             None => ClusterCa::create()?,
         };
         let node = id_for(&config, self.keep_blobs)?;
-        let cluster = init(&config, founding, node, &ca)?;
+        let summary = backup.as_ref().map(Restorable::summary);
+        let cluster = match backup {
+            Some(backup) => backup.create(&config, founding, node, &ca)?,
+            None => init(&config, founding, node, &ca)?,
+        };
+        let (data, file) = (config.node.data.display(), self.config.config.display());
         say(format_args!(
-            "{} is the first node of cluster {cluster}.\nStart it: weir serve --config {}",
-            config.node.data.display(),
-            self.config.config.display()
+            "{data} is the first node of cluster {cluster}."
         ));
+        if let Some(summary) = summary {
+            say(summary);
+            if nodes > 1 {
+                say(format_args!(
+                    "It serves blobs once it has {nodes} nodes; let those that have their volumes \
+                     join with --keep-blobs. For fewer: weir settings set initial_nodes=NUMBER"
+                ));
+            }
+        }
+        say(format_args!("Start it: weir serve --config {file}"));
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -143,15 +170,17 @@ pub(super) fn init(
     node: NodeId,
     ca: &ClusterCa,
 ) -> anyhow::Result<ClusterId> {
-    // At a start the cluster could only refuse them in the log.
-    founding
-        .settings
-        .check()
-        .map_err(|why| anyhow::anyhow!("settings: {why}"))?;
+    check(&founding.settings)?;
     let cluster = ClusterId::mint(&mut rand::rng());
     let (data, name) = (&config.node.data, &config.node.name);
     DataDir::create(data, cluster, node, name, Origin::Founder(founding), ca)?;
     Ok(cluster)
+}
+
+/// Rejects settings early: at a start the cluster could only refuse them in the log.
+fn check(settings: &Settings) -> anyhow::Result<()> {
+    let checked = settings.check();
+    checked.map_err(|why| anyhow::anyhow!("settings: {why}"))
 }
 
 /// Applies `name=value` to cluster settings.

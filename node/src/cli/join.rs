@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, Instant},
@@ -20,11 +19,12 @@ use super::{
 };
 use crate::{
     config::Config,
-    data_dir::{DataDir, Origin},
+    data_dir::{DataDir, Identity, Origin},
     joining::{
-        Invitation, JoinSecret,
+        Gathering, Invitation, JoinSecret,
         client::{self, JoinError, Joined},
     },
+    listen::{Listener, PortSettings},
 };
 
 /// Longest wait for a cluster that is being founded or elects a leader.
@@ -57,7 +57,7 @@ const INVITATION_TIME: Duration = Duration::from_secs(600);
 /// removed for ever, and the blobs are copied from the others. The name of a node
 /// that answers is refused.
 ///
-/// The cluster refuses a node whose peer address it cannot connect to; set
+/// The cluster refuses a node whose peer address does not lead to it; set
 /// advertise.peer to an address that every node reaches.
 ///
 /// Examples:
@@ -90,7 +90,7 @@ pub(super) struct Join {
     /// Keep the blobs in the data directory of a node whose cluster is lost
     ///
     /// It keeps its id, too, so that no blob moves. What it knew of the old cluster is put
-    /// aside in DATA/left. See `weir restore`.
+    /// aside in DATA/left. See `weir recover`.
     #[arg(long)]
     keep_blobs: bool,
 
@@ -156,15 +156,18 @@ pub(super) async fn join(
 ) -> anyhow::Result<NodeId> {
     // Before the cluster changes: a refusal must leave no trace there.
     DataDir::prepare(&config.node.data)?;
-    // An open port is enough for the cluster's reachability check: nobody accepts.
-    let _peer_port = TcpListener::bind(config.listen.peer).with_context(|| {
+    let port = Listener::bind(PortSettings::peer(config.listen.peer)).await;
+    let port = port.with_context(|| {
         let address = config.listen.peer;
         format!("cannot listen on {address}; does listen.peer name a port that is taken?")
     })?;
-    register_and_create(config, invitation, node, patience).await
+    let waiting = Gathering::start(port, node, &invitation.secret, [])?;
+    let joined = register_and_create(config, invitation, node, patience).await;
+    waiting.stop().await;
+    joined
 }
 
-/// As [`join()`], while the peer port is open already.
+/// As [`join()`], while a [`Gathering`] serves the peer port.
 pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
@@ -181,11 +184,15 @@ pub(super) async fn register_and_create(
         client_address: addresses.client,
         admin_address: addresses.admin,
         weight: config.node.weight,
+        identifies: true,
         ..JoinRequest::default()
     };
     let Joined { cluster, ca } = register(invitation, request, patience).await?;
-    let (data, name) = (&config.node.data, &config.node.name);
-    DataDir::create(data, cluster, node, name, Origin::Joined, &ca)?;
+    let identity = Identity {
+        seeds: invitation.addresses.clone(),
+        ..Identity::new(cluster, node, &config.node.name, Origin::Joined)
+    };
+    DataDir::create_as(&config.node.data, &identity, &ca)?;
     Ok(node)
 }
 

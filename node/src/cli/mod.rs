@@ -2,12 +2,13 @@
 //!
 //! Commands write their result to standard output, and progress and errors to
 //! standard error. The exit status is 0 on success, 1 on failure and 2 for wrong
-//! arguments; `weir fsck` and `weir status --check` have more.
+//! arguments; `weir fsck`, `weir blob purge` and `weir status --check` have more.
 
 mod access;
 mod action_cache;
 mod admin_client;
 mod backup;
+mod blob;
 mod certs;
 mod check_config;
 mod client;
@@ -26,6 +27,7 @@ mod manuals;
 mod node;
 mod plan;
 mod ready;
+mod recover;
 mod refs;
 mod retention;
 mod rules_file;
@@ -74,6 +76,7 @@ enum Command {
     Plan(plan::Plan),
     Settings(settings::Settings),
     Ref(refs::Refs),
+    Blob(blob::Blob),
     Ac(action_cache::ActionCache),
     Kv(key_value::KeyValue),
     Retention(retention::Retention),
@@ -82,6 +85,7 @@ enum Command {
     Finalize(finalize::Finalize),
     Backup(backup::Backup),
     Restore(backup::Restore),
+    Recover(recover::Recover),
     Import(import::Import),
     ClientConfig(client_config::ClientConfig),
     Whoami(whoami::Whoami),
@@ -163,6 +167,7 @@ pub fn main() -> ExitCode {
         Command::Plan(command) => command.run(),
         Command::Settings(command) => command.run(),
         Command::Ref(command) => command.run(),
+        Command::Blob(command) => command.run(),
         Command::Ac(command) => command.run(),
         Command::Kv(command) => command.run(),
         Command::Retention(command) => command.run(),
@@ -171,6 +176,7 @@ pub fn main() -> ExitCode {
         Command::Finalize(command) => command.run(),
         Command::Backup(command) => command.run(),
         Command::Restore(command) => command.run(),
+        Command::Recover(command) => command.run(),
         Command::Import(command) => command.run(),
         Command::ClientConfig(command) => command.run(),
         Command::Whoami(command) => command.run(),

@@ -28,7 +28,8 @@ use crate::status::time_text;
 ///   weir ref list --by token:ci --since 2026-11-02T08:00:00Z
 ///   weir ref rm --by token:ci --since 2026-11-02T08:00:00Z
 ///
-/// The next build pushes them again. Blobs without a ref harm nobody, and are evicted.
+/// The next build pushes them again. Their blobs can be read by digest until they are evicted:
+/// to erase a secret, use `weir blob purge`.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Refs {
@@ -39,9 +40,9 @@ pub(super) struct Refs {
 #[derive(Subcommand)]
 enum RefsCommand {
     /// List refs: when each was pushed, by whom, its instance and its URI
-    List(Selection),
+    List(Reading),
     /// Show refs with everything that is known of them, and which rules keep them
-    Show(Selection),
+    Show(Reading),
     Explain(Explain),
     Pin(PinArgs),
     Export(Export),
@@ -78,7 +79,23 @@ struct Export {
     /// The folder
     dir: PathBuf,
     #[command(flatten)]
+    reading: Reading,
+}
+
+/// A selection of refs that are only read.
+#[derive(Args)]
+struct Reading {
+    #[command(flatten)]
     selection: Selection,
+    /// Work without a quorum: take the refs that this node has, which may be outdated
+    #[arg(long)]
+    stale: bool,
+}
+
+impl From<Reading> for Selection {
+    fn from(Reading { selection, stale }: Reading) -> Self {
+        Self { stale, ..selection }
+    }
 }
 
 /// Pin refs: all blobs that they need stay, and pushes change nothing
@@ -134,6 +151,8 @@ struct Selection {
     /// Print one JSON document for each
     #[arg(long)]
     json: bool,
+    #[arg(skip)]
+    stale: bool,
 }
 
 /// Action on the selected refs.
@@ -156,9 +175,10 @@ impl Refs {
             Ok(())
         };
         let (selection, action) = match self.command {
-            RefsCommand::List(selection) => (selection, Action::List),
-            RefsCommand::Show(selection) => (selection, Action::Show),
-            RefsCommand::Export(Export { dir, selection }) => {
+            RefsCommand::List(reading) => (reading.into(), Action::List),
+            RefsCommand::Show(reading) => (reading.into(), Action::Show),
+            RefsCommand::Export(Export { dir, reading }) => {
+                let selection = Selection::from(reading);
                 return block_on(export::run(&dir, &selection.node, selection.filter(false)?))?;
             }
             RefsCommand::Explain(Explain { selection }) => {
@@ -218,6 +238,7 @@ impl Selection {
             keys: keys.into_iter().collect(),
             pinned: self.pinned.then_some(true),
             judged,
+            stale: self.stale,
         })
     }
 
@@ -242,7 +263,11 @@ impl Selection {
             Action::Pin(with) => admin.pin_refs(pin(Some(with.clone()))).await,
             Action::Unpin => admin.pin_refs(pin(None)).await,
         };
-        let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+        let explain = match action {
+            Action::List | Action::Show if !self.stale => suggest_stale,
+            _ => admin_client::explain,
+        };
+        let mut rows = rows.map_err(explain)?.into_inner();
         let (mut count, mut left) = (0_u64, 0_u64);
         while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
             let key = row.uri.rsplit('/').next().unwrap_or_default();
@@ -298,6 +323,16 @@ impl Selection {
     }
 }
 
+/// As [`admin_client::explain`], for commands that have the option `--stale`.
+pub(super) fn suggest_stale(status: tonic::Status) -> anyhow::Error {
+    let is_unavailable = status.code() == tonic::Code::Unavailable;
+    let error = admin_client::explain(status);
+    match is_unavailable {
+        true => anyhow::anyhow!("{error}\nTo read the refs that this node has, add --stale"),
+        false => error,
+    }
+}
+
 /// Reads the cache keys in a file, one on each line.
 fn read_keys(file: &Path) -> anyhow::Result<BTreeSet<String>> {
     let text = rules_file::read_text(file)?;
@@ -306,7 +341,7 @@ fn read_keys(file: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(keys)
 }
 
-fn line(row: &RefRow) -> String {
+pub(super) fn line(row: &RefRow) -> String {
     let at = time_text(row.pushed_at);
     let instance = match &*row.instance {
         "" => "-",
@@ -364,7 +399,7 @@ fn removed_document(gone: &RemovedRef) -> String {
     .to_string()
 }
 
-fn document(row: &RefRow) -> String {
+pub(super) fn document(row: &RefRow) -> String {
     let pin = row.pin.as_ref().map(|pin| {
         let until = (pin.until > 0).then(|| time_text(pin.until));
         json!({ "until": until, "note": pin.note })

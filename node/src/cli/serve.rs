@@ -16,7 +16,7 @@ const BLOCKING_WORK_LIMIT: Duration = Duration::from_secs(2);
 /// Run a node until Ctrl-C or SIGTERM
 ///
 /// Create its data directory first, with `weir init` or `weir join`. In a container, let
-/// --create do that.
+/// --create do that. A data directory of an earlier format is migrated first.
 ///
 /// Examples:
 ///   weir serve --config /etc/weir/weir.toml

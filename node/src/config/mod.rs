@@ -29,6 +29,9 @@ pub use read::{ConfigError, Fault};
 
 use crate::{listen::CONNECTIONS, store::StoreConfig, telemetry::TraceConfig, tls::TlsConfig};
 
+/// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
+const MAX_SEEDS: usize = 128;
+
 /// The whole file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -63,6 +66,9 @@ pub struct NodeConfig {
     /// The data directory: everything that this node stores is below it. Moving it to
     /// another machine moves the node.
     pub data: PathBuf,
+    /// Peer addresses (`host:port`) of other nodes, to start from when none of them is where
+    /// this node last knew it. One that works is enough, and its own may be among them.
+    pub seeds: Vec<String>,
 }
 
 /// `[listen]`: the addresses on which this node listens.
@@ -116,6 +122,7 @@ impl Default for NodeConfig {
             host,
             weight: 1,
             data: "/var/lib/weir".into(),
+            seeds: Vec::new(),
         }
     }
 }
@@ -215,6 +222,12 @@ impl Config {
                 expect(is_host_and_port(address), key, message);
             }
         }
+        for seed in &self.node.seeds {
+            let message = format!("{seed:?}: expected host:port, such as cache-1.example:8981");
+            expect(is_host_and_port(seed), "node.seeds", message);
+        }
+        let message = format!("expected at most {MAX_SEEDS} addresses");
+        expect(self.node.seeds.len() <= MAX_SEEDS, "node.seeds", message);
         let listen = &self.listen;
         let extra = listen.client_extra.iter();
         let ports: Vec<_> = [

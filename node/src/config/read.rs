@@ -4,6 +4,10 @@ use std::{ffi::OsString, fmt, io, path::Path};
 
 use super::Config;
 
+/// Former keys, and their current names within the same section. Each is also a serde alias, which
+/// is enough for the file; an override has to replace the value under the current name.
+const RENAMED: [(&str, &str); 1] = [("store.capacity_bytes", "capacity")];
+
 /// All faults of a configuration.
 #[derive(Debug)]
 pub struct ConfigError {
@@ -114,6 +118,8 @@ fn override_key(config: &Config, text: &str) -> Result<Config, String> {
     let form = "expected section.key=value";
     let (path, value) = text.split_once('=').ok_or(form)?;
     let (section, key) = path.split_once('.').ok_or(form)?;
+    let renamed = RENAMED.iter().find(|(old, _)| *old == path);
+    let key = renamed.map_or(key, |(_, new)| new);
     let table = toml::Table::try_from(config).map_err(|error| error.to_string())?;
     let with = |value: toml::Value| {
         let mut table = table.clone();

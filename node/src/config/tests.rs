@@ -21,6 +21,31 @@ fn an_empty_file_is_a_configuration() {
 }
 
 #[test]
+fn capacity_bytes_is_an_alias_of_capacity() {
+    let capacity =
+        |text, overrides: &[String]| Config::parse("x", text, overrides).unwrap().store.capacity;
+    let (old, new) = (
+        "[store]\ncapacity_bytes = 1073741824",
+        "[store]\ncapacity = '50%'",
+    );
+    assert_eq!(capacity(old, &[]), Capacity::Bytes(1 << 30));
+    assert_eq!(
+        capacity(old, &["store.capacity=50%".into()]),
+        Capacity::Percent(50)
+    );
+    assert_eq!(
+        capacity(new, &["store.capacity_bytes=1073741824".into()]),
+        Capacity::Bytes(1 << 30)
+    );
+    let both = faults(&format!("{old}\ncapacity = '50%'"), &[]);
+    assert!(
+        both.iter()
+            .any(|(_, message)| message.contains("duplicate")),
+        "{both:?}"
+    );
+}
+
+#[test]
 fn what_is_written_out_reads_back() {
     let config = Config::default();
     let text = config.to_toml();

@@ -8,6 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
+    ClusterId,
     journal::disk::{RealDisk, replace_file},
     membership::Start,
     raft::CatchUp,
@@ -42,9 +43,31 @@ struct KeptBoots {
     /// Set while the node may not vote. It is kept here, so that deleting `raft/` does not clear it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     catch_up: Option<CatchUp>,
+    /// Set once the node has heard that its cluster was recovered without it. It starts no more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    recovered_as: Option<ClusterId>,
+}
+
+/// What the boot log says about a stopped node.
+#[derive(Clone, Copy)]
+pub struct BootRecord {
+    pub has_started: bool,
+    pub may_vote: bool,
 }
 
 impl DataDir {
+    /// Reads the boot log. A node with a damaged one may not vote.
+    #[must_use]
+    pub fn boot_record(&self) -> BootRecord {
+        let file = self.path.join(BOOTS_FILE);
+        let text = fs::read(&file).ok();
+        let kept = text.and_then(|text| read_boots(&file, &text).ok());
+        BootRecord {
+            has_started: file.exists(),
+            may_vote: kept.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
+        }
+    }
+
     /// Begins a start of the node: its number is on disk when this returns.
     pub fn begin_boot(&self) -> Result<Boots, DataDirError> {
         let file = self.path.join(BOOTS_FILE);
@@ -53,6 +76,10 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => KeptBoots::default(),
             Err(source) => return Err(failed_in(&self.path, &file, source)),
         };
+        if let Some(successor) = kept.recovered_as {
+            let path = self.path.clone();
+            return Err(DataDirError::Recovered { path, successor });
+        }
         kept.format = FORMAT;
         let known_boots = kept.known();
         // Zero means that there was no start yet.
@@ -105,6 +132,17 @@ impl Boots {
             true => Ok(()),
             false => self.write(),
         }
+    }
+
+    /// Records that the cluster was recovered without this node, and returns the error that says
+    /// so. Blocks.
+    pub fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
+        self.kept.recovered_as = Some(successor);
+        if let Err(error) = self.write() {
+            tracing::error!(%error, "cannot record the recovery; do not start this node again");
+        }
+        let path = self.path.clone();
+        DataDirError::Recovered { path, successor }
     }
 
     fn write(&self) -> Result<(), DataDirError> {

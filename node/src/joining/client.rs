@@ -84,7 +84,7 @@ fn refusal(status: Status) -> JoinError {
 }
 
 /// Connects to a node; returns its certificate, too, which nobody has verified.
-async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
+pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
     // Outside the deadline: the resolver has its own, and one silent name server takes as long.
     let found: Vec<_> = lookup_host(address).await?.collect();
     let connected = timeout(CONNECT_LIMIT, TcpStream::connect(&*found)).await;

@@ -9,20 +9,19 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use anyhow::Context;
 use axum::middleware::from_fn_with_state;
-use hmac::Mac;
 use rand::rng;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, service::Routes};
 use weir_cluster::{ClusterId, NodeId, state::JoinKey};
 use weir_proto::cluster::{
-    JoinRequest, JoinResponse,
+    IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse,
     joining_server::{Joining, JoiningServer},
 };
 
 use super::{
-    JoinSecret, Prover,
+    JoinSecret,
     limit::{Joins, limit},
-    mac,
+    verify,
 };
 use crate::{
     access::{Access, AccessSource},
@@ -30,7 +29,7 @@ use crate::{
     tls::{ClusterCa, NodeTls, PeerTlsMode},
 };
 
-/// The peer port of a first node that has no cluster yet.
+/// The peer port of a machine that has no cluster yet.
 pub(crate) struct Gathering {
     server: RunningServer,
     missing: watch::Receiver<BTreeSet<String>>,
@@ -38,6 +37,9 @@ pub(crate) struct Gathering {
 
 /// Answers to machines that ask to join.
 struct Doorkeeper {
+    node: NodeId,
+    /// `false` on a machine that joins and founds nothing.
+    is_first: bool,
     key: JoinKey,
     tls: Arc<NodeTls>,
     /// Peer addresses of those that have not come yet.
@@ -45,19 +47,25 @@ struct Doorkeeper {
 }
 
 impl Gathering {
-    /// Serves on the peer port, for the nodes with these peer addresses.
+    /// Serves on the peer port, as the machine that will be `node`. A first node names the peer
+    /// addresses of the others.
     pub(crate) fn start(
         port: Listener,
+        node: NodeId,
         secret: &JoinSecret,
         others: impl IntoIterator<Item = String>,
     ) -> anyhow::Result<Self> {
         // For these connections alone: the cluster gets a CA of its own.
         let ca = ClusterCa::create()?;
-        let ids = (ClusterId::mint(&mut rng()), NodeId::mint(&mut rng()));
+        let ids = (ClusterId::mint(&mut rng()), node);
         let (_, nobody) = watch::channel(Default::default());
         let tls = NodeTls::new(PeerTlsMode::Required, &ca, ids, nobody)?;
-        let (missing, watched) = watch::channel(others.into_iter().collect());
+        let others: BTreeSet<String> = others.into_iter().collect();
+        let is_first = !others.is_empty();
+        let (missing, watched) = watch::channel(others);
         let doorkeeper = Doorkeeper {
+            node,
+            is_first,
             key: secret.key(),
             tls: Arc::clone(&tls),
             missing,
@@ -97,10 +105,20 @@ impl Doorkeeper {
 
 #[tonic::async_trait]
 impl Joining for Doorkeeper {
+    async fn identify(
+        &self,
+        _: Request<IdentifyRequest>,
+    ) -> Result<Response<IdentifyResponse>, Status> {
+        let node_id = self.node.0;
+        Ok(Response::new(IdentifyResponse { node_id }))
+    }
+
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        if !self.is_first {
+            return Err(Status::unavailable("this machine is waiting to join, too"));
+        }
         let request = request.into_inner();
-        let expected = mac(&self.key, Prover::Node, self.tls.certificate());
-        if expected.verify_slice(&request.proof).is_err() {
+        if verify(&self.key, &self.tls, &request.proof).is_none() {
             return Err(Status::unauthenticated(
                 "the first node has read another join secret",
             ));
@@ -132,7 +150,7 @@ mod tests {
         let settings = PortSettings::peer(([127, 0, 0, 1], 0).into());
         let port = Listener::bind(settings).await.unwrap();
         let address = port.address().unwrap().to_string();
-        let gathering = Gathering::start(port, &secret, others).unwrap();
+        let gathering = Gathering::start(port, NodeId(1), &secret, others).unwrap();
         let ask = async |name: &str, secret: &JoinSecret| {
             let request = JoinRequest {
                 peer_address: name.into(),
@@ -160,6 +178,8 @@ mod tests {
         let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
         let (_, nobody) = watch::channel(Default::default());
         let doorkeeper = Doorkeeper {
+            node: ids.1,
+            is_first: true,
             key: JoinSecret::mint().key(),
             tls: NodeTls::new(PeerTlsMode::Required, &ca, ids, nobody).unwrap(),
             missing: watch::Sender::default(),

@@ -25,13 +25,14 @@ use std::{fmt, time::Duration};
 
 use hmac::{Hmac, KeyInit, Mac};
 use rand::distr::{Alphanumeric, SampleString};
+use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use weir_cluster::state::{JoinKey, JoinToken};
 
 pub(crate) use gathering::Gathering;
 pub(crate) use service::JoiningService;
 
-use crate::clock::unix_now;
+use crate::{clock::unix_now, tls::NodeTls};
 
 /// Shortest secret. A shorter one could be guessed from a proof.
 const SECRET_CHARACTERS: usize = 32;
@@ -124,6 +125,12 @@ fn mac(key: &JoinKey, prover: Prover, certificate: &[u8]) -> Hmac<Sha256> {
     };
     let mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC takes keys of any length");
     mac.chain_update(label).chain_update(certificate)
+}
+
+/// Verifies the proof of a new node; returns the certificate of this node that it is bound to.
+fn verify(key: &JoinKey, tls: &NodeTls, proof: &[u8]) -> Option<CertificateDer<'static>> {
+    let mut own = tls.certificates().into_iter();
+    own.find(|own| mac(key, Prover::Node, own).verify_slice(proof).is_ok())
 }
 
 #[cfg(test)]

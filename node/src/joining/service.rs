@@ -5,21 +5,16 @@ use std::sync::Arc;
 use hmac::Mac;
 use tonic::{Request, Response, Status};
 use weir_proto::cluster::{
-    JoinRequest, JoinResponse,
+    IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse,
     joining_server::{Joining, JoiningServer},
 };
 
-use super::{Prover, mac, reachability};
-use crate::{
-    admin::Admin,
-    clock::seconds_until,
-    tls::{ClusterCa, NodeTls},
-};
+use super::{Prover, mac, reachability, verify};
+use crate::{admin::Admin, clock::seconds_until, tls::NodeTls};
 
 pub(crate) struct JoiningService {
     pub(crate) admin: Arc<Admin>,
     pub(crate) tls: Arc<NodeTls>,
-    pub(crate) ca: ClusterCa,
 }
 
 impl JoiningService {
@@ -30,15 +25,21 @@ impl JoiningService {
 
 #[tonic::async_trait]
 impl Joining for JoiningService {
+    async fn identify(
+        &self,
+        _: Request<IdentifyRequest>,
+    ) -> Result<Response<IdentifyResponse>, Status> {
+        let node_id = self.admin.node().0;
+        Ok(Response::new(IdentifyResponse { node_id }))
+    }
+
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
         let token = self.admin.join_token(request.token).await?;
-        let certificate = self.tls.certificate();
-        let proof = token.as_ref().map(|token| {
-            let expected = mac(&token.key, Prover::Node, certificate);
-            expected.verify_slice(&request.proof)
-        });
-        let Some((token, Ok(()))) = token.as_ref().zip(proof) else {
+        let proven = token
+            .as_ref()
+            .and_then(|token| verify(&token.key, &self.tls, &request.proof));
+        let Some((token, certificate)) = token.zip(proven) else {
             return Err(Status::unauthenticated(
                 "this join token is not known here, or has expired; create another one: \
                  weir token create",
@@ -50,12 +51,17 @@ impl Joining for JoiningService {
             ));
         }
         reachability::check(&request.peer_address).await?;
+        if request.identifies {
+            reachability::check_identity(&request.peer_address, request.node_id).await?;
+        }
         let cluster = self.admin.join(request).await?;
-        let proof = mac(&token.key, Prover::Cluster, certificate).finalize();
+        let proof = mac(&token.key, Prover::Cluster, &certificate).finalize();
         Ok(Response::new(JoinResponse {
             proof: proof.into_bytes().to_vec().into(),
             cluster_id: cluster.to_string(),
-            ca: self.ca.pem().to_owned(),
+            // Read after the node has become a member: a rotation now waits for it, so this is at
+            // most one phase behind.
+            ca: self.tls.ca().pem(),
         }))
     }
 }

@@ -54,7 +54,6 @@ impl Scene {
         let service = JoiningService {
             admin: Arc::clone(&cluster.admin),
             tls: Arc::clone(&tls),
-            ca: ca.clone(),
         };
         let settings = PortSettings::peer(([127, 0, 0, 1], 0).into());
         let listener = Listener::bind(settings).await.unwrap().between_nodes(tls);

@@ -156,8 +156,8 @@ impl Greeting {
                 let names = Arc::new(CertificateNames::of(own));
                 (Identity::Certificate(names), Some(tls.watch(chain, used)))
             }
-            (PortTls::BetweenNodes(tls), own) => match own.and_then(|own| tls.node(own)) {
-                Some(node) => (Identity::Node(node), Some(tls.watch(node))),
+            (PortTls::BetweenNodes(tls), own) => match own.and_then(|own| tls.node(own)).zip(own) {
+                Some((node, own)) => (Identity::Node(node), Some(tls.watch(node, own))),
                 None => (Identity::Rejected("it has no certificate of a node"), None),
             },
             (PortTls::None | PortTls::Outside(_), _) => (Identity::Anonymous, None),
@@ -204,7 +204,8 @@ impl Greeting {
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 match is_between_nodes {
                     true => {
-                        "it has no certificate of this cluster; clients use listen.client".into()
+                        "it has no certificate of this cluster; clients use listen.client, and a node \
+                         with a ca.pem from before a rotation needs the current one".into()
                     }
                     false => {
                         "the client's certificate is by none of the CAs in tls.client_ca".into()

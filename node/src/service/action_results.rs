@@ -21,7 +21,7 @@ use weir_proto::reapi::{self, ActionResult};
 
 use super::{
     Error,
-    closure_builder::ClosureBuilder,
+    closure_builder::{ClosureBuilder, ClosureError},
     publish::refuse,
     reapi_digest,
     record_reads::{RECORD_BYTES, RecordReads},
@@ -218,7 +218,7 @@ impl ActionResults {
     /// metadata that clients expect.
     ///
     /// The directories in it must be present. Whether files are is found out by whoever asks
-    /// for the result.
+    /// for the result. It is not stored if one of the directories is purged.
     #[instrument(level = "debug", skip_all, fields(%caller, %action, bytes = result.len()))]
     pub(crate) async fn update(
         &self,
@@ -249,10 +249,10 @@ impl ActionResults {
         let directories: Vec<_> = directories.map(|output| output.digest).collect();
         let manifest = match directories.is_empty() {
             true => None,
-            false => {
-                let listed = self.closures.list(space, directories).await;
-                Some(listed.map_err(|error| refuse(error, caller))?)
-            }
+            false => match self.closures.list(space, directories).await {
+                Err(ClosureError::Purged(_)) => return Ok(answer),
+                listed => Some(listed.map_err(|error| refuse(error, caller))?),
+            },
         };
         let mut record = self.finder.new_record(caller, action, tool);
         record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
@@ -263,7 +263,7 @@ impl ActionResults {
             record.result_blob = digest::pack(&[blob]).into();
         }
         let key = ActionKey::of(caller.instance(), action);
-        let record = record.encode_to_vec().into();
+        let record = self.finder.encode(&record);
         // An update first reads the record that it replaces.
         let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
         self.finder.cache.put(space, key, record).await?;

@@ -14,6 +14,7 @@ use super::{
     artifact,
     closure::{ClosureLimits, ClosureWalk, Taken},
     directories, read_repair,
+    settings::ClusterSettings,
 };
 use crate::config::ApiConfig;
 
@@ -49,6 +50,8 @@ pub(crate) enum ClosureError {
     TargetAbsent(Digest),
     /// The target of a directory ref is neither Directory nor Tree.
     NotADirectory(Digest),
+    /// The closure contains this blob, which is purged.
+    Purged(Digest),
     Store(Error),
 }
 
@@ -99,6 +102,7 @@ type Unread = HashMap<Digest, Error>;
 #[derive(Clone)]
 pub(crate) struct ClosureBuilder {
     store: Arc<dyn BlobStore>,
+    settings: ClusterSettings,
     limits: ClosureLimits,
     /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
     /// would make BuildStream skip the artifact.
@@ -106,9 +110,14 @@ pub(crate) struct ClosureBuilder {
 }
 
 impl ClosureBuilder {
-    pub(crate) fn new(store: Arc<dyn BlobStore>, config: &ApiConfig) -> Self {
+    pub(crate) fn new(
+        store: Arc<dyn BlobStore>,
+        settings: ClusterSettings,
+        config: &ApiConfig,
+    ) -> Self {
         Self {
             store,
+            settings,
             limits: ClosureLimits {
                 digests: config.closure_digests.min(CLOSURE_DIGESTS),
                 directory_bytes: config.closure_directory_bytes,
@@ -123,7 +132,8 @@ impl ClosureBuilder {
     /// its target.
     ///
     /// Absent references are left out of the manifest: clients list directories that
-    /// they never upload, and a ref may be complete without them.
+    /// they never upload, and a ref may be complete without them. A purged one is an error, since
+    /// the client did upload it, and whoever pulls the ref would miss it.
     pub(crate) async fn build(
         &self,
         target: Target,
@@ -186,7 +196,7 @@ impl ClosureBuilder {
             ClosureError::TargetAbsent(digest) => {
                 matches!(self.store.put(*digest).await, Err(Error::Exhausted(_)))
             }
-            ClosureError::NotADirectory(_) => false,
+            ClosureError::NotADirectory(_) | ClosureError::Purged(_) => false,
         }
     }
 
@@ -257,6 +267,7 @@ impl ClosureBuilder {
                     let bytes = match read {
                         Ok(Some(bytes)) => bytes,
                         Ok(None) if absent == Absent::Refused => {
+                            self.check_not_purged(&[*digest])?;
                             return Err(ClosureError::TargetAbsent(*digest));
                         }
                         Ok(None) => continue,
@@ -291,14 +302,25 @@ impl ClosureBuilder {
         target: Digest,
         mut closure: Vec<(Digest, ArtifactParts)>,
         lease: Lease,
-    ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {
+    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
         let digests: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
+        self.check_not_purged(&digests)?;
         let missing = missing(&*self.store, &digests, lease).await?;
         let unconfirmed: Vec<_> = missing.into_iter().map(|index| digests[index]).collect();
         let absent =
             read_repair::find_absent(&*self.store, |digest| digest == target, unconfirmed).await?;
         closure.retain(|(digest, _)| !absent.contains(digest));
         Ok(closure)
+    }
+
+    fn check_not_purged(&self, digests: &[Digest]) -> Result<(), ClosureError> {
+        let purged = self
+            .settings
+            .with_blob_purges(|purges| match purges.is_empty() {
+                true => None,
+                false => digests.iter().find(|digest| purges.contains(&digest.hash)),
+            });
+        purged.map_or(Ok(()), |digest| Err(ClosureError::Purged(*digest)))
     }
 }
 

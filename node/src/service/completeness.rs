@@ -4,6 +4,7 @@
 //! of the manifest finds out, and renews their leases. If all are on a write quorum, that is
 //! cached for a part of the lease, so that popular refs cost one check. The cache is used only
 //! while this node hears from its peers: a node that is cut off may lack the blobs itself.
+//! A purge of any blob invalidates it.
 //!
 //! One blob that is certainly absent makes a miss, even if nodes that may hold the others do not
 //! answer. If no blob is certainly absent, but some cannot be read, the lease decides: a leased
@@ -34,7 +35,7 @@ use super::{
 };
 use crate::{clock::unix_seconds, config::ApiConfig, listen::admission::Limits};
 
-/// Limit of cached results in each of two generations; one takes some 50 bytes.
+/// Limit of cached results in each of two generations; one takes some 60 bytes.
 const REMEMBERED: usize = 65_536;
 
 /// A result is cached for at most the lease divided by this: after a fetch at least three
@@ -91,7 +92,13 @@ impl CompletenessChecker {
         let granted = self.settings.lease_of_fetch(key, found);
         let lease = Duration::from_secs(granted.seconds.into());
         let now = Instant::now();
-        if let Some(leased) = self.remembered(found)
+        let purge = self.settings.latest_blob_purge();
+        if let Some(Check {
+            leased,
+            purge: known,
+            ..
+        }) = self.remembered(found)
+            && known == purge
             && now - leased < self.trust.min(lease / REMEMBERED_PART)
             && self.readable.earlier_checks_hold()
         {
@@ -121,9 +128,12 @@ impl CompletenessChecker {
                 Ok(Completeness::Complete { leased_until })
             }
             Ok(Readable::Replicated) => {
-                self.remembered
-                    .lock()
-                    .remember(found.revision, now, found.parts());
+                let check = Check {
+                    leased: now,
+                    parts: found.parts(),
+                    purge,
+                };
+                self.remembered.lock().remember(found.revision, check);
                 Ok(Completeness::Complete { leased_until })
             }
         }
@@ -183,13 +193,13 @@ impl CompletenessChecker {
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
         let fetched = self.remembered(found);
         push_may_lease(found.value.pushed_at, SystemTime::now(), lease)
-            || fetched.is_some_and(|leased| leased.elapsed() < lease)
+            || fetched.is_some_and(|check| check.leased.elapsed() < lease)
     }
 
     /// The keys of one push have the same revision, but may promise different parts.
-    fn remembered(&self, found: &Ref) -> Option<Instant> {
-        let (leased, parts) = self.remembered.lock().get(found.revision)?;
-        parts.contains(found.parts()).then_some(leased)
+    fn remembered(&self, found: &Ref) -> Option<Check> {
+        let check = self.remembered.lock().get(found.revision)?;
+        check.parts.contains(found.parts()).then_some(check)
     }
 }
 
@@ -199,16 +209,25 @@ fn push_may_lease(pushed_at: u64, now: SystemTime, lease: Duration) -> bool {
     unix_seconds(now).saturating_sub(pushed_at) <= lease.as_secs()
 }
 
-/// Cache of complete closures: time and parts of the last check, by revision. In two
+/// A check that found a closure complete.
+#[derive(Clone, Copy)]
+struct Check {
+    leased: Instant,
+    parts: ArtifactParts,
+    /// Number of the latest purge when the check began.
+    purge: u64,
+}
+
+/// Cache of complete closures: the last check, by revision. In two
 /// generations: when the young one is full, it replaces the old one.
 #[derive(Default)]
 struct CompleteRevisions {
-    young: HashMap<u64, (Instant, ArtifactParts)>,
-    old: HashMap<u64, (Instant, ArtifactParts)>,
+    young: HashMap<u64, Check>,
+    old: HashMap<u64, Check>,
 }
 
 impl CompleteRevisions {
-    fn get(&self, revision: u64) -> Option<(Instant, ArtifactParts)> {
+    fn get(&self, revision: u64) -> Option<Check> {
         let young = self.young.get(&revision);
         young.or_else(|| self.old.get(&revision)).copied()
     }
@@ -218,11 +237,11 @@ impl CompleteRevisions {
         self.old.remove(&revision);
     }
 
-    fn remember(&mut self, revision: u64, leased: Instant, parts: ArtifactParts) {
+    fn remember(&mut self, revision: u64, check: Check) {
         if self.young.len() >= REMEMBERED {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(revision, (leased, parts));
+        self.young.insert(revision, check);
     }
 }
 
@@ -248,7 +267,12 @@ mod tests {
         let mut remembered = CompleteRevisions::default();
         let count = 5 * REMEMBERED as u64 / 2;
         for revision in 0..count {
-            remembered.remember(revision, Instant::now(), ArtifactParts::all());
+            let check = Check {
+                leased: Instant::now(),
+                parts: ArtifactParts::all(),
+                purge: 0,
+            };
+            remembered.remember(revision, check);
         }
         assert!(remembered.young.len() + remembered.old.len() <= 2 * REMEMBERED);
         assert!(remembered.get(count - 1).is_some());

@@ -25,8 +25,8 @@ use weir_cluster::{
 use self::{
     action_results::ActionResults, blobs::Blobs, closure_builder::ClosureBuilder,
     completeness::CompletenessChecker, leaderless::Leaderless, publish::Publisher,
-    readable::ReadCheck, record_reads::RecordReads, refs::RefFinder, result_finder::ResultFinder,
-    settings::ClusterSettings, values::Values,
+    purge_filter::PurgeFilter, readable::ReadCheck, record_reads::RecordReads, refs::RefFinder,
+    result_finder::ResultFinder, settings::ClusterSettings, values::Values,
 };
 use crate::{config::ApiConfig, listen::admission::Limits};
 
@@ -42,6 +42,7 @@ mod directories;
 pub(crate) mod error;
 mod leaderless;
 pub(crate) mod publish;
+mod purge_filter;
 mod read_repair;
 mod readable;
 pub(crate) mod reapi_digest;
@@ -90,6 +91,10 @@ impl Services {
             config,
         } = parts;
         let settings = ClusterSettings::new(&*consensus);
+        let store: Arc<dyn BlobStore> = Arc::new(PurgeFilter {
+            inner: store,
+            settings: settings.clone(),
+        });
         let readable = ReadCheck::new(store.clone());
         let leaderless = Leaderless::new(consensus.clone());
         let blobs = Blobs::new(
@@ -113,7 +118,7 @@ impl Services {
             suspects,
             leaderless.clone(),
         );
-        let closures = ClosureBuilder::new(store.clone(), config);
+        let closures = ClosureBuilder::new(store.clone(), settings.clone(), config);
         let reads = RecordReads {
             readable,
             leaderless,

@@ -5,7 +5,8 @@
 //!
 //! While a full store refuses uploads, a push that refers to a refused blob is answered OK
 //! and not kept (docs/adr/0006): clients skip the refused upload and still push the ref,
-//! and end their build if that fails.
+//! and end their build if that fails. The same goes for a push that contains a purged blob
+//! (docs/adr/0022).
 
 use std::sync::{
     Arc,
@@ -15,6 +16,7 @@ use std::sync::{
 use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
+    Digest,
     blob::BlobStore,
     raft::Consensus,
     state::{Response, refs::RefValue},
@@ -39,8 +41,8 @@ pub(crate) type RefusalSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Published {
     Kept,
-    /// For this reason: the store has no space for the blobs that it refers to, or an access
-    /// rule says so.
+    /// For this reason: the store has no space for the blobs that it refers to, one of them is
+    /// purged, or an access rule says so.
     NotKept(&'static str),
 }
 
@@ -124,12 +126,14 @@ impl Publisher {
         let index_only = self.settings.is_index_only(caller.instance());
         let keys = names.keys(caller);
         let lease = self.settings.lease_of_push(&keys);
+        let known_purge = self.settings.latest_blob_purge();
         let built = match index_only {
             true => Ok(None),
             false => self.closures.build(target, &roots, lease).await,
         };
         let manifest = match built {
             Ok(manifest) => manifest,
+            Err(ClosureError::Purged(blob)) => return Ok(discard(blob, caller)),
             Err(error) if self.is_out_of_space(&error).await => {
                 self.unkept.fetch_add(1, Relaxed);
                 let digest = target.digest();
@@ -147,19 +151,28 @@ impl Publisher {
             pushed_by: caller.identity(),
         };
         let set = self.consensus.state().borrow().push(keys.clone(), value);
-        if let Response::Refused { reason } = self.consensus.propose(set).await? {
-            return Err(Error::invalid(reason));
-        }
+        let revision = match self.consensus.propose(set).await? {
+            Response::Done { revision } => revision,
+            Response::Refused { reason } => return Err(Error::invalid(reason)),
+        };
         // A retention pass that has ended meanwhile did not see the ref, and the next one may
-        // come to it late.
+        // come to it late. Nor did the search of a purge that has begun meanwhile.
         let now = self.settings.lease_of_push(&keys);
-        if !index_only && now.pass > lease.pass {
-            let marked = self.closures.build(target, &roots, now).await;
-            if let Err(error) = marked {
-                tracing::info!(
+        let is_outdated = now.pass > lease.pass || self.settings.latest_blob_purge() != known_purge;
+        if !index_only && is_outdated {
+            match self.closures.build(target, &roots, now).await {
+                Ok(_) => {}
+                Err(ClosureError::Purged(blob)) => {
+                    let refs = keys.into_iter().map(|key| (key, revision)).collect();
+                    let why = format!("it contains the purged blob {blob}");
+                    let removal = self.consensus.state().borrow().removal(refs, &why, None);
+                    self.consensus.propose(removal).await?;
+                    return Ok(discard(blob, caller));
+                }
+                Err(error) => tracing::info!(
                     ?error,
                     "the next retention pass has to keep what was pushed"
-                );
+                ),
             }
         }
         Ok(Published::Kept)
@@ -171,6 +184,12 @@ impl Publisher {
         self.closures.is_out_of_space(error).await
             || (matches!(error, ClosureError::TargetAbsent(_)) && (self.refusals)().await)
     }
+}
+
+/// Logs a push that contains a purged blob: whoever sent it still has the content.
+fn discard(blob: Digest, caller: &Caller) -> Published {
+    tracing::warn!(%blob, %caller, "a push contains a purged blob and is not kept");
+    Published::NotKept("it contains a purged blob")
 }
 
 /// The value of `refs.index_only` that selects one instance.
@@ -191,6 +210,7 @@ pub(super) fn refuse(error: ClosureError, caller: &Caller) -> Error {
         ClosureError::NotADirectory(digest) => Error::invalid(format!(
             "blob {digest} is neither a Directory nor a Tree message"
         )),
+        ClosureError::Purged(digest) => Error::invalid(format!("blob {digest} is purged")),
         ClosureError::Store(error) => error.into(),
     }
 }

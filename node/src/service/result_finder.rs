@@ -14,7 +14,10 @@ use weir_cluster::{
     state::refs::manifest::{self, ArtifactParts},
     words::{digest, key::ActionKey},
 };
-use weir_proto::{cluster::ActionRecord, reapi::ActionResult};
+use weir_proto::{
+    cluster::{ActionRecord, Value},
+    reapi::ActionResult,
+};
 
 use super::{directories, readable::ReadCheck, reapi_digest, settings::ClusterSettings};
 use crate::{clock::unix_now, listen::caller::Caller};
@@ -49,13 +52,32 @@ pub(super) struct Output {
 }
 
 impl ResultFinder {
-    /// `true` if an operator has removed a result after it was written, or a client its value.
+    /// `true` if an operator has removed a result after it was written or has purged content
+    /// inside it, or if a client has removed its value.
     pub(crate) fn is_removed(&self, record: &ActionRecord) -> bool {
         if record.value.as_ref().is_some_and(|value| value.removed) {
             return true;
         }
         let written = written(record);
         written.is_some_and(|written| self.settings.is_purged(written, record.known_purge))
+            || self.settings.inlines_purged(record)
+    }
+
+    /// Encodes a record to be stored. One with purged content inside becomes a removal: stores
+    /// would discard it, and the record that it replaces would be served again.
+    pub(super) fn encode(&self, record: &ActionRecord) -> Bytes {
+        if !self.settings.inlines_purged(record) {
+            return record.encode_to_vec().into();
+        }
+        let removal = ActionRecord {
+            result: Bytes::new(),
+            value: Some(Value {
+                removed: true,
+                ..Value::default()
+            }),
+            ..record.clone()
+        };
+        removal.encode_to_vec().into()
     }
 
     /// The newest record of an action, whatever is in it.

@@ -6,9 +6,11 @@ use tokio::sync::watch;
 use weir_cluster::{
     blob::Lease,
     raft::Consensus,
+    results::inlines_purged,
     retention::RulesSource,
-    state::{ClusterState, ReadMode, Ref, RefKey, purges::WrittenResult},
+    state::{BlobPurges, ClusterState, ReadMode, Ref, RefKey, purges::WrittenResult},
 };
+use weir_proto::cluster::ActionRecord;
 
 /// Reads the latest cluster settings that this node has applied. Cheap to clone.
 #[derive(Clone)]
@@ -49,6 +51,28 @@ impl ClusterSettings {
     /// Revision of the newest removal of results.
     pub(crate) fn newest_purge(&self) -> u64 {
         self.state.borrow().purges.newest()
+    }
+
+    /// Calls `read` with the purges of blobs. Changes of the state wait for it: keep it short.
+    pub(crate) fn with_blob_purges<T>(&self, read: impl FnOnce(&BlobPurges) -> T) -> T {
+        read(&self.state.borrow().blob_purges)
+    }
+
+    /// Number of the latest purge of a blob.
+    pub(crate) fn latest_blob_purge(&self) -> u64 {
+        self.with_blob_purges(BlobPurges::latest)
+    }
+
+    /// `true` if a record has a purged blob inside.
+    pub(crate) fn inlines_purged(&self, record: &ActionRecord) -> bool {
+        let state = self.state.borrow();
+        if state.blob_purges.is_empty() {
+            return false;
+        }
+        // Hashing takes too long to hold the lock.
+        let owned = Arc::clone(&state);
+        drop(state);
+        inlines_purged(record, |hash| owned.blob_purges.contains(hash))
     }
 
     /// The read mode of refs (`refs.reads`).

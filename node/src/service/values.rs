@@ -21,7 +21,6 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 use tracing::instrument;
 use weir_cluster::{
     BlobHash, Digest,
@@ -262,7 +261,7 @@ impl Values {
 
     async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<(), Error> {
         let action = ActionKey::of(&record.instance, key);
-        let record = record.encode_to_vec().into();
+        let record = self.finder.encode(record);
         Ok(self.finder.cache.put(key.space, action, record).await?)
     }
 }

@@ -88,6 +88,12 @@ pub struct ClusterStatus {
     /// Traffic of the clients of all nodes.
     #[serde(default)]
     pub last_hour: Traffic,
+    /// Phase of an unfinished rotation of the cluster CA: `trust`, `use`, `drop` or `clients`.
+    #[serde(default)]
+    pub ca_rotation: Option<String>,
+    /// `true` while a former cluster CA signs the certificates for `tls.names`.
+    #[serde(default)]
+    pub former_client_ca: bool,
 }
 
 /// Slots (of 16,384) by the copies of their blobs.

@@ -146,6 +146,7 @@ impl ClusterStatus {
         let is_new = |text: &String| !self.weaker.iter().any(|line| line.starts_with(text));
         lines.extend(expiries.filter(is_new));
         lines.extend(self.nodes.iter().flat_map(incidents));
+        lines.extend(self.ca_text());
         // The only node is all there is to lose.
         if self.nodes.len() > 1 {
             let is_costly = |zone: &&ZoneLoss| !costs(&zone.loss).is_empty();
@@ -154,6 +155,26 @@ impl ClusterStatus {
             lines.extend(losses);
         }
         lines
+    }
+
+    /// What is left to do of a rotation of the cluster CA.
+    fn ca_text(&self) -> Option<String> {
+        match self.ca_rotation.as_deref() {
+            Some("clients") => Some(
+                "the switch of client ports to the new cluster CA is unfinished; unless the \
+                 command still runs: weir certs switch FILE"
+                    .into(),
+            ),
+            Some(phase) => Some(format!(
+                "a rotation of the cluster CA is unfinished (phase {phase}), and the old CA may \
+                 still be trusted; unless the command still runs: weir certs rotate"
+            )),
+            None => self.former_client_ca.then(|| {
+                "a former cluster CA still signs the certificates for clients; to move them to \
+                 the new one: weir certs switch --help"
+                    .into()
+            }),
+        }
     }
 
     fn use_text(&self) -> String {

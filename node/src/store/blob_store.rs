@@ -193,6 +193,9 @@ impl LocalStore {
     pub(super) async fn begin(&self, digest: Digest, source: Source) -> Result<Put, Error> {
         let core = self.core.clone();
         core.volume.check_writable()?;
+        if core.purged.contains(&digest) {
+            return Ok(Put::Present);
+        }
         if source == Source::Put {
             core.admit_to_share(digest.space.namespace, digest.size)
                 .await?;

@@ -14,6 +14,7 @@ pub struct StoreConfig {
     /// `"500GiB"`. At least 8 times `segment_bytes`. Past it the blobs used least recently
     /// are evicted; when all are leased, uploads are refused. If the volume has less space
     /// than this, the store keeps to what the volume has.
+    #[serde(alias = "capacity_bytes")]
     pub capacity: Capacity,
 
     /// Durability of an upload that was answered. Default: `"fsync"`, its bytes

@@ -17,6 +17,7 @@ use super::{
     index::{Index, checkpoint, clock::Clock},
     leases::Leases,
     maintenance::Maintenance,
+    purge::Purged,
     quarantine::Quarantine,
     scrub::Scrub,
     segments::{
@@ -44,6 +45,7 @@ pub(super) struct Core {
     pub(super) queue: Queue,
     pub(super) maintenance: Maintenance,
     pub(super) quarantine: Quarantine,
+    pub(super) purged: Purged,
     pub(super) horizon: Horizon,
     pub(super) shares: Shares,
     /// Summary of what retention keeps, for people. A blocking mutex: held to copy it.
@@ -76,6 +78,7 @@ impl Core {
             queue: Queue::new(),
             maintenance: Maintenance::default(),
             quarantine: Quarantine::default(),
+            purged: Purged::default(),
             horizon: Horizon::default(),
             shares: Shares::default(),
             kept: Mutex::default(),

@@ -21,6 +21,7 @@
 //! - the first write or sync that fails fences the volume: later writes fail
 //!   with `Error::Fenced`, reads go on;
 //! - while the disk hangs, writes fail in the same way instead of waiting (see `stall`);
+//! - a purged blob is neither served nor stored, whatever its lease (see `purge`);
 //! - the index can be rebuilt from the files alone;
 //! - all replicas are verified once per interval, if one is set (see `scrub`);
 //! - everything is done in the folder that was opened, and the volume is fenced
@@ -46,6 +47,7 @@ mod inventory;
 mod leases;
 pub(crate) mod leaving;
 mod maintenance;
+mod purge;
 mod quarantine;
 mod recovery;
 mod scrub;

@@ -25,8 +25,8 @@ use crate::listen::ConnectionCounts;
 const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
 
 /// Most series of requests beside the 34 that begin at zero and the four of [`overflow`]. Each is
-/// ten lines, and the rest of the page has up to 325.
-const FURTHER_SERIES: usize = 28;
+/// ten lines, and the rest of the page has up to 365.
+const FURTHER_SERIES: usize = 25;
 
 /// Everything that this node counts. Clones share it.
 #[derive(Clone, Debug, Default)]

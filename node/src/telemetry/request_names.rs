@@ -126,6 +126,7 @@ const OTHER_SERVICES: &[Service] = &[
             "ReadIndex",
             "AgreedState",
             "Compare",
+            "Locate",
         ],
     ),
     (
@@ -135,6 +136,7 @@ const OTHER_SERVICES: &[Service] = &[
             "Status",
             "CreateJoinToken",
             "RevokeJoinTokens",
+            "RotateCa",
             "Drain",
             "Remove",
             "Relabel",
@@ -146,6 +148,9 @@ const OTHER_SERVICES: &[Service] = &[
             "PinRefs",
             "ListRemoved",
             "ReadBlobs",
+            "PurgeBlobs",
+            "ListPurges",
+            "LiftPurges",
             "ListResults",
             "PurgeResults",
             "ExplainResult",
@@ -160,7 +165,8 @@ const OTHER_SERVICES: &[Service] = &[
             "Scrub",
         ],
     ),
-    ("weir.cluster.v1", "Joining", &["Join"]),
+    ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
+    ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
     ("grpc.health.v1", "Health", &["Check", "Watch"]),
 ];
 

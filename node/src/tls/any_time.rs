@@ -15,8 +15,11 @@ use rustls::{
     time_provider::TimeProvider,
 };
 
+use super::CertificateNames;
+
 /// A time at which every certificate of a node is valid: the start of 2025.
-const VALID_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_735_689_600));
+pub(super) const VALID_AT: UnixTime =
+    UnixTime::since_unix_epoch(Duration::from_secs(1_735_689_600));
 
 /// The clock of the peer port.
 #[derive(Debug)]
@@ -25,7 +28,11 @@ pub(super) struct FixedTime;
 /// Verifies the certificate of a node that is called. A [`FixedTime`] cannot be given to the
 /// client of tonic, only a verifier.
 #[derive(Debug)]
-pub(super) struct AtFixedTime(pub(super) Arc<WebPkiServerVerifier>);
+pub(super) struct AtFixedTime {
+    pub(super) verifier: Arc<WebPkiServerVerifier>,
+    /// The URI that the certificate must have; none if any node will do.
+    pub(super) uri: Option<String>,
+}
 
 impl TimeProvider for FixedTime {
     fn current_time(&self) -> Option<UnixTime> {
@@ -42,7 +49,12 @@ impl ServerCertVerifier for AtFixedTime {
         ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0
+        if let Some(uri) = &self.uri
+            && !CertificateNames::of(certificate).alternative.contains(uri)
+        {
+            return Err(Error::General("another node has this address".into()));
+        }
+        self.verifier
             .verify_server_cert(certificate, intermediates, name, ocsp, VALID_AT)
     }
 
@@ -52,7 +64,7 @@ impl ServerCertVerifier for AtFixedTime {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0
+        self.verifier
             .verify_tls12_signature(message, certificate, signature)
     }
 
@@ -62,11 +74,11 @@ impl ServerCertVerifier for AtFixedTime {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0
+        self.verifier
             .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.verifier.supported_verify_schemes()
     }
 }

@@ -33,6 +33,9 @@ use x509_parser::{
 
 use super::CertificateNames;
 
+/// Common name of these CAs, before the suffix that makes each unique.
+pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
+
 const CA_CERTIFICATE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const ISSUED: &str = "issued.pem";
@@ -242,7 +245,7 @@ fn certificates(text: &str) -> anyhow::Result<Vec<Vec<u8>>> {
 
 fn create(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let mut params = ca("Weir CA for servers and clients");
+    let mut params = ca(CA_NAME);
     set_validity(&mut params, CA_DAYS);
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
@@ -251,8 +254,10 @@ fn create(dir: &Path) -> anyhow::Result<()> {
     write(&dir.join(CA_KEY), &key.serialize_pem(), PRIVATE)
 }
 
-/// Parameters of a CA that issues leaf certificates alone, and does not expire.
+/// Parameters of a CA that issues leaf certificates alone, and does not expire. Its name gets a
+/// random suffix, since verifiers find the revocation list of a CA by its subject.
 pub(super) fn ca(name: &str) -> CertificateParams {
+    let name = format!("{name} {:016x}", rand::random::<u64>());
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -271,7 +276,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Writes a file in one step, with these permissions.
+/// Writes a file in one step and durably, with these permissions.
 pub(crate) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let new = path.with_extension("new");
     let writing = || -> io::Result<()> {
@@ -285,7 +290,9 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let mut file = options.open(&new)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&new, path)?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     };
     writing().with_context(|| format!("cannot write {}", path.display()))
 }

@@ -5,36 +5,38 @@
 //! cluster and the node. It does not expire, since neither a wrong clock nor a forgotten
 //! renewal may end a cluster; who is a node is decided by the node table.
 //!
-//! The same CA issues certificates for the client port where there is no other (`tls.names`).
-//! They are for servers alone, and name no node: with one of them nobody can pass for one.
+//! Each phase of a CA rotation installs a new configuration. It has an empty session cache, so no
+//! earlier session is resumed; outgoing connections are renewed; and incoming connections whose
+//! certificate it rejects are closed.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use anyhow::Context;
-use futures::{FutureExt, future::BoxFuture};
-use rcgen::{
-    CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType, string::Ia5String,
-};
+use futures::FutureExt;
+use parking_lot::Mutex;
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, SanType, string::Ia5String};
 use rustls::{
     RootCertStore, ServerConfig,
     client::WebPkiServerVerifier,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
-    server::WebPkiClientVerifier,
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
     version::TLS13,
 };
 use tokio::sync::watch;
-use tonic::transport::{ClientTlsConfig, Identity};
+use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use weir_cluster::{
     ClusterId, NodeId,
-    peer::dial::{self, Dial, endpoint},
+    peer::dial::{self, Dial, Renewal, endpoint},
     state::ClusterState,
 };
 
 use super::{
-    CertificateNames, PeerTlsMode, Revocation,
-    any_time::{AtFixedTime, FixedTime},
-    authority,
+    CertificateNames, ClusterCa, PeerTlsMode, Revocation,
+    any_time::{AtFixedTime, FixedTime, VALID_AT},
     authority::Issued,
 };
 
@@ -42,160 +44,99 @@ use super::{
 /// messages until they vote in its place.
 const LEAVE_TIME: Duration = Duration::from_secs(5);
 
-/// The CA of a cluster: certificate and key, PEM.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ClusterCa(String);
-
 /// TLS of one node towards the others.
 pub(crate) struct NodeTls {
     mode: PeerTlsMode,
-    cluster: ClusterId,
-    certificate: CertificateDer<'static>,
-    server: Arc<ServerConfig>,
-    client: ClientTlsConfig,
-    server_verifier: Arc<AtFixedTime>,
+    ids: (ClusterId, NodeId),
+    /// Clusters from which this node has recovered its own.
+    recovered: Vec<ClusterId>,
+    current: watch::Sender<Arc<Configuration>>,
+    outgoing: Renewal,
+    /// The certificates of the nodes that have a connection to this one.
+    incoming: Mutex<Vec<Weak<CertificateDer<'static>>>>,
     state: watch::Receiver<Arc<ClusterState>>,
 }
 
-impl ClusterCa {
-    /// Creates the CA of a new cluster.
-    pub fn create() -> anyhow::Result<Self> {
-        let params = authority::ca("Weir CA of a cluster");
-        let key = KeyPair::generate()?;
-        let certificate = params.self_signed(&key)?.pem();
-        Ok(Self(certificate + &key.serialize_pem()))
-    }
-
-    /// Reads the CA from the data directory of a node.
-    pub fn read(path: &Path) -> anyhow::Result<Self> {
-        Ok(Self(authority::read(path)?))
-    }
-
-    /// Writes it for its owner alone.
-    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
-        authority::write(path, &self.0, authority::PRIVATE)
-    }
-
-    /// As it travels to a new node.
-    pub(crate) fn from_pem(text: String) -> Self {
-        Self(text)
-    }
-
-    pub(crate) fn pem(&self) -> &str {
-        &self.0
-    }
-
-    /// The certificate alone (PEM), for clients to trust.
-    pub(crate) fn public_pem(&self) -> &str {
-        let key = self.0.find("-----BEGIN PRIVATE KEY");
-        self.0[..key.unwrap_or(self.0.len())].trim_end()
-    }
-
-    fn certificate(&self) -> anyhow::Result<CertificateDer<'static>> {
-        Ok(CertificateDer::from_pem_slice(self.0.as_bytes())?)
-    }
-
-    /// Issues a certificate for the client port, for these names and IP addresses; returns
-    /// it with its key, PEM.
-    pub fn issue_for_clients(&self, names: Vec<String>) -> anyhow::Result<String> {
-        let mut params = CertificateParams::new(names)?;
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let Issued { certificate, key } = self.sign(params, "Weir")?;
-        Ok(certificate + &key)
-    }
-
-    /// Issues the certificate of a node.
-    fn issue(&self, cluster: ClusterId, node: NodeId) -> anyhow::Result<Issued> {
-        let mut params = CertificateParams::new([server_name(cluster)])?;
-        let uri = Ia5String::try_from(prefix(cluster) + &node.to_string())?;
-        params.subject_alt_names.push(SanType::URI(uri));
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        self.sign(params, &format!("node {node}"))
-    }
-
-    /// Signs a certificate that is valid for some thousand years, which is the default there.
-    fn sign(&self, mut params: CertificateParams, name: &str) -> anyhow::Result<Issued> {
-        let key = PrivateKeyDer::from_pem_slice(self.0.as_bytes())?;
-        let issuer = Issuer::from_ca_cert_der(&self.certificate()?, KeyPair::try_from(&key)?)?;
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
-        Ok(Issued {
-            certificate: params.signed_by(&key, &issuer)?.pem(),
-            key: key.serialize_pem(),
-        })
-    }
-}
-
-/// Host name in the certificates of all nodes, whatever their addresses.
-fn server_name(cluster: ClusterId) -> String {
-    format!("{cluster}.weir")
-}
-
-/// Beginning of the URI in a node's certificate, before the node's id.
-fn prefix(cluster: ClusterId) -> String {
-    format!("weir://{cluster}/")
+/// Everything that follows from one content of `ca.pem`.
+struct Configuration {
+    ca: ClusterCa,
+    issued: Arc<Issued>,
+    certificate: CertificateDer<'static>,
+    /// The certificate that this process presented before its CA changed.
+    former: Option<CertificateDer<'static>>,
+    server: Arc<ServerConfig>,
+    client: ClientTlsConfig,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl NodeTls {
     /// Issues a certificate for this start of a node. `state` says which nodes were
-    /// removed.
+    /// removed. The configuration is fixed unless [`Self::install`] is called.
     pub(crate) fn new(
         mode: PeerTlsMode,
         ca: &ClusterCa,
-        (cluster, node): (ClusterId, NodeId),
+        ids: (ClusterId, NodeId),
         state: watch::Receiver<Arc<ClusterState>>,
     ) -> anyhow::Result<Arc<Self>> {
-        let issued = ca.issue(cluster, node);
-        let Issued { certificate, key } = issued.context("the cluster's CA cannot be used")?;
-        let own = CertificateDer::from_pem_slice(certificate.as_bytes())?;
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.certificate()?)?;
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        let roots = Arc::new(roots);
-        let server_verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-                .build()?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
-            // Machines that join have no certificate yet.
-            .allow_unauthenticated()
-            .build()?;
-        let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(
-                vec![own.clone()],
-                PrivateKeyDer::from_pem_slice(key.as_bytes())?,
-            )?;
-        server.alpn_protocols = vec![b"h2".to_vec()];
-        let client = ClientTlsConfig::new()
-            .identity(Identity::from_pem(certificate, key))
-            .domain_name(server_name(cluster));
+        Self::succeeding(mode, ca, ids, &[], state)
+    }
+
+    /// The same for a node that has recovered other clusters. Their members accept it as a
+    /// server, so that it can tell them; it accepts none of them as a node.
+    pub(crate) fn succeeding(
+        mode: PeerTlsMode,
+        ca: &ClusterCa,
+        ids: (ClusterId, NodeId),
+        recovered: &[ClusterId],
+        state: watch::Receiver<Arc<ClusterState>>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let configuration = Configuration::new(ca.clone(), ids, recovered, None);
+        let configuration = configuration.context("the cluster's CA cannot be used")?;
         Ok(Arc::new(Self {
             mode,
-            cluster,
-            certificate: own,
-            server: Arc::new(server),
-            client,
-            server_verifier: Arc::new(AtFixedTime(server_verifier)),
+            ids,
+            recovered: recovered.to_vec(),
+            current: watch::Sender::new(Arc::new(configuration)),
+            outgoing: Renewal::default(),
+            incoming: Mutex::default(),
             state,
         }))
     }
 
+    /// Switches to another content of `ca.pem`. Calls must not overlap.
+    pub(crate) fn install(&self, ca: ClusterCa) -> anyhow::Result<()> {
+        let before = self.current.borrow().clone();
+        let after = Configuration::new(ca, self.ids, &self.recovered, Some(&before))?;
+        self.current.send_replace(Arc::new(after));
+        self.outgoing.renew();
+        Ok(())
+    }
+
+    /// The content of `ca.pem` that is in use.
+    pub(crate) fn ca(&self) -> ClusterCa {
+        self.current.borrow().ca.clone()
+    }
+
     /// Opens connections to other nodes.
     pub(crate) fn dial(&self) -> Dial {
-        if self.mode == PeerTlsMode::Off {
-            return dial::plain();
+        match self.mode {
+            PeerTlsMode::Off => dial::plain(),
+            _ => self.dial_tls(None),
         }
-        let (client, verifier) = (self.client.clone(), Arc::clone(&self.server_verifier));
-        dial::by(move |address| {
-            let endpoint = endpoint(&format!("https://{address}"))?;
-            let endpoint =
-                endpoint.tls_config_with_verifier(client.clone(), Arc::clone(&verifier) as _);
-            endpoint.map_err(|error| error.to_string())
+    }
+
+    /// Opens connections for secrets: by TLS in every mode, and only to a server whose certificate
+    /// names this node.
+    pub(crate) fn dial_only(&self, node: NodeId) -> Dial {
+        self.dial_tls(Some(uri(self.ids.0, node)))
+    }
+
+    fn dial_tls(&self, uri: Option<String>) -> Dial {
+        let current = self.current.subscribe();
+        dial::renewed(self.outgoing.clone(), move |address| {
+            let configuration = current.borrow().clone();
+            configuration.endpoint(address, uri.clone())
         })
     }
 
@@ -204,37 +145,170 @@ impl NodeTls {
         self.mode != PeerTlsMode::Required
     }
 
-    /// The configuration for connections of other nodes.
+    /// The configuration for the next connection of another node.
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.server)
+        Arc::clone(&self.current.borrow().server)
     }
 
-    /// This node's certificate (DER).
-    pub(crate) fn certificate(&self) -> &[u8] {
-        &self.certificate
+    /// The certificates that this node may have presented on an open connection: the current one,
+    /// and the one before a rotation.
+    pub(crate) fn certificates(&self) -> Vec<CertificateDer<'static>> {
+        let current = self.current.borrow();
+        let all = [&current.certificate].into_iter().chain(&current.former);
+        all.cloned().collect()
     }
 
     /// The node that a verified certificate names; none if it names none of this cluster.
     pub(crate) fn node(&self, certificate: &[u8]) -> Option<NodeId> {
         let names = CertificateNames::of(certificate).alternative;
-        let prefix = prefix(self.cluster);
+        let prefix = prefix(self.ids.0);
         let mut ids = names.iter().filter_map(|name| name.strip_prefix(&prefix));
         ids.next()?.parse().ok()
     }
 
-    /// Ends some seconds after a connected node was removed. One that comes back is heard
-    /// as long, to be told so.
-    pub(crate) fn watch(&self, node: NodeId) -> Revocation {
-        let mut state = self.state.clone();
+    /// Ends as soon as the certificate of a connected node is no longer trusted, or some seconds
+    /// after the node was removed. One that comes back is heard as long, to be told so.
+    pub(crate) fn watch(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Revocation {
+        let certificate = Arc::new(certificate.clone().into_owned());
+        {
+            let mut incoming = self.incoming.lock();
+            if incoming.len() == incoming.capacity() {
+                incoming.retain(|known| known.strong_count() > 0);
+            }
+            incoming.push(Arc::downgrade(&certificate));
+        }
+        let (mut state, mut current) = (self.state.clone(), self.current.subscribe());
+        // The errors mean that this node stops.
         let removed = async move {
             let removed = state.wait_for(|state| state.removed.contains(&node));
-            if removed.await.is_err() {
-                // This node stops.
-                std::future::pending::<()>().await;
-            }
+            removed.await.map(drop)?;
             tokio::time::sleep(LEAVE_TIME).await;
+            Ok::<_, watch::error::RecvError>(())
         };
-        let removed: BoxFuture<'static, ()> = removed.boxed();
-        removed
+        // It checks at once, too: the configuration may have changed during the handshake.
+        let distrusted = async move {
+            let distrusted = current.wait_for(|current| !current.accepts(&certificate));
+            distrusted.await.map(drop)
+        };
+        let revoked = async move {
+            tokio::select! {
+                Ok(()) = distrusted => {}
+                Ok(()) = removed => {}
+                else => std::future::pending().await,
+            }
+        };
+        revoked.boxed()
     }
+
+    /// Counts the open connections of nodes whose certificate is by another CA than this node's.
+    pub(crate) fn old_connections(&self) -> usize {
+        let issuer = |certificate: &[u8]| CertificateNames::of(certificate).issuer;
+        let own = issuer(&self.current.borrow().certificate);
+        let open = Vec::from_iter(self.incoming.lock().iter().filter_map(Weak::upgrade));
+        open.iter().filter(|other| issuer(other) != own).count()
+    }
+}
+
+impl Configuration {
+    /// Keeps the certificate of the configuration `before`, unless the current CA has changed.
+    fn new(
+        ca: ClusterCa,
+        (cluster, node): (ClusterId, NodeId),
+        recovered: &[ClusterId],
+        before: Option<&Self>,
+    ) -> anyhow::Result<Self> {
+        let (issued, former) = match before {
+            Some(before) if before.ca.public_pem() == ca.public_pem() => {
+                (Arc::clone(&before.issued), before.former.clone())
+            }
+            _ => {
+                let former = before.map(|before| before.certificate.clone());
+                (Arc::new(issue(&ca, cluster, node, recovered)?), former)
+            }
+        };
+        let certificate = CertificateDer::from_pem_slice(issued.certificate.as_bytes())?;
+        let mut roots = RootCertStore::empty();
+        for root in ca.trusted()? {
+            roots.add(root)?;
+        }
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let roots = Arc::new(roots);
+        let server_verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()?;
+        let client_verifier =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
+                // Machines that join have no certificate yet.
+                .allow_unauthenticated()
+                .build()?;
+        let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(Arc::clone(&client_verifier))
+            .with_single_cert(
+                vec![certificate.clone()],
+                PrivateKeyDer::from_pem_slice(issued.key.as_bytes())?,
+            )?;
+        server.alpn_protocols = vec![b"h2".to_vec()];
+        let client = ClientTlsConfig::new()
+            .identity(Identity::from_pem(&issued.certificate, &issued.key))
+            .domain_name(server_name(cluster));
+        Ok(Self {
+            ca,
+            issued,
+            certificate,
+            former,
+            server: Arc::new(server),
+            client,
+            server_verifier,
+            client_verifier,
+        })
+    }
+
+    /// Settings for connections to an address. With `uri`, the server's certificate must have it.
+    fn endpoint(&self, address: &str, uri: Option<String>) -> Result<Endpoint, String> {
+        let verifier = Arc::clone(&self.server_verifier);
+        let verifier = Arc::new(AtFixedTime { verifier, uri });
+        let endpoint = endpoint(&format!("https://{address}"))?;
+        let endpoint = endpoint.tls_config_with_verifier(self.client.clone(), verifier);
+        endpoint.map_err(|error| error.to_string())
+    }
+
+    fn accepts(&self, certificate: &CertificateDer<'_>) -> bool {
+        let verifier = &self.client_verifier;
+        let verified = verifier.verify_client_cert(certificate, &[], VALID_AT);
+        verified.is_ok()
+    }
+}
+
+/// Issues the certificate of a node.
+fn issue(
+    ca: &ClusterCa,
+    cluster: ClusterId,
+    node: NodeId,
+    recovered: &[ClusterId],
+) -> anyhow::Result<Issued> {
+    let clusters = [cluster].into_iter().chain(recovered.iter().copied());
+    let mut params = CertificateParams::new(Vec::from_iter(clusters.map(server_name)))?;
+    let uri = Ia5String::try_from(uri(cluster, node))?;
+    params.subject_alt_names.push(SanType::URI(uri));
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    ca.sign(params, &format!("node {node}"))
+}
+
+/// Host name in the certificates of all nodes, whatever their addresses.
+fn server_name(cluster: ClusterId) -> String {
+    format!("{cluster}.weir")
+}
+
+/// The URI in a node's certificate.
+fn uri(cluster: ClusterId, node: NodeId) -> String {
+    prefix(cluster) + &node.to_string()
+}
+
+/// Beginning of that URI, before the node's id.
+fn prefix(cluster: ClusterId) -> String {
+    format!("weir://{cluster}/")
 }

@@ -12,8 +12,10 @@
 mod any_time;
 pub(crate) mod authority;
 mod between_nodes;
+pub(crate) mod cluster_ca;
 mod config;
 mod names;
+mod node_ca;
 mod pem_files;
 mod reload;
 #[cfg(test)]
@@ -40,10 +42,11 @@ use rustls::{
 use tokio_util::sync::CancellationToken;
 use weir_cluster::peer::CertificateReport;
 
-pub use between_nodes::ClusterCa;
 pub(crate) use between_nodes::NodeTls;
+pub use cluster_ca::ClusterCa;
 pub use config::{PeerTlsMode, TlsConfig};
 pub(crate) use names::CertificateNames;
+pub(crate) use node_ca::NodeCa;
 pub(crate) use pem_files::{TlsError, certificate_expiry};
 
 use crate::clock::unix_now;
@@ -53,7 +56,7 @@ use pem_files::PemFiles;
 pub struct Tls {
     config: TlsConfig,
     /// The certificate for `tls.names`, with its key.
-    issued: Option<String>,
+    issued: Mutex<Option<String>>,
     current: ArcSwap<Loaded>,
     /// Client certificates of open connections.
     clients: Mutex<Vec<Weak<ClientCertificate>>>,
@@ -68,6 +71,8 @@ struct Loaded {
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Unix second at which the server's certificate expires.
     expires_at: u64,
+    /// A fault of the files that does not prevent their use.
+    warning: Option<String>,
 }
 
 /// The certificate with which a client has opened a connection.
@@ -91,11 +96,25 @@ impl Tls {
         };
         Ok(Some(Arc::new(Self {
             config: config.clone(),
-            issued,
+            issued: Mutex::new(issued),
             current: ArcSwap::from_pointee(files.load()?),
             clients: Mutex::default(),
             failed_reloads: AtomicU64::new(0),
         })))
+    }
+
+    /// A fault of the files that does not prevent their use.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.current.load().warning.clone()
+    }
+
+    /// Replaces the certificate for `tls.names`. No connection breaks.
+    fn reissue(&self, issued: String) -> Result<(), TlsError> {
+        let files = self.current.load().files.with_issued(&issued);
+        let loaded = files.load()?;
+        *self.issued.lock() = Some(issued);
+        self.replace(loaded);
+        Ok(())
     }
 
     /// The configuration for the next handshake.

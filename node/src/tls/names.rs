@@ -4,6 +4,8 @@ use std::fmt;
 
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
+use super::authority::CA_NAME;
+
 /// The names that a CA has confirmed for a client.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct CertificateNames {
@@ -43,6 +45,15 @@ impl CertificateNames {
             common: common(parsed.subject()),
             issuer: common(parsed.issuer()),
         }
+    }
+
+    /// The names by which an access rule may refer to the issuer. A CA of `weir certs` also has its
+    /// name without the unique suffix, which is all that those of earlier releases have.
+    pub(crate) fn issuer_names(&self) -> impl Iterator<Item = &str> {
+        let issuer = self.issuer.as_deref();
+        let base = issuer.and_then(|name| Some(name.rsplit_once(' ')?.0));
+        let base = base.filter(|base| *base == CA_NAME);
+        issuer.into_iter().chain(base)
     }
 }
 

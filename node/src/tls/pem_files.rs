@@ -1,6 +1,7 @@
 //! Certificates, keys, CAs and revocation lists in PEM files.
 
 use std::{
+    collections::HashMap,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,7 +16,7 @@ use rustls::{
     },
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
-use x509_parser::parse_x509_certificate;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use super::{Loaded, TlsConfig};
 
@@ -63,10 +64,7 @@ impl PemFiles {
     pub(super) fn read(config: &TlsConfig, issued: Option<&str>) -> Result<Option<Self>, TlsError> {
         let certificate = match (&config.certificate, issued) {
             (Some(path), _) => PemFile::read(path)?,
-            (None, Some(text)) => PemFile {
-                path: "the certificate for tls.names".into(),
-                bytes: text.into(),
-            },
+            (None, Some(text)) => PemFile::issued(text),
             (None, None) => return Ok(None),
         };
         let read = |path: &Option<PathBuf>| path.as_deref().map(PemFile::read).transpose();
@@ -76,6 +74,14 @@ impl PemFiles {
             client_ca: read(&config.client_ca)?,
             client_crl: read(&config.client_crl)?,
         }))
+    }
+
+    /// The same files, with another certificate for `tls.names`.
+    pub(super) fn with_issued(&self, issued: &str) -> Self {
+        Self {
+            certificate: PemFile::issued(issued),
+            ..self.clone()
+        }
     }
 
     /// Checks that the files fit together, and makes a configuration of them.
@@ -105,12 +111,45 @@ impl PemFiles {
                 error => key_file.malformed(error.to_string()),
             })?;
         server.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+        let warning = self.ambiguous_ca();
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
         Ok(Loaded {
+            warning,
             server: Arc::new(server),
             verifier,
             expires_at,
             files: self,
         })
+    }
+
+    /// Describes two client CAs that have one subject and different keys, if a revocation list has
+    /// that subject as its issuer. A list is chosen by the subject, so the clients of one of them
+    /// are rejected. It is no error, since those of the other are served.
+    fn ambiguous_ca(&self) -> Option<String> {
+        let (cas, lists) = self.client_ca.as_ref().zip(self.client_crl.as_ref())?;
+        let lists = CertificateRevocationListDer::pem_slice_iter(&lists.bytes).flatten();
+        let issuer = |list: CertificateRevocationListDer<'_>| {
+            Some(parse_x509_crl(&list).ok()?.1.issuer().to_string())
+        };
+        let issuers: Vec<_> = lists.filter_map(issuer).collect();
+        let mut keys = HashMap::new();
+        for ca in CertificateDer::pem_slice_iter(&cas.bytes).flatten() {
+            let (_, ca) = parse_x509_certificate(&ca).ok()?;
+            let (subject, key) = (ca.subject().to_string(), ca.public_key().raw);
+            let other = keys.insert(subject.clone(), key.to_vec());
+            if other.is_some_and(|other| other != key) && issuers.contains(&subject) {
+                return Some(format!(
+                    "{} has two CAs with the subject {subject:?}. Revocation lists \
+                     (tls.client_crl) are chosen by subject, so all clients of one of them are \
+                     rejected. Replace one: `weir certs client NAME --dir NEW` creates a CA with \
+                     a unique subject",
+                    cas.path.display()
+                ));
+            }
+        }
+        None
     }
 
     /// Checks client certificates; clients without one are let in.
@@ -144,6 +183,13 @@ impl PemFiles {
 }
 
 impl PemFile {
+    fn issued(text: &str) -> Self {
+        Self {
+            path: "the certificate for tls.names".into(),
+            bytes: text.into(),
+        }
+    }
+
     fn read(path: &Path) -> Result<Self, TlsError> {
         let bytes = fs::read(path).map_err(|source| TlsError::Unreadable {
             path: path.to_owned(),

@@ -56,7 +56,7 @@ impl Tls {
     }
 
     async fn read(&self) -> Read {
-        let (config, issued) = (self.config.clone(), self.issued.clone());
+        let (config, issued) = (self.config.clone(), self.issued.lock().clone());
         let reading =
             tokio::task::spawn_blocking(move || PemFiles::read(&config, issued.as_deref()));
         // The runtime is shutting down.

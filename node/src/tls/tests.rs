@@ -3,7 +3,8 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::FutureExt;
-use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
+use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
@@ -158,8 +159,13 @@ fn names_are_read_from_a_certificate() {
     let expected = CertificateNames {
         alternative: names.to_vec(),
         common: Some("ci.example".into()),
-        issuer: Some("Weir CA for servers and clients".into()),
+        issuer: found.issuer.clone(),
     };
+    let [unique, base] = Vec::from_iter(found.issuer_names())[..] else {
+        panic!("{found:?}");
+    };
+    assert_eq!(base, "Weir CA for servers and clients");
+    assert!(unique.starts_with(base) && unique != base);
     assert_eq!(found, expected);
     assert_eq!(found.to_string(), "ci.example");
     assert_eq!(
@@ -207,4 +213,57 @@ async fn an_open_connection_does_not_outlive_its_certificate() {
     let closed = timeout(Duration::from_secs(60), expiring).await;
     assert!(closed.is_ok(), "it is still open");
     assert!(lasting.now_or_never().is_none());
+}
+
+/// The TLS of a node that accepts the clients of these CAs, with their revocation lists.
+fn with_client_cas(files: &mut Files, cas: &[Authority]) -> Arc<Tls> {
+    let joined = |file: fn(&Authority) -> PathBuf| -> String {
+        let read = |ca| fs::read_to_string(file(ca)).unwrap();
+        cas.iter().map(read).collect()
+    };
+    files.config.client_ca = Some(files.put("cas.pem", &joined(Authority::certificate)));
+    files.config.client_crl = Some(files.put("crls.pem", &joined(Authority::revoked)));
+    files.load().unwrap().unwrap()
+}
+
+#[test]
+fn two_cas_work_side_by_side_with_revocation_lists() {
+    let mut files = Files::new();
+    let cas = ["a", "b"].map(|name| Authority::open(&files.dir.path().join(name)).unwrap());
+    let mut clients = Vec::new();
+    for ca in &cas {
+        for (name, is_revoked) in [("good", false), ("bad", true)] {
+            let issued = ca.issue(Purpose::Client, &[name.into()], 9).unwrap();
+            clients.push((issued.certificate, is_revoked));
+        }
+        ca.revoke_name("bad").unwrap();
+    }
+    let tls = with_client_cas(&mut files, &cas);
+    assert_eq!(tls.warning(), None);
+    let verifier = tls.current.load().verifier.clone().unwrap();
+    for (certificate, is_revoked) in clients {
+        let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
+        let verified = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
+        assert_eq!(verified.is_err(), is_revoked, "{verified:?}");
+    }
+}
+
+#[test]
+fn two_cas_with_one_subject_and_revocation_lists_load_with_a_warning() {
+    let mut files = Files::new();
+    let cas = ["a", "b"].map(|name| {
+        let mut params = super::authority::ca("");
+        params.distinguished_name.push(DnType::CommonName, "Twin");
+        let key = KeyPair::generate().unwrap();
+        let dir = files.dir.path().join(name);
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("ca.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
+        fs::write(dir.join("ca.key"), key.serialize_pem()).unwrap();
+        Authority::open(&dir).unwrap()
+    });
+    let warning = with_client_cas(&mut files, &cas).warning().unwrap();
+    let expected = "cas.pem has two CAs with the subject \"CN=Twin\"";
+    assert!(warning.contains(expected), "{warning}");
+    files.config.client_crl = None;
+    assert_eq!(files.load().unwrap().unwrap().warning(), None);
 }

@@ -22,6 +22,7 @@ mod http_values_faults;
 mod index_only;
 mod isolation;
 mod memory;
+mod purges;
 mod references;
 mod rights;
 mod support;

@@ -3,7 +3,12 @@
 //! No line there may change while its cluster version is supported: what a test writes today,
 //! the weir before this one has to read. A new field or variant gets new lines.
 
-use std::{collections::BTreeMap, fmt::Debug, io, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+    io,
+    sync::Arc,
+};
 
 use openraft::{
     EntryPayload,
@@ -26,9 +31,9 @@ use crate::{
         },
     },
     state::{
-        ClusterState, ClusterVersion, Command, Document, EpochPlan, JoinKey, JoinToken, Member,
-        MemberStatus, Pin, Purges, ReadMode, Ref, RefKey, RefKind, RefValue, RequestId,
-        ResultFilter, Retention, Settings, Share,
+        BlobPurges, ClusterState, ClusterVersion, Command, ContentHash, Document, EpochPlan,
+        JoinKey, JoinToken, Member, MemberStatus, Pin, Purges, ReadMode, Ref, RefKey, RefKind,
+        RefValue, RequestId, ResultFilter, Retention, Settings, Share,
         purges::ActionHash,
         refs::manifest::ArtifactParts,
         retention::{Usage, UsageRow},
@@ -270,6 +275,26 @@ fn commands_stay_as_they_are() {
 }
 
 #[test]
+fn blob_purges_stay_as_they_are() {
+    let hashes = BTreeSet::from([ContentHash([0xab; 32])]);
+    let purge = Command::PurgeBlob {
+        hashes: hashes.clone(),
+        at: 6,
+    };
+    let erased = Command::BlobsErased {
+        id: NodeId(2),
+        number: 1,
+    };
+    let mut state = snapshot_header().state;
+    for command in [purge, erased] {
+        check("command", &command);
+        crate::state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+    }
+    check("state", &state);
+    check("command", &Command::LiftPurges { hashes });
+}
+
+#[test]
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
@@ -346,9 +371,11 @@ fn snapshot_header() -> SnapshotHeader {
                 text: "r".into(),
                 revision: 6,
             },
+            authority: crate::state::authority::Authority::default(),
             join_tokens: BTreeMap::from([(5, join_token())]),
             retention: Retention::default(),
             purges: Purges::default(),
+            blob_purges: BlobPurges::default(),
         },
         recent: vec![(5, vec![(5, RequestId(7))])],
     }

@@ -10,7 +10,10 @@ use crate::{
         rows::{Position, RequestBatch},
         snapshot::SnapshotHeader,
         state_machine::{AgreedState, AnyState},
-        transport::messages::{ForwardAnswer, ReadIndexAnswer},
+        transport::{
+            LocateRequest, Located,
+            messages::{ForwardAnswer, ReadIndexAnswer},
+        },
         types::{Proposal, StoredMembership},
     },
     state::{ClusterState, Ref, RefKey, RequestId, Response, command::Command},
@@ -48,6 +51,8 @@ plain!(
     AnyState,
     History,
     Comparison,
+    LocateRequest,
+    Located,
 );
 
 type StoredForm = <StoredMembership as Codec>::OwnedForm;

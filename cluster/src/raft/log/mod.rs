@@ -27,6 +27,7 @@
 
 pub(super) mod compaction;
 mod index;
+pub(super) mod salvage;
 #[cfg(test)]
 mod tests;
 

@@ -46,7 +46,11 @@ use super::{
 use crate::{
     NodeId,
     membership::{self, CheckIn, LeaderRecord, Start},
-    raft::{Consensus, consensus::RaftConsensus, state_machine::AgreedState},
+    raft::{
+        Consensus,
+        consensus::{IF_LOST, RaftConsensus},
+        state_machine::AgreedState,
+    },
     state::UnsupportedVersion,
 };
 
@@ -86,8 +90,8 @@ pub enum Barred {
     Superseded { node: NodeId },
     #[error(
         "node {node} cannot take part: {why}, but it knows no other node. Put its raft/ directory \
-         back, or its newest data directory. If it was the only node and they are lost, start a \
-         new cluster with `weir init --keep-blobs` and restore a backup"
+         back, or its newest data directory. If it was the only node and they are lost, run \
+         `weir recover`"
     )]
     Alone { node: NodeId, why: &'static str },
     /// Raft has to start again on this node, with an empty log.
@@ -139,11 +143,15 @@ impl RaftConsensus {
                 let seconds = began.elapsed().as_secs();
                 match stage.restriction().filter(|_| stage != Stage::CheckingIn) {
                     Some(why) => {
-                        tracing::warn!(seconds, "{why}; that takes a majority of the other voters")
+                        tracing::warn!(
+                            seconds,
+                            "{why}; that takes a majority of the other voters; {IF_LOST}"
+                        )
                     }
                     None => tracing::warn!(
                         seconds,
-                        "this node waits for a majority of voters to check in with"
+                        "this node waits for a majority of voters to check in with. If their \
+                         addresses have changed, list one of them in node.seeds; {IF_LOST}"
                     ),
                 }
             }
@@ -277,8 +285,9 @@ impl RaftConsensus {
             .map(|(id, node)| (NodeId(*id), node.peer_address.clone()))
             .collect();
         others.extend(self.contact.caller(self.liveness_limit));
-        for (id, member) in &self.state().borrow().members {
-            others.insert(*id, member.peer_address.clone());
+        let state = self.state().borrow().clone();
+        for id in self.addresses.nodes(&state) {
+            others.extend(self.addresses.of(&state, id).map(|address| (id, address)));
         }
         others.remove(&self.me);
         others

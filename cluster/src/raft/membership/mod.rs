@@ -2,6 +2,7 @@
 //!
 //! Policy is [`crate::membership`]; here it is carried out.
 
+pub(crate) mod addresses;
 pub(crate) mod check_in;
 pub(crate) mod comparison;
 pub(crate) mod contact;
@@ -10,3 +11,4 @@ pub(crate) mod gate;
 mod handover;
 pub(crate) mod leader_liveness;
 pub(crate) mod reconciler;
+pub(crate) mod search;

@@ -7,7 +7,7 @@
 //! a node that was killed never goes back behind an epoch from which it gave an
 //! account of its blobs, and takes no write under an older one. The same holds for the
 //! cluster version: before anything is written in a new format, the file tells programs that
-//! do not know it. All else follows
+//! do not know it. And for a purge, whose blob must not be served after a restart. All else follows
 //! in the background: entries would wait for the disk at each change.
 
 use std::{io, path::Path, sync::Arc};
@@ -107,7 +107,8 @@ impl StateCache {
             return;
         }
         let epoch = |state: &ClusterState| state.epochs.last().map(|plan| plan.epoch);
-        if epoch(&before) != epoch(state) || before.version != state.version {
+        let is_purge = before.blob_purges.latest() != state.blob_purges.latest();
+        if epoch(&before) != epoch(state) || before.version != state.version || is_purge {
             self.write_file(disk, index, state);
         }
         self.state.send_replace(Arc::clone(state));
@@ -166,6 +167,21 @@ fn write(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<()> {
     bytes.extend(crc32c::crc32c(&content).to_le_bytes());
     bytes.extend(content);
     replace_file(disk, Path::new(NAME), &bytes)
+}
+
+impl AgreedState {
+    /// The content of the cache file; none if that is missing or damaged.
+    pub(crate) fn cached(disk: &dyn Disk) -> io::Result<Option<Self>> {
+        match read(disk) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
+            read => Ok(read.ok()),
+        }
+    }
+
+    /// Writes the cache file of a node that does not run.
+    pub(crate) fn cache(&self, disk: &dyn Disk) -> io::Result<()> {
+        write(disk, self.index, &self.state)
+    }
 }
 
 /// Cluster state as of a log entry: content of the cache file, and answer to nodes

@@ -62,6 +62,10 @@ impl RaftApi for DeferredService {
         self.raft()?.compare(request).await
     }
 
+    async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        self.raft()?.locate(request).await
+    }
+
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         self.raft()?.read_index(request).await
     }

@@ -2,6 +2,7 @@
 
 mod admission;
 mod deferred_service;
+mod locate;
 pub(crate) mod messages;
 mod network;
 mod peer;
@@ -9,6 +10,8 @@ mod send_snapshot;
 mod server;
 
 pub(crate) use deferred_service::DeferredService;
+pub(crate) use locate::LocateRequest;
+pub use locate::{Located, Reply, locate};
 pub(crate) use network::{Network, NetworkParts};
 pub(crate) use server::Service;
 pub(crate) use server::into_server;

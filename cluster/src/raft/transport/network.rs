@@ -40,6 +40,7 @@ use crate::{
         clock::Clocks,
         codec::{self, Codec},
         membership::{
+            addresses::Addresses,
             comparison::{Comparison, History},
             contact::Contact,
             gate::{Gate, Stage},
@@ -66,6 +67,7 @@ pub(crate) struct NetworkParts {
     pub(crate) gate: Gate,
     pub(crate) clocks: Clocks,
     pub(crate) contact: Contact,
+    pub(crate) addresses: Addresses,
     pub(crate) removal_notice: RemovalNotice,
     pub(crate) snapshots: Snapshots,
 }
@@ -97,6 +99,10 @@ impl Network {
     pub(crate) fn attach_metrics(&self, metrics: Metrics) {
         // Set once, where Raft is started.
         let _ = self.shared.metrics.set(metrics);
+    }
+
+    pub(crate) fn dial(&self) -> Dial {
+        Arc::clone(&self.shared.nodes.dial)
     }
 
     /// Checks in with another node, also while the gate is closed.
@@ -192,9 +198,10 @@ impl Network {
     /// The connection to a node at its current address.
     fn link(&self, to: u64, first_address: &str) -> Result<Arc<Link>, Error> {
         let node = NodeId(to);
-        let state = self.shared.nodes.state.borrow();
-        let address = match state.members.get(&node) {
-            Some(member) => &member.peer_address,
+        let nodes = &self.shared.nodes;
+        let known = nodes.addresses.of(&nodes.state.borrow(), node);
+        let address = match &known {
+            Some(address) => address,
             None if !first_address.is_empty() => first_address,
             None => {
                 let cause = "its address is not known".to_owned();

@@ -73,9 +73,7 @@ impl Peer {
     /// This node's peer address, if this client sends heartbeats.
     fn own_address(&self) -> Option<AsciiMetadataValue> {
         self.next_heartbeat?;
-        let nodes = &self.network.shared.nodes;
-        let state = nodes.state.borrow();
-        state.members.get(&nodes.me)?.peer_address.parse().ok()
+        self.network.shared.nodes.addresses.own().parse().ok()
     }
 
     async fn call<M: Codec, A: Codec, F>(

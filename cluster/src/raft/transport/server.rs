@@ -31,6 +31,7 @@ use crate::{
         clock::Clocks,
         codec::{self, Codec},
         membership::{
+            addresses::Addresses,
             comparison::History,
             contact::{Contact, FollowerFault},
             gate::{Gate, Stage, UnknownVoter},
@@ -64,6 +65,7 @@ pub struct Service {
     pub(crate) liveness: LeaderLiveness,
     pub(crate) liveness_limit: Duration,
     pub(crate) contact: Contact,
+    pub(crate) addresses: Addresses,
     pub(crate) clocks: Clocks,
     /// Shared while entries are appended, exclusive while a snapshot is installed.
     pub(crate) appending: Arc<RwLock<()>>,
@@ -245,6 +247,11 @@ impl RaftApi for Service {
     async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let history: History = self.read(request)?;
         self.answer(&self.compare_history(&history).await)
+    }
+
+    async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let metadata = request.metadata().clone();
+        self.answer(&self.describe(&metadata, decode(request)?)?)
     }
 
     async fn agreed_state(&self, request: Request<Message>) -> Result<Response<Message>, Status> {

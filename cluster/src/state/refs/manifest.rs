@@ -81,6 +81,9 @@ pub fn decode_parts(
     let unknown = |what: &str| Error::Unsupported(format!("manifest: {what}"));
     match bytes.first() {
         Some(&VERSION) => {}
+        Some(1) => {
+            return decode_version_1(&bytes[1..], wanted).ok_or_else(|| invalid("it is cut short"));
+        }
         Some(version) => {
             return Err(unknown(&format!(
                 "it has version {version}, this node reads {VERSION}"
@@ -107,6 +110,16 @@ pub fn decode_parts(
     Ok(digests)
 }
 
+/// Version 1 has only hashes and sizes. Refs from data directories of format 1 name such manifests
+/// by their digest, so no migration can rewrite them.
+fn decode_version_1(entries: &[u8], wanted: ArtifactParts) -> Option<Vec<(Digest, ArtifactParts)>> {
+    let (entries, rest) = entries.as_chunks::<{ digest::NAME_BYTES }>();
+    let parts = ArtifactParts::OTHER;
+    let closure = entries.iter().filter(|_| wanted.contains(parts));
+    let closure = closure.map(|entry| (Digest::unpack_name(entry, 0, Keyspace::SHARED), parts));
+    rest.is_empty().then(|| closure.collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -124,6 +137,15 @@ mod tests {
         assert_eq!(decode(&manifest, ALL).unwrap(), expected);
         assert_eq!(decode(&manifest, ALL - tree).unwrap(), [b]);
         assert_eq!(decode(&manifest, ArtifactParts::LOGS).unwrap(), []);
+    }
+
+    #[test]
+    fn manifests_of_version_1_are_read() {
+        let digest = Digest::of(b"weir");
+        let manifest = [&[1][..], &digest.hash, &[0, 0, 0, 0, 0, 0, 0, 4]].concat();
+        let parts = ALL - ArtifactParts::BUILD_TREE;
+        assert_eq!(decode(&manifest, parts).unwrap(), [digest]);
+        assert!(decode(&manifest[..40], ALL).is_err());
     }
 
     #[test]

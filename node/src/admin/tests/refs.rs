@@ -201,7 +201,9 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
         row.without = ArtifactParts::BUILD_TREE.names().collect();
     }
     push(&cluster, "token:ci", 200, "", "urn:b").await;
-    let expected = [backup[0].clone(), list().await.remove(1)];
+    // The later push has the same content, and gets the pin.
+    let mut expected = [backup[0].clone(), list().await.remove(1)];
+    expected[1].pin.clone_from(&backup[1].pin);
 
     let rows = stream::iter(backup.into_iter().map(Ok));
     cluster.admin.restore_refs(rows).await.unwrap();

@@ -25,12 +25,13 @@ const SERVICE: &str = "weir.cluster.v1.Admin";
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
 /// Every method and page, with the right that it needs.
-const NEEDED: [(&str, &str); 33] = [
+const NEEDED: &[(&str, &str)] = &[
     ("Status", "pull"),
     ("ListRefs", "pull"),
     ("Plan", "pull"),
     ("CreateJoinToken", "admin"),
     ("RevokeJoinTokens", "admin"),
+    ("RotateCa", "admin"),
     ("Drain", "admin"),
     ("Remove", "admin"),
     ("Relabel", "admin"),
@@ -40,6 +41,9 @@ const NEEDED: [(&str, &str); 33] = [
     ("PinRefs", "admin"),
     ("ListRemoved", "pull"),
     ("ReadBlobs", "admin"),
+    ("PurgeBlobs", "admin"),
+    ("ListPurges", "admin"),
+    ("LiftPurges", "admin"),
     ("ListResults", "pull"),
     ("ExplainResult", "pull"),
     ("PurgeResults", "admin"),
@@ -123,7 +127,7 @@ async fn every_method_and_page_needs_its_right() {
     let access = AccessSource::fixed(Access::parse(&rules.concat()).unwrap());
     let rank = |right: &str| RIGHTS.iter().position(|known| *known == right).unwrap();
     let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
-    for (what, needed) in NEEDED {
+    for (what, needed) in NEEDED.iter().copied() {
         for (right, identity) in callers() {
             for (address, is_secure) in [
                 ("127.0.0.1:7", true),
@@ -186,7 +190,7 @@ fn the_table_has_every_method() {
     let mut services = files.file.iter().flat_map(|file| &file.service);
     let admin = services.find(|service| service.name() == "Admin").unwrap();
     let methods: BTreeSet<_> = admin.method.iter().map(|method| method.name()).collect();
-    let known = NEEDED.map(|(what, _)| what).into_iter();
+    let known = NEEDED.iter().map(|(what, _)| *what);
     let known: BTreeSet<_> = known.filter(|what| !what.starts_with('/')).collect();
     assert_eq!(methods, known);
 }

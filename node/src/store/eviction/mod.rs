@@ -200,6 +200,13 @@ fn evict_segment(core: &Arc<Core>, number: u32, now: u32, goes: Goes<'_>) -> Res
     Ok(true)
 }
 
+/// Moves all blobs of a sealed segment to a new one and removes it, with its dead records. The
+/// appender leaves out what is purged.
+pub(super) fn rewrite_segment(core: &Arc<Core>, number: u32) -> Result<(), Error> {
+    core.volume.check_writable()?;
+    evict_segment(core, number, core.clock.now(), &|_, _| false).map(drop)
+}
+
 /// Removes a segment that nothing in the index leads to.
 fn remove_segment(core: &Core, segment: &Segment) -> Result<(), Error> {
     let number = segment.number;
@@ -303,7 +310,7 @@ pub(super) fn remove_file(
 
 /// Removes a file of the store. It is no error if somebody else has removed it,
 /// unless the whole folder has gone.
-fn remove_path(volume: &Volume, path: &Path, doing: &str) -> Result<(), Error> {
+pub(super) fn remove_path(volume: &Volume, path: &Path, doing: &str) -> Result<(), Error> {
     match volume.disk.remove(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => volume.check_root(),
         removed => removed.map_err(|error| volume.fence(doing, &error)),

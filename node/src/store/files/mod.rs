@@ -69,6 +69,12 @@ impl FileNames {
         let number = self.temporary.fetch_add(1, Relaxed);
         Path::new(TEMP_DIR).join(number.to_string())
     }
+
+    /// The same for an upload. It names the blob, so that a purge finds it.
+    pub(super) fn temporary_for(&self, digest: &Digest) -> PathBuf {
+        let number = self.temporary.fetch_add(1, Relaxed);
+        Path::new(TEMP_DIR).join(format!("{number}-{}", name(digest)))
+    }
 }
 
 /// Gives a synced file its name, durably. `staged` proves that its bytes hash to that

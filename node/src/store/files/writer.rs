@@ -1,7 +1,7 @@
 //! File of a large upload: written under a temporary name, sealed with a trailer,
 //! synced, renamed.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use tokio::sync::OwnedSemaphorePermit;
 use weir_cluster::{
@@ -82,7 +82,7 @@ impl FileWriter {
         let volume = core.volume.clone();
         volume.check_root()?;
         let (digest, reserved) = (new.digest, new.reserved);
-        let path = core.names.temporary();
+        let path = core.names.temporary_for(&digest);
         let created = volume.disk.create(&path);
         let file = created.map_err(|error| volume.failed("cannot create a file", &error))?;
         let temporary = TemporaryFile {
@@ -102,13 +102,17 @@ impl FileWriter {
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let TemporaryFile { core, new, .. } = &mut self.temporary;
+        let TemporaryFile { core, new, path } = &mut self.temporary;
         let volume = &core.volume;
         let at = self.stage.received();
         self.stage.update(bytes)?;
         self.checksums.update(bytes);
         volume.check_writable()?;
         if let Some(new) = new {
+            if core.purged.contains(&new.digest) {
+                core.purged.void_upload(path);
+                return Ok(());
+            }
             new.reserve(core, &*self.file, self.stage.received())?;
         }
         let written = self.file.write_at(bytes, at);
@@ -174,7 +178,7 @@ fn sync(core: &Core, file: &dyn DiskFile) -> Result<(), Error> {
 }
 
 /// Gives the file its name and adds the blob to the index, unless another upload
-/// has stored it meanwhile.
+/// has stored it meanwhile, or it is purged.
 fn publish(
     core: &Core,
     temporary: &mut TemporaryFile,
@@ -188,6 +192,13 @@ fn publish(
     let volume = &core.volume;
     let mut name = core.names.lock(&digest);
     volume.check_writable()?;
+    if core.purged.contains(&digest) {
+        return Ok(());
+    }
+    if core.purged.take_voided(&temporary.path) {
+        let why = io::Error::other("it was purged for a part of its upload; upload it again");
+        return Err(Error::io(format!("cannot store blob {digest}"), why));
+    }
     let now = core.clock.now();
     let here = core.index.renew(&digest, new.source, now);
     if here.is_present() {
@@ -215,8 +226,11 @@ impl Drop for TemporaryFile {
         if self.new.is_none() {
             return;
         }
+        self.core.purged.take_voided(&self.path);
         // Best effort: what stays in this folder is swept at the next start.
-        if let Err(error) = self.core.volume.disk.remove(&self.path) {
+        if let Err(error) = self.core.volume.disk.remove(&self.path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(%error, "cannot remove an unfinished upload");
         }
     }

@@ -69,6 +69,15 @@ impl Index {
         }
     }
 
+    /// The blobs with this hash, in all keyspaces.
+    pub(crate) fn with_hash(&self, hash: &[u8; 32]) -> Vec<Digest> {
+        let key = self.key(hash);
+        let shard = self.read(shard_of(hash));
+        let small = shard.small.iter_key(key).map(SmallEntry::digest);
+        let large = shard.large.iter_hash(key).map(|entry| entry.digest);
+        small.chain(large).filter(|it| it.hash == *hash).collect()
+    }
+
     /// All blobs in a segment, by a search of the whole index.
     pub(crate) fn search_segment(&self, segment: u32) -> Vec<SmallEntry> {
         let mut found = Vec::new();

@@ -92,9 +92,12 @@ impl Core {
         answers
     }
 
-    /// `true` if the replica would be evicted again: see
+    /// `true` if the replica is purged or would be evicted again: see
     /// [`weir_cluster::blob::Inventory::declines`].
     pub(crate) fn declines(&self, blob: &Held) -> bool {
+        if self.purged.contains(&blob.digest) {
+            return true;
+        }
         let now = self.clock.now();
         let is_kept = self.index.moment(now).keeps(blob.pass);
         if blob.lease_seconds > 0 || is_kept || blob.digest.is_empty_blob() {

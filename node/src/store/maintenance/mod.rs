@@ -1,5 +1,5 @@
-//! Maintenance thread: frees space for waiting writes, removes empty segments,
-//! writes checkpoints, and checks now and then that the volume is still there.
+//! Maintenance thread: frees space for waiting writes, removes empty segments, rewrites
+//! those with purged blobs, writes checkpoints, and checks now and then that the volume is still there.
 
 mod evictor;
 #[cfg(test)]
@@ -47,6 +47,8 @@ struct Requests {
     dropped: BTreeSet<u32>,
     /// Writes that wait for space; as many as may be submitted or uploaded at once.
     waiting: Vec<SpaceRequest>,
+    /// Segments to rewrite; one for each erasure under way.
+    rewrites: Vec<(u32, oneshot::Sender<Result<(), Error>>)>,
 }
 
 /// Blobs that may go for a write that waits for space.
@@ -85,6 +87,22 @@ impl Maintenance {
         answered.await.map_err(|_| queue::stopped())?
     }
 
+    /// Has a sealed segment rewritten; blocks until it is gone. On this thread that cannot race
+    /// with an eviction or a checkpoint.
+    pub(super) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
+        let (answer, answered) = oneshot::channel();
+        {
+            let mut requests = self.requests.lock();
+            if requests.stopped {
+                return Err(queue::stopped());
+            }
+            requests.rewrites.push((number, answer));
+            requests.due = true;
+            self.changed.notify_one();
+        }
+        answered.blocking_recv().map_err(|_| queue::stopped())?
+    }
+
     /// Reports a new segment.
     pub(super) fn segment_began(&self) {
         let mut requests = self.requests.lock();
@@ -114,6 +132,7 @@ impl Maintenance {
         let mut requests = self.requests.lock();
         requests.stopped = true;
         requests.waiting.clear();
+        requests.rewrites.clear();
         self.changed.notify_one();
     }
 
@@ -173,6 +192,10 @@ pub(super) fn run(core: &Arc<Core>) {
                 Room::UsedBefore(last_use) => evictor.free_for_replica(bytes, last_use),
                 Room::OfShares => evictor.free_of_shares(bytes),
             });
+        }
+        let rewrites = std::mem::take(&mut core.maintenance.requests.lock().rewrites);
+        for (number, answer) in rewrites {
+            let _ = answer.send(eviction::rewrite_segment(core, number));
         }
         if evictor.free_ahead() {
             core.maintenance.requests.lock().due = true;

@@ -26,6 +26,7 @@ use crate::store::{
     Durability,
     core::Core,
     index::{Location, Renewal, Touch, retention::Source},
+    purge,
 };
 
 /// Zeros written behind a small group, so that those after it are synced sooner.
@@ -104,6 +105,11 @@ impl Appender {
                 }
                 Job::DurablePosition { answer } => {
                     let _ = answer.send(written.clone().and_then(|()| self.durable_position()));
+                }
+                Job::Seal { answer } => {
+                    self.seal();
+                    let sealed = self.core.volume.check_writable();
+                    let _ = answer.send(sealed.map(|()| self.core.segments.next()));
                 }
             }
         }
@@ -336,7 +342,7 @@ fn append_failed(core: &Core, segment: &ActiveSegment, error: &io::Error) -> Err
 
 /// Work of one group commit.
 struct GroupPlan<'a> {
-    /// Records to write, without those that are stored already or came twice.
+    /// Records to write, without those that are stored already, came twice or are purged.
     items: Vec<PendingRecord<'a>>,
     /// Leases of those that are stored already.
     renewed: Vec<Renewal>,
@@ -346,12 +352,16 @@ struct GroupPlan<'a> {
 
 fn plan_group<'a>(core: &Core, group: &'a [Job]) -> GroupPlan<'a> {
     let now = core.clock.now();
+    let purges = core.purged.load();
     let mut seen: HashSet<Digest> = HashSet::new();
     let (mut items, mut renewed, mut repeated) = (Vec::new(), Vec::new(), Vec::new());
     for (job, work) in group.iter().enumerate() {
         match work {
             Job::Put { records, .. } => {
                 for record in records {
+                    if purge::covers(&purges, record) {
+                        continue;
+                    }
                     if !seen.insert(record.digest) {
                         repeated.push((record.digest, record.source));
                         continue;
@@ -368,7 +378,9 @@ fn plan_group<'a>(core: &Core, group: &'a [Job]) -> GroupPlan<'a> {
             }
             Job::Copy { records, .. } => {
                 for (record, from) in records {
-                    if core.index.locate(&record.digest) == Some(*from) {
+                    if purge::covers(&purges, record) {
+                        core.index.remove_small_if(&record.digest, *from, |_| true);
+                    } else if core.index.locate(&record.digest) == Some(*from) {
                         items.push(PendingRecord {
                             record,
                             from: Some(*from),
@@ -377,7 +389,7 @@ fn plan_group<'a>(core: &Core, group: &'a [Job]) -> GroupPlan<'a> {
                     }
                 }
             }
-            Job::DurablePosition { .. } => {}
+            Job::DurablePosition { .. } | Job::Seal { .. } => {}
         }
     }
     GroupPlan {

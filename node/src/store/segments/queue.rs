@@ -36,6 +36,10 @@ pub(crate) enum Job {
     DurablePosition {
         answer: oneshot::Sender<Result<Location, Error>>,
     },
+    /// Seals the active segment. The answer is the number of the next one.
+    Seal {
+        answer: oneshot::Sender<Result<u32, Error>>,
+    },
 }
 
 /// Queue of the appender.
@@ -131,7 +135,7 @@ impl Job {
         match self {
             Self::Put { records, .. } => records.iter().map(NewRecord::len).sum(),
             Self::Copy { records, .. } => records.iter().map(|(record, _)| record.len()).sum(),
-            Self::DurablePosition { .. } => 0,
+            Self::DurablePosition { .. } | Self::Seal { .. } => 0,
         }
     }
 }

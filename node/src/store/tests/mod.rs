@@ -21,6 +21,7 @@ mod inventory;
 mod leases;
 mod model;
 mod open_files;
+mod purge;
 mod ranges;
 mod results;
 mod retention;

@@ -37,6 +37,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         cluster: CLUSTER,
         me: ME,
         config: Default::default(),
+        location: Default::default(),
         standing: Standing::new(None),
         clock: Arc::new(|| 0),
         state_cache: StateCache::load(&*disk).unwrap(),

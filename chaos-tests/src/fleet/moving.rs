@@ -1,0 +1,34 @@
+//! New addresses for stopped nodes on loopback.
+
+use anyhow::{Result, ensure};
+
+use super::{Fleet, Node};
+
+impl Fleet {
+    /// Gives a node ports that no node has had.
+    pub fn move_node(&mut self, number: usize) -> Result<()> {
+        let mut elsewhere = Node::on_loopback("", "", Default::default(), self.plain.clone())?;
+        self.nodes[number].swap_addresses(&mut elsewhere);
+        self.moved(number)
+    }
+
+    /// Exchanges the ports of two nodes.
+    pub fn exchange_ports(&mut self, one: usize, two: usize) -> Result<()> {
+        let [first, second] = self.nodes.get_disjoint_mut([one, two])?;
+        first.swap_addresses(second);
+        self.moved(one).and_then(|()| self.moved(two))
+    }
+
+    /// Adds `section.key=value` to the configuration of every node, from its next start on.
+    pub fn configure(&mut self, setting: String) {
+        self.options.settings.push(setting);
+    }
+
+    fn moved(&mut self, number: usize) -> Result<()> {
+        let node = &self.nodes[number];
+        ensure!(!node.is_running(), "{} runs", node.name);
+        node.write_config()?;
+        self.set_member(number, node.is_member);
+        Ok(())
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads what is readable of a log, without changing it.
+
+use std::{io, sync::Arc};
+
+use super::{
+    LogConfig,
+    index::{Index, Source},
+};
+use crate::{
+    journal::{
+        Journal, JournalError,
+        disk::{Disk, is_process_limit},
+        dry_run::DryRun,
+    },
+    raft::types::Entry,
+};
+
+/// A log up to its first damaged record.
+pub(crate) struct ReadableLog {
+    /// In the order of their indices, without gaps.
+    pub(crate) entries: Vec<Arc<Entry>>,
+    pub(crate) damage: Option<String>,
+}
+
+/// Fails for records of another version, and where the files may well be intact. Blocks.
+pub(crate) fn read(disk: Arc<dyn Disk>) -> io::Result<ReadableLog> {
+    let config = LogConfig::default().journal;
+    let disk = Arc::new(DryRun(disk));
+    let is_missing = disk.list(&config.dir)?.is_empty();
+    let mut index = Index::new(usize::MAX);
+    let opened = Journal::open(disk, config, &mut |position, kind, payload| {
+        index.replay(position, kind, payload)
+    });
+    let is_media_error = |error: &io::Error| {
+        error.kind() != io::ErrorKind::PermissionDenied && !is_process_limit(error)
+    };
+    let damage = match opened {
+        Ok(_) => is_missing.then(|| "it is missing".to_owned()),
+        Err(JournalError::Damaged { file, offset, what }) => {
+            Some(format!("{} at offset {offset}: {what}", file.display()))
+        }
+        Err(JournalError::Io { file, source, .. }) if is_media_error(&source) => {
+            Some(format!("{}: {source}", file.display()))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let sources = index.sources(.., usize::MAX).into_iter();
+    let entries = sources.map_while(|source| match source {
+        Source::Memory(entry) => Some(entry),
+        Source::File(_) => None,
+    });
+    Ok(ReadableLog {
+        entries: entries.collect(),
+        damage,
+    })
+}

@@ -1,0 +1,163 @@
+//! Peer addresses that the node table does not have yet.
+//!
+//! The table changes through Raft, which needs addresses to work. So a node without a leader
+//! looks for the others itself ([`super::search`]), and Raft uses what it finds until the table
+//! has caught up.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{
+    NodeId,
+    state::{
+        ClusterState,
+        apply::{MAX_LABEL_BYTES, MAX_MEMBERS},
+    },
+};
+
+/// Time for which the address of a caller is passed on.
+const HEARD_TIME: Duration = Duration::from_secs(60);
+
+/// Most addresses that one node passes on. Those of voters come first, and five of these suffice.
+pub(super) const MAX_HINTS: usize = 32;
+
+/// Where a node is, and where it begins to look for the others.
+#[derive(Clone, Debug, Default)]
+pub struct Location {
+    /// The peer address that it advertises.
+    pub address: String,
+    /// Peer addresses at which other nodes may be.
+    pub seeds: Vec<String>,
+}
+
+/// What this node knows beyond the node table. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Addresses {
+    location: Arc<Location>,
+    // A blocking mutex: held for short synchronous sections.
+    known: Arc<Mutex<Known>>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// Addresses that callers gave as their own, and when. They are not verified.
+    heard: BTreeMap<NodeId, (String, Instant)>,
+    found: BTreeMap<NodeId, Found>,
+}
+
+/// The address at which a node has responded.
+struct Found {
+    address: String,
+    /// The start of the node that the table had then. The table has a newer address once that
+    /// has changed.
+    boot: Option<u64>,
+}
+
+fn boot_of(state: &ClusterState, node: NodeId) -> Option<u64> {
+    state.members.get(&node).map(|member| member.boot)
+}
+
+impl Addresses {
+    pub(crate) fn new(location: Location) -> Self {
+        Self {
+            location: Arc::new(location),
+            known: Arc::default(),
+        }
+    }
+
+    pub(crate) fn own(&self) -> &str {
+        &self.location.address
+    }
+
+    pub(super) fn seeds(&self) -> &[String] {
+        &self.location.seeds
+    }
+
+    /// Records the address that a caller gives as its own.
+    pub(crate) fn heard(&self, node: NodeId, address: String) {
+        let heard = &mut self.known.lock().heard;
+        heard.retain(|_, (_, at)| at.elapsed() < HEARD_TIME);
+        if address.len() <= MAX_LABEL_BYTES && heard.len() < MAX_MEMBERS {
+            heard.insert(node, (address, Instant::now()));
+        }
+    }
+
+    /// Records where a node has responded; `true` if Raft used another address until now.
+    pub(super) fn found(&self, state: &ClusterState, node: NodeId, address: &str) -> bool {
+        let is_change = self.of(state, node).is_none_or(|used| used != address);
+        let (address, boot) = (address.to_owned(), boot_of(state, node));
+        let found = &mut self.known.lock().found;
+        if found.len() < MAX_MEMBERS || found.contains_key(&node) {
+            found.insert(node, Found { address, boot });
+        }
+        is_change
+    }
+
+    /// The best address of a node.
+    pub(crate) fn of(&self, state: &ClusterState, node: NodeId) -> Option<String> {
+        let known = self.known.lock();
+        let found = known.found.get(&node);
+        let found = found.filter(|found| found.boot == boot_of(state, node));
+        let listed = state.members.get(&node).map(|member| &member.peer_address);
+        found.map(|found| &found.address).or(listed).cloned()
+    }
+
+    /// The members, and the nodes that were found and have not been removed.
+    pub(crate) fn nodes(&self, state: &ClusterState) -> BTreeSet<NodeId> {
+        let known = self.known.lock();
+        let found = known.found.keys().filter(|id| !state.removed.contains(id));
+        state.members.keys().chain(found).copied().collect()
+    }
+
+    /// Addresses that are worth a try for a node that is looking for these voters.
+    pub(crate) fn hints(
+        &self,
+        state: &ClusterState,
+        voters: impl Iterator<Item = NodeId>,
+    ) -> Vec<String> {
+        let voters: BTreeSet<NodeId> = voters.collect();
+        let mut hints: Vec<_> = voters.iter().filter_map(|id| self.of(state, *id)).collect();
+        let known = self.known.lock();
+        let heard = known.heard.iter();
+        let mut heard: Vec<_> = heard.filter(|it| it.1.1.elapsed() < HEARD_TIME).collect();
+        heard.sort_by_key(|(id, _)| !voters.contains(id));
+        hints.extend(heard.into_iter().map(|(_, (address, _))| address.clone()));
+        hints.truncate(MAX_HINTS);
+        hints
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::tests::member;
+
+    #[test]
+    fn a_found_address_counts_until_the_node_announces_a_start() {
+        let (addresses, node) = (Addresses::new(Location::default()), NodeId(2));
+        let mut state = ClusterState::default();
+        let mut row = member("two", "a");
+        row.peer_address = "old:1".into();
+        state.members.insert(node, row.clone());
+        addresses.heard(node, "claimed:1".into());
+        assert_eq!(addresses.of(&state, node).unwrap(), "old:1");
+        assert_eq!(
+            addresses.hints(&state, [node].into_iter()),
+            ["old:1", "claimed:1"]
+        );
+
+        assert!(addresses.found(&state, node, "new:1"));
+        assert!(!addresses.found(&state, node, "new:1"));
+        assert_eq!(addresses.of(&state, node).unwrap(), "new:1");
+
+        (row.boot, row.peer_address) = (7, "newer:1".into());
+        state.members.insert(node, row);
+        assert_eq!(addresses.of(&state, node).unwrap(), "newer:1");
+    }
+}

@@ -1,0 +1,107 @@
+//! The loop with which a node that has no leader looks for the others.
+//!
+//! It asks the voters, its seeds, and every address that it was told of. Each response says who is
+//! there and names further addresses, and each call leaves the caller's own. So nodes that have
+//! all moved find each other as soon as they have one working address in common.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use rand::seq::IteratorRandom;
+use tokio::time::sleep;
+
+use super::addresses::MAX_HINTS;
+use crate::{
+    NodeId, entropy,
+    raft::{
+        Consensus,
+        consensus::RaftConsensus,
+        transport::{Located, Reply, locate},
+    },
+};
+
+/// Pause between two rounds. An ordinary election ends before the first.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Rounds after which the pause is five times as long: each opens new connections.
+const QUICK_ROUNDS: u32 = 30;
+
+/// Members without a vote that are asked in one round, chosen at random.
+const OTHER_MEMBERS: usize = 8;
+
+/// Runs for ever; it makes calls only while this node has no leader.
+pub(crate) async fn run(this: Arc<RaftConsensus>) {
+    let (mut rounds, mut hints) = (0, Vec::new());
+    loop {
+        sleep(INTERVAL * if rounds > QUICK_ROUNDS { 5 } else { 1 }).await;
+        if this.roles().leader.is_some() {
+            (rounds, hints) = (0, Vec::new());
+            continue;
+        }
+        if rounds > 0 {
+            hints = this.search(hints).await;
+        }
+        rounds = rounds.saturating_add(1);
+    }
+}
+
+impl RaftConsensus {
+    /// One round; returns the addresses that the responses name.
+    async fn search(&self, hints: Vec<String>) -> Vec<String> {
+        let calls = self.candidates(hints).into_iter().map(async |address| {
+            let (ids, own) = ((self.cluster, self.me), Some(self.addresses.own()));
+            let reply = locate(&self.network.dial(), ids, own, &address).await;
+            (address, reply)
+        });
+        let mut responses: Vec<(String, Located)> = Vec::new();
+        for (address, reply) in join_all(calls).await {
+            match reply {
+                Reply::Located(it) if it.node != self.me => responses.push((address, it)),
+                Reply::Recovered(cluster) => self.removal_notice.report_successor(cluster),
+                Reply::Located(_) | Reply::Unspecific | Reply::Silent => {}
+            }
+        }
+        let state = self.state().borrow().clone();
+        for (_, Located { node, address, .. }) in &responses {
+            // The table wins while it is right, so that a copy of a node does not displace it.
+            let listed = state.members.get(node).map(|member| &member.peer_address);
+            let listed = listed.filter(|listed| {
+                let mut responses = responses.iter();
+                responses.any(|(at, there)| at == *listed && there.node == *node)
+            });
+            let address = listed.unwrap_or(address);
+            if self.addresses.found(&state, *node, address) {
+                tracing::info!(%node, address, "found a node at an address that is new here");
+            }
+        }
+        let named = responses.into_iter().flat_map(|(_, it)| it.hints);
+        let named: BTreeSet<String> = named.collect();
+        let named = named.into_iter();
+        named.choose_multiple(&mut entropy::rng(), 2 * MAX_HINTS)
+    }
+
+    fn candidates(&self, hints: Vec<String>) -> BTreeSet<String> {
+        let state = self.state().borrow().clone();
+        let voters = self.roles().voters;
+        let mut nodes = self.known_nodes();
+        let others = nodes.keys().copied().filter(|id| !voters.contains(id));
+        let others: Vec<NodeId> = others.choose_multiple(&mut entropy::rng(), OTHER_MEMBERS);
+        let mut candidates: BTreeSet<String> = hints.into_iter().collect();
+        for id in voters.iter().chain(&others).filter(|id| **id != self.me) {
+            candidates.extend(nodes.remove(id));
+            candidates.extend(state.members.get(id).map(|it| it.peer_address.clone()));
+        }
+        // Nodes may have swapped addresses, so another one may be at this one's old address.
+        candidates.extend(
+            state
+                .members
+                .get(&self.me)
+                .map(|it| it.peer_address.clone()),
+        );
+        candidates.extend(self.contact.caller(self.liveness_limit).map(|it| it.1));
+        candidates.extend(self.addresses.hints(&state, voters.into_iter()));
+        candidates.extend(self.addresses.seeds().iter().cloned());
+        candidates.retain(|address| !address.is_empty() && address != self.addresses.own());
+        candidates
+    }
+}

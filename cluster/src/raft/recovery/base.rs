@@ -1,0 +1,100 @@
+//! The state on which the readable log is replayed: a snapshot, or a copy of the applied state.
+
+use std::{fs, io, iter, path::Path, sync::Arc};
+
+use crate::{
+    journal::{disk::Disk, dry_run::DryRun},
+    raft::{
+        rows::{RowStore, RowStores, RowsFolder},
+        snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
+        state_machine::AppliedState,
+    },
+    state::{Ref, RefKey},
+};
+
+/// Refs that are read from the applied state at once.
+const PAGE_REFS: usize = 1_024;
+
+pub(super) struct Base {
+    pub(super) head: SnapshotHeader,
+    source: Source,
+}
+
+enum Source {
+    Empty,
+    Snapshot(Snapshots, SnapshotFile),
+    Rows(Arc<dyn RowStore>),
+}
+
+type Boxed<T> = Box<dyn Iterator<Item = io::Result<T>>>;
+
+impl Base {
+    /// The state before the first entry.
+    pub(super) fn empty() -> Self {
+        Self {
+            head: SnapshotHeader::default(),
+            source: Source::Empty,
+        }
+    }
+
+    /// The newest snapshot; empty if the node has made none yet.
+    pub(super) fn snapshot(disk: Arc<dyn Disk>) -> io::Result<Self> {
+        let snapshots = Snapshots::open(Arc::new(DryRun(disk)))?;
+        match snapshots.newest()? {
+            Some((file, head)) => Ok(Self {
+                head,
+                source: Source::Snapshot(snapshots, file),
+            }),
+            None => snapshots.find_damage()?.map_or(Ok(Self::empty()), Err),
+        }
+    }
+
+    /// The applied state in a directory. A copy is opened, because sled writes when it opens.
+    pub(super) fn applied(dir: &Path, copy: &Path) -> io::Result<Self> {
+        copy_tree(dir, copy)?;
+        let applied = AppliedState::of(RowsFolder::open(copy)?.open()?)?;
+        Ok(Self {
+            head: applied.head(),
+            source: Source::Rows(applied.rows),
+        })
+    }
+
+    /// All refs in the order of their keys, verified as they are read.
+    pub(super) fn refs(&self) -> io::Result<Boxed<(RefKey, Ref)>> {
+        let pages: Boxed<Vec<(RefKey, Ref)>> = match &self.source {
+            Source::Empty => Box::new(iter::empty()),
+            Source::Snapshot(snapshots, file) => Box::new(snapshots.read(file)?.1),
+            Source::Rows(rows) => {
+                let (rows, mut after) = (Arc::clone(rows), None);
+                Box::new(iter::from_fn(move || {
+                    let page = rows.refs_after(after.as_ref(), PAGE_REFS);
+                    if let Ok(page) = &page {
+                        after = Some(page.last()?.0.clone());
+                    }
+                    Some(page)
+                }))
+            }
+        };
+        Ok(Box::new(pages.flat_map(|page| {
+            let (page, error) = match page {
+                Ok(page) => (page, None),
+                Err(error) => (Vec::new(), Some(Err(error))),
+            };
+            page.into_iter().map(Ok).chain(error)
+        })))
+    }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let entries = fs::read_dir(from)?;
+    fs::create_dir_all(to)?;
+    for entry in entries {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        match entry.file_type()?.is_dir() {
+            true => copy_tree(&entry.path(), &target)?,
+            false => drop(fs::copy(entry.path(), target)?),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Recovery without a quorum: reads the state of a stopped node, and writes the Raft files of a
+//! new cluster that begins with a given state (docs/adr/0020).
+//!
+//! ```text
+//!   snapshot, or else state/ ─┐
+//!   readable part of the log ─┼─► Salvage ─► cluster state and refs ─► seed ─► a new raft/
+//!   raft/agreed ──────────────┘                       a backup file ─┘
+//! ```
+//!
+//! Reading changes no file of the node, and keeps in memory only the log and the refs that it
+//! touches.
+
+mod base;
+mod replay;
+mod seed;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, iter,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use self::{base::Base, replay::Replayed};
+use super::{log::salvage, state_machine::AgreedState, types::LogId};
+use crate::{
+    ClusterId, NodeId,
+    journal::disk::Disk,
+    state::{ClusterState, Ref, RefKey},
+};
+
+pub use seed::seed;
+
+/// The last entry of a log. Of two nodes, the one with the greater has the newer state.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct LogEnd {
+    pub term: u64,
+    pub index: u64,
+}
+
+impl From<Option<LogId>> for LogEnd {
+    fn from(last: Option<LogId>) -> Self {
+        last.map_or_else(Self::default, |last| Self {
+            term: last.leader_id.term,
+            index: last.index,
+        })
+    }
+}
+
+/// Totals of a set of refs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RefCounts {
+    pub refs: u64,
+    pub pinned: u64,
+    /// Unix second of the newest push; 0 if there is none.
+    pub newest_push: u64,
+}
+
+impl RefCounts {
+    pub fn add(&mut self, pushed_at: u64, is_pinned: bool) {
+        self.refs += 1;
+        self.pinned += u64::from(is_pinned);
+        self.newest_push = self.newest_push.max(pushed_at);
+    }
+}
+
+/// The files of a stopped node.
+pub struct NodeFiles<'a> {
+    pub cluster: ClusterId,
+    /// Its `raft/` directory.
+    pub raft: Arc<dyn Disk>,
+    /// Directories with applied state, which are used only if `raft/` is incomplete.
+    pub applied: &'a [PathBuf],
+    /// An empty directory for copies of these. It has to outlive the [`Salvage`].
+    pub scratch: &'a Path,
+}
+
+/// The newest state that can be read from the files of a node.
+///
+/// It includes entries that the node did not know to be committed: their pushes may have been
+/// acknowledged.
+pub struct Salvage {
+    pub state: ClusterState,
+    pub voters: BTreeSet<NodeId>,
+    /// The last entry that the refs include.
+    pub end: LogEnd,
+    pub counts: RefCounts,
+    /// One line for each damaged or missing file.
+    pub damages: Vec<String>,
+    /// The highest index that the node is known to have applied, which damage may put after `end`.
+    pub seen_index: u64,
+    base: Base,
+    changes: BTreeMap<RefKey, Option<Ref>>,
+}
+
+impl Salvage {
+    /// Reads and verifies everything. Fails if the files have no state at all. Blocks.
+    pub fn read(files: &NodeFiles<'_>) -> io::Result<Self> {
+        let agreed = AgreedState::cached(&*files.raft)?;
+        let agreed_index = agreed.as_ref().map_or(0, |agreed| agreed.index);
+        let log = salvage::read(Arc::clone(&files.raft))?;
+        let journal = log.damage.map(|what| format!("Raft journal: {what}"));
+        let mut damages: Vec<String> = journal.into_iter().collect();
+        let replay = |base: Base| Ok((Replayed::over(&base, &log.entries)?, base));
+
+        let mut best = match Base::snapshot(Arc::clone(&files.raft)).and_then(replay) {
+            Ok(found) => found,
+            Err(error) if !is_damage(&error) => return Err(error),
+            Err(error) => {
+                damages.push(format!("Raft snapshot: {error}"));
+                replay(Base::empty())?
+            }
+        };
+        let last = log.entries.last().map_or(0, |entry| entry.log_id.index);
+        if best.0.end.index < last && damages.is_empty() {
+            let next = best.0.end.index + 1;
+            damages.push(format!(
+                "Raft: entry {next} is in no snapshot and no journal"
+            ));
+        }
+        if !damages.is_empty() || best.0.end.index < agreed_index.max(1) {
+            for (number, dir) in files.applied.iter().enumerate() {
+                let copy = files.scratch.join(number.to_string());
+                match Base::applied(dir, &copy).and_then(replay) {
+                    Ok(found) if found.0.state.cluster != Some(files.cluster) => {}
+                    Ok(found) if found.0.end > best.0.end => best = found,
+                    Ok(_) => {}
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    Err(error) if !is_damage(&error) => return Err(error),
+                    Err(error) => damages.push(format!("{}: {error}", dir.display())),
+                }
+            }
+        }
+
+        let (replayed, base) = best;
+        // Older access rules might let in someone who has been locked out since.
+        let newer = agreed.filter(|agreed| agreed.index > replayed.end.index);
+        let state = newer.map_or(replayed.state, |agreed| agreed.state);
+        if state.cluster != Some(files.cluster) {
+            let what = iter::once("no cluster state can be read".to_owned()).chain(damages);
+            let what = what.collect::<Vec<_>>().join("; ");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        }
+        Ok(Self {
+            state,
+            voters: replayed.voters,
+            end: replayed.end,
+            counts: replayed.counts,
+            damages,
+            seen_index: replayed.end.index.max(last).max(agreed_index),
+            base,
+            changes: replayed.rows,
+        })
+    }
+
+    /// All refs, in the order of their keys. Blocks.
+    pub fn into_refs(self) -> io::Result<impl Iterator<Item = io::Result<(RefKey, Ref)>>> {
+        Ok(with_changes(self.base.refs()?, self.changes))
+    }
+}
+
+/// `false` for errors that say nothing about the content of a file.
+fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{PermissionDenied, Unsupported};
+    !matches!(error.kind(), PermissionDenied | Unsupported)
+        && !crate::journal::disk::is_shortage(error)
+}
+
+/// Merges sorted refs with changes, which add, replace or (`None`) remove refs.
+pub fn with_changes(
+    refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
+    changes: BTreeMap<RefKey, Option<Ref>>,
+) -> impl Iterator<Item = io::Result<(RefKey, Ref)>> {
+    let (mut refs, mut changes) = (refs.peekable(), changes.into_iter().peekable());
+    iter::from_fn(move || {
+        loop {
+            let next = match refs.peek() {
+                Some(Err(_)) => return refs.next(),
+                Some(Ok((key, _))) => Some(key),
+                None => None,
+            };
+            let change = changes.next_if(|(changed, _)| next.is_none_or(|key| changed <= key));
+            let Some((key, row)) = change else {
+                return refs.next();
+            };
+            refs.next_if(|old| old.as_ref().is_ok_and(|(old, _)| *old == key));
+            if let Some(row) = row {
+                return Some(Ok((key, row)));
+            }
+        }
+    })
+}

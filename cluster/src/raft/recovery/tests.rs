@@ -1,0 +1,185 @@
+//! Protects: what is read from a stopped node is what it would have applied, as far as its files
+//! are intact; and a seeded directory reads back as it was given.
+
+use std::sync::Arc;
+
+use openraft::{
+    EntryPayload,
+    storage::{RaftLogStorage, RaftLogStorageExt},
+};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::*;
+use crate::{
+    raft::{
+        LogConfig, LogStore,
+        rows::tests::{key, value},
+        types::{CommittedLeaderId, Entry, Proposal},
+    },
+    state::{self, Command, Document, MemberStatus, Pin, RequestId},
+    testing::{SimDisk, states::state_of},
+};
+
+const FIRST: u64 = 10;
+const SEGMENT: &str = "log/0000000000000001.segment";
+
+type Refs = BTreeMap<RefKey, Ref>;
+
+/// A node with a snapshot of 300 refs and 60 random entries after it.
+struct Node {
+    disk: SimDisk,
+    state: ClusterState,
+    /// The refs after the snapshot, and after each entry.
+    history: Vec<Refs>,
+}
+
+impl Node {
+    #[expect(clippy::print_stdout, reason = "the seed is shown if a test fails")]
+    async fn new(seed_number: u64) -> Self {
+        println!("seed {seed_number}");
+        let mut rng = SmallRng::seed_from_u64(seed_number);
+        let (disk, mut state) = (SimDisk::new(), (*state_of(&["a", "b", "c"], 3, 2)).clone());
+        let mut refs: Refs = (0..300).map(|n| (key(n), Ref::new(value(n), 1))).collect();
+        let (files, rows) = (Arc::new(disk.clone()), refs.clone().into_iter().map(Ok));
+        seed(files.clone(), NodeId(1), FIRST, state.clone(), rows).unwrap();
+        let mut log = LogStore::open(files, LogConfig::default()).unwrap();
+        let mut history = vec![refs.clone()];
+        let mut last: Option<Proposal> = None;
+        for index in FIRST + 1..=FIRST + 60 {
+            let chosen = key(rng.random_range(290..310));
+            let seen = vec![(
+                chosen.clone(),
+                refs.get(&chosen).map_or(0, |it| it.revision),
+            )];
+            let note = String::new();
+            let command = match rng.random_range(0..3) {
+                0 => state.removal(seen, "", None),
+                1 => Command::PinRefs {
+                    refs: seen,
+                    pin: Some(Pin { until: None, note }),
+                },
+                _ => Command::SetRefs {
+                    keys: vec![chosen],
+                    value: value(index),
+                },
+            };
+            // A proposal that is sent again is not applied again.
+            let proposal = last.take().filter(|_| index % 7 == 0).unwrap_or_else(|| {
+                let effects = state::apply(&mut state, &refs, index, command.clone()).unwrap();
+                for (key, row) in effects.rows {
+                    match row {
+                        Some(row) => refs.insert(key, row),
+                        None => refs.remove(&key),
+                    };
+                }
+                let request = RequestId(index.into());
+                Proposal { request, command }
+            });
+            last = Some(proposal.clone());
+            let log_id = LogId::new(CommittedLeaderId::new(2), index);
+            let payload = EntryPayload::Normal(proposal);
+            let entry = Entry { log_id, payload };
+            log.blocking_append([entry]).await.unwrap();
+            history.push(refs.clone());
+        }
+        assert!(log.get_log_state().await.unwrap().last_log_id.is_some());
+        Self {
+            disk,
+            state,
+            history,
+        }
+    }
+
+    fn read(&self) -> io::Result<Salvage> {
+        let before = self.disk.operations();
+        let read = Salvage::read(&NodeFiles {
+            cluster: self.state.cluster.unwrap(),
+            raft: Arc::new(self.disk.clone()),
+            applied: &[],
+            scratch: Path::new(""),
+        });
+        assert_eq!(self.disk.operations(), before, "reading changed a file");
+        read
+    }
+
+    fn insist_as_of_its_end(&self, salvage: Salvage) {
+        let expected = &self.history[(salvage.end.index - FIRST) as usize];
+        let pinned = expected.values().filter(|it| it.pin.is_some()).count();
+        assert_eq!(salvage.counts.refs, expected.len() as u64);
+        assert_eq!(salvage.counts.pinned, pinned as u64);
+        let refs: Vec<_> = salvage.into_refs().unwrap().map(Result::unwrap).collect();
+        assert!(refs.into_iter().eq(expected.clone()));
+    }
+}
+
+#[tokio::test]
+async fn the_whole_log_counts_whether_or_not_it_is_known_to_be_committed() {
+    for seed in 0..8 {
+        let node = Node::new(seed).await;
+        let salvage = node.read().unwrap();
+        assert_eq!(salvage.damages, Vec::<String>::new());
+        assert_eq!((salvage.end.term, salvage.end.index), (2, FIRST + 60));
+        assert_eq!(salvage.state, node.state);
+        assert_eq!(salvage.voters, BTreeSet::from([NodeId(1)]));
+        node.insist_as_of_its_end(salvage);
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_journal_gives_its_readable_prefix_and_the_newest_access_rules() {
+    let mut node = Node::new(1).await;
+    node.state.access = Document {
+        text: "# stricter".into(),
+        revision: FIRST + 59,
+    };
+    let (index, state) = (FIRST + 59, node.state.clone());
+    AgreedState { index, state }.cache(&node.disk).unwrap();
+    node.disk.flip_bits(Path::new(SEGMENT), 3_000, 1).unwrap();
+    let salvage = node.read().unwrap();
+    assert!(
+        salvage.damages[0].contains(SEGMENT),
+        "{:?}",
+        salvage.damages
+    );
+    assert!((FIRST + 1..index).contains(&salvage.end.index));
+    assert_eq!(salvage.seen_index, index);
+    assert_eq!(salvage.state.access, node.state.access);
+    node.insist_as_of_its_end(salvage);
+}
+
+#[tokio::test]
+async fn a_damaged_snapshot_is_reported_and_no_part_of_it_is_passed_off_as_the_refs() {
+    let node = Node::new(1).await;
+    let file = node.disk.list(Path::new("snapshots")).unwrap().remove(0);
+    let path = Path::new("snapshots").join(file.name);
+    node.disk.flip_bits(&path, file.len - 100, 1).unwrap();
+    let salvage = node.read().unwrap();
+    assert!(salvage.damages[0].starts_with("Raft snapshot"));
+    assert_eq!((salvage.counts.refs, salvage.end.index), (0, 0));
+
+    node.disk.remove(Path::new("agreed")).unwrap();
+    let error = node.read().map(drop).unwrap_err().to_string();
+    assert!(error.contains("no cluster state"), "{error}");
+}
+
+#[test]
+fn survivors_own_everything_and_are_still_asked_for_what_they_owned() {
+    let old = (*state_of(&["a", "a", "a", "b", "b"], 3, 2)).clone();
+    let ids: Vec<NodeId> = old.members.keys().copied().collect();
+    let survivors = BTreeSet::from([ids[3], ids[4]]);
+    let new = old.clone().recovered(ClusterId(99), &survivors);
+    assert!(new.members.keys().eq(&survivors) && new.removed.is_empty());
+    assert_eq!(new.epochs[..1], old.epochs);
+    assert!(new.epochs[1].nodes.keys().eq(&survivors));
+
+    let everybody = ids.iter().copied().collect();
+    assert_eq!(
+        old.clone().recovered(ClusterId(99), &everybody).epochs,
+        old.epochs
+    );
+
+    let mut draining = old;
+    draining.members.get_mut(&ids[0]).unwrap().status = MemberStatus::Draining;
+    let alone = draining.recovered(ClusterId(99), &BTreeSet::from([ids[0]]));
+    assert!(alone.epochs[1].nodes.keys().eq([&ids[0]]));
+}

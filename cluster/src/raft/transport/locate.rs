@@ -1,0 +1,107 @@
+//! The `Locate` call: asks an address which node of the cluster is there.
+//!
+//! It is the one call that names no recipient, and it passes whether or not the two nodes take
+//! part in Raft.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tonic::{Code, Request, Status, metadata::MetadataMap};
+use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
+
+use super::Service;
+use crate::{
+    ClusterId, NodeId,
+    peer::{dial::Dial, identity},
+    raft::{codec, recovery::LogEnd},
+};
+
+/// Deadline of the call, once there is a connection.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+/// The caller's own peer address; none if it does not listen.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LocateRequest {
+    pub(crate) address: Option<String>,
+}
+
+/// What a node says about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Located {
+    pub node: NodeId,
+    /// The peer address that it advertises.
+    pub address: String,
+    /// `true` if it knows a leader that a majority follows.
+    pub has_leader: bool,
+    /// `false` if it has to catch up with a leader before it votes.
+    pub is_intact: bool,
+    pub log_end: LogEnd,
+    /// Addresses at which other nodes may be.
+    pub hints: Vec<String>,
+}
+
+/// Outcome of [`locate`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Reply {
+    Located(Located),
+    /// A node is there, but it is still starting, or its version lacks the call.
+    Unspecific,
+    /// The node there has recovered the caller's cluster as this one.
+    Recovered(ClusterId),
+    Silent,
+}
+
+/// Asks an address, over a new connection. `own` is the address at which the caller listens.
+pub async fn locate(
+    dial: &Dial,
+    (cluster, me): (ClusterId, NodeId),
+    own: Option<&str>,
+    address: &str,
+) -> Reply {
+    let Ok(channel) = dial(address.to_owned()).await else {
+        return Reply::Silent;
+    };
+    let address = own.map(str::to_owned);
+    let data = codec::encode(&LocateRequest { address }).into();
+    let mut request = Request::new(Message { data });
+    identity::stamp(&mut request, cluster, me, NodeId(0));
+    match timeout(DEADLINE, RaftClient::new(channel).locate(request)).await {
+        Ok(Ok(response)) => {
+            codec::decode(&response.into_inner().data).map_or(Reply::Unspecific, Reply::Located)
+        }
+        Ok(Err(status)) if matches!(status.code(), Code::Aborted | Code::Unimplemented) => {
+            Reply::Unspecific
+        }
+        Ok(Err(status)) => identity::successor(&status).map_or(Reply::Silent, Reply::Recovered),
+        Err(_) => Reply::Silent,
+    }
+}
+
+impl Service {
+    pub(super) fn describe(
+        &self,
+        metadata: &MetadataMap,
+        request: LocateRequest,
+    ) -> Result<Located, Status> {
+        identity::check(metadata, self.cluster, NodeId(0))?;
+        let state = self.state.borrow().clone();
+        identity::check_sender(metadata, &state.removed)?;
+        if let Some((caller, address)) = identity::sender(metadata).zip(request.address) {
+            self.addresses.heard(caller, address);
+        }
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let leader = self.liveness.live_leader(&metrics, self.liveness_limit);
+        let voters = metrics.membership_config.voter_ids().map(NodeId);
+        let flushed = self.raft.watch_log_progress().get();
+        Ok(Located {
+            node: self.me,
+            address: self.addresses.own().to_owned(),
+            has_leader: leader.is_some(),
+            is_intact: self.gate.stage().serves_refs(),
+            log_end: flushed.and_then(|flushed| flushed.last_log_id).into(),
+            hints: self.addresses.hints(&state, voters),
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! `weir init --restore`: a backup as the state with which a new cluster begins.
+
+use std::{collections::BTreeMap, io, path::Path};
+
+use anyhow::{Context, anyhow};
+use weir_cluster::{
+    BlobHash, ClusterId, NodeId,
+    raft::recovery::{self, RefCounts},
+    state::{
+        BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
+        Settings, settings::MAX_INITIAL_NODES,
+    },
+};
+
+use super::{ONLY_AT_FIRST, file::Verified};
+use crate::{
+    access::Access,
+    admin::ref_of_row,
+    config::Config,
+    data_dir::{DataDir, Founding, Identity, Origin},
+    status::time_text,
+    tls::ClusterCa,
+};
+
+/// The revision of everything that is restored.
+const REVISION: u64 = 1;
+
+/// A backup of which everything has been checked, so that nothing can be refused later.
+pub(in crate::cli) struct Restorable {
+    backup: Verified,
+    counts: RefCounts,
+    purges: BlobPurges,
+    /// Refs that the file has out of order. A snapshot needs them sorted.
+    misplaced: BTreeMap<RefKey, Option<Ref>>,
+}
+
+impl Restorable {
+    pub(in crate::cli) fn open(path: &Path) -> anyhow::Result<Self> {
+        let backup = Verified::open(path)?;
+        Access::parse(&backup.head.access).context("the access rules of the backup")?;
+        let mut purges = BlobPurges::default();
+        for purge in &backup.head.purges {
+            let hashes = purge.hashes.iter();
+            let hashes = hashes.map(|text| BlobHash::parse(text).map(|it| ContentHash(it.hash)));
+            let added = purges.add(&hashes.collect::<Result<_, _>>()?, purge.at);
+            added.map_err(|why| anyhow!("a purge of the backup: {why}"))?;
+        }
+        let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
+        for found in refs(&backup)? {
+            let (key, row, is_in_order) = found?;
+            counts.add(row.value.pushed_at, row.pin.is_some());
+            if !is_in_order {
+                misplaced.insert(key, Some(row));
+            }
+        }
+        Ok(Self {
+            backup,
+            counts,
+            purges,
+            misplaced,
+        })
+    }
+
+    /// The settings of the backup. Unless this node has a copy of every blob, the cluster waits
+    /// for as many nodes as it had: it would otherwise withdraw refs whose blobs are on the others.
+    pub(in crate::cli) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
+        let (head, mut settings) = (&self.backup.head, Settings::default());
+        for (name, value) in head.settings.iter().filter(|it| it.0 != ONLY_AT_FIRST) {
+            let set = settings.set(name, value);
+            set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;
+        }
+        let nodes = u32::try_from(head.nodes.len())?;
+        if !keeps_blobs || nodes > settings.replicas {
+            settings.initial_nodes = nodes.clamp(1, MAX_INITIAL_NODES);
+        }
+        Ok(settings)
+    }
+
+    /// What is restored, for people.
+    pub(in crate::cli) fn summary(&self) -> String {
+        let (RefCounts { refs, pinned, .. }, head) = (self.counts, &self.backup.head);
+        let rules = match head.access.trim() {
+            "" => "no access rules",
+            _ => "its access rules",
+        };
+        let taken = match head.taken_at {
+            0 => String::new(),
+            at => format!(" of {}", time_text(at)),
+        };
+        format!("It begins with the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
+    }
+
+    /// Creates the first node. It enters the node table at its first start, as every founder does.
+    pub(in crate::cli) fn create(
+        self,
+        config: &Config,
+        mut founding: Founding,
+        node: NodeId,
+        ca: &ClusterCa,
+    ) -> anyhow::Result<ClusterId> {
+        let (head, cluster) = (&self.backup.head, ClusterId::mint(&mut rand::rng()));
+        let document = |text: &str| Document {
+            text: text.to_owned(),
+            revision: if text.is_empty() { 0 } else { REVISION },
+        };
+        let state = ClusterState {
+            cluster: Some(cluster),
+            version: ClusterVersion::NEWEST,
+            settings: founding.settings.clone(),
+            access: document(&head.access),
+            blob_purges: self.purges,
+            retention: Retention {
+                rules: document(&head.retention),
+                changed: REVISION,
+                ..Retention::default()
+            },
+            ..ClusterState::default()
+        };
+        founding.access.clone_from(&head.access);
+        let identity = Identity::new(cluster, node, &config.node.name, Origin::Founder(founding));
+        let sorted = refs(&self.backup)?.filter_map(|found| match found {
+            Ok((key, row, is_in_order)) => is_in_order.then_some(Ok((key, row))),
+            Err(error) => Some(Err(io::Error::other(error))),
+        });
+        let all = recovery::with_changes(sorted, self.misplaced);
+        let fill = |disk| recovery::seed(disk, node, REVISION, state, all);
+        DataDir::create_filled(&config.node.data, &identity, ca, fill)?;
+        Ok(cluster)
+    }
+}
+
+/// The refs of a backup, each with `true` if its key is greater than all before it.
+fn refs(
+    backup: &Verified,
+) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(RefKey, Ref, bool)>>> {
+    let mut greatest: Option<RefKey> = None;
+    Ok(backup.refs()?.map(move |row| {
+        let read = ref_of_row(row?, REVISION);
+        let (key, row) = read.map_err(|why| anyhow!("a ref of the backup: {why}"))?;
+        let is_in_order = greatest.as_ref().is_none_or(|greatest| *greatest < key);
+        if is_in_order {
+            greatest = Some(key.clone());
+        }
+        Ok((key, row, is_in_order))
+    }))
+}

@@ -1,0 +1,223 @@
+//! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
+
+mod file;
+mod founding;
+mod restore;
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::Context;
+use clap::Args;
+use tonic::Code;
+use weir_cluster::raft::recovery::RefCounts;
+use weir_proto::cluster::{DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, RefFilter};
+
+use self::file::{BackupNode, BackupPurge, Head, STANDARD, VERSION, Writer};
+pub(super) use self::{file::BackupRef, founding::Restorable, restore::Restore};
+use super::{NodeArgs, admin_client, block_on, say, terminal::note};
+use crate::{
+    admin::row_of_ref,
+    clock::unix_now,
+    data_dir::{DataDir, Salvaged},
+    status::{duration_text, time_text},
+};
+
+/// The setting that has no effect after the beginning of a cluster.
+const ONLY_AT_FIRST: &str = "initial_nodes";
+
+/// Save refs, settings, rules and labels of nodes to a file
+///
+/// Not the blobs: they are on the volumes of the nodes. Builds go on meanwhile; what is pushed
+/// after the beginning may be missing. The file has hashes of tokens, and no secret.
+///
+/// Without a quorum it saves what the node has, and says how old that may be.
+///
+/// Examples:
+///   weir backup weir-backup.json
+///   weir backup - | zstd > weir-backup.json.zst
+///   weir backup --data /var/lib/weir weir-backup.json
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Backup {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Read the data directory of a stopped node instead; it is not changed
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Fail unless a majority confirms that the state is current
+    #[arg(long, conflicts_with = "data")]
+    require_quorum: bool,
+    /// The new file, or - for standard output
+    file: PathBuf,
+}
+
+/// What a backup has.
+struct Saved {
+    counts: RefCounts,
+    is_stale: bool,
+}
+
+impl Backup {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let Saved { counts, is_stale } = if self.file == Path::new(STANDARD) {
+            let saved = self.write(&mut io::stdout().lock())?;
+            note(&format!("{} refs were written", saved.counts.refs));
+            saved
+        } else {
+            let saved = self.write_file()?;
+            let refs = saved.counts.refs;
+            say(format_args!("{refs} refs are in {}", self.file.display()));
+            saved
+        };
+        if is_stale {
+            note(&format!(
+                "No majority has confirmed this state. It may lack {}.",
+                age_text(&counts)
+            ));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Writes under another name, and renames the file once it is complete.
+    fn write_file(&self) -> anyhow::Result<Saved> {
+        let mut part = self.file.clone().into_os_string();
+        part.push(".part");
+        let part = PathBuf::from(part);
+        let mut file = File::create(&part).with_context(|| part.display().to_string())?;
+        let saved = self.write(&mut file).and_then(|saved| {
+            file.sync_all()?;
+            fs::rename(&part, &self.file).with_context(|| self.file.display().to_string())?;
+            Ok(saved)
+        });
+        saved.inspect_err(|_| drop(fs::remove_file(&part)))
+    }
+
+    fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
+        match &self.data {
+            Some(dir) => from_directory(dir, out),
+            None => block_on(self.ask_node(out))?,
+        }
+    }
+
+    async fn ask_node(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
+        let mut admin = admin_client::connect(&self.node).await?;
+        // After this read barrier the node's own state is current.
+        let is_stale = match admin.get_access(GetAccessRequest {}).await {
+            Ok(_) => false,
+            Err(status) if status.code() == Code::Unavailable && !self.require_quorum => true,
+            Err(status) => return Err(admin_client::explain(status)),
+        };
+        let (_, status) = admin_client::status(&self.node).await?;
+        let rules = admin.diagnostics(DiagnosticsRequest {}).await;
+        let rules = rules.map_err(admin_client::explain)?.into_inner();
+        let purges = purges(&mut admin).await?;
+        let filter = RefFilter {
+            stale: is_stale,
+            ..RefFilter::default()
+        };
+        let rows = admin.list_refs(filter).await.map_err(admin_client::explain);
+        let mut rows = rows
+            .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?
+            .into_inner();
+        let settings = status.settings.into_iter();
+        let nodes = status.nodes.into_iter().map(|node| BackupNode {
+            name: node.name,
+            id: node.id,
+            zone: node.zone,
+            host: node.host,
+            weight: node.weight,
+        });
+        let head = Head {
+            weir_backup: VERSION,
+            cluster: status.cluster,
+            taken_at: unix_now(),
+            stale: is_stale,
+            settings: settings.map(|one| (one.name, one.value)).collect(),
+            access: rules.access_rules,
+            retention: rules.retention_rules,
+            purges,
+            nodes: nodes.collect(),
+        };
+        let mut writer = Writer::begin(out, &head)?;
+        while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+            writer.add(row)?;
+        }
+        let counts = writer.finish()?;
+        Ok(Saved { counts, is_stale })
+    }
+}
+
+/// The purges that are in force; none if the node's version has no purges.
+async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<Vec<BackupPurge>> {
+    let purges = match admin.list_purges(ListPurgesRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        listed => listed.map_err(admin_client::explain)?.into_inner().purges,
+    };
+    let purges = purges.into_iter().map(|purge| BackupPurge {
+        hashes: purge.hashes,
+        at: purge.at,
+    });
+    Ok(purges.collect())
+}
+
+fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
+    let data = DataDir::open_read_only(dir)?;
+    let Salvaged {
+        salvage,
+        scratch: _scratch,
+    } = data.salvage()?;
+    for damage in &salvage.damages {
+        note(&format!("Damaged: {damage}"));
+    }
+    let state = &salvage.state;
+    let settings = state.settings.list().into_iter();
+    let nodes = state.members.iter().map(|(id, row)| BackupNode {
+        name: row.name.clone(),
+        id: id.to_string(),
+        zone: row.zone.clone(),
+        host: row.host.clone(),
+        weight: row.weight,
+    });
+    let purges = state.blob_purges.list().into_iter();
+    let purges = purges.map(|(purge, hashes)| BackupPurge {
+        hashes: hashes.iter().map(ToString::to_string).collect(),
+        at: purge.at,
+    });
+    let head = Head {
+        weir_backup: VERSION,
+        cluster: data.identity().cluster.to_string(),
+        taken_at: unix_now(),
+        stale: true,
+        settings: settings.map(|(name, value)| (name.into(), value)).collect(),
+        access: state.access.text.clone(),
+        retention: state.retention.rules.text.clone(),
+        purges: purges.collect(),
+        nodes: nodes.collect(),
+    };
+    let mut writer = Writer::begin(out, &head)?;
+    for found in salvage.into_refs()? {
+        let (key, row) = found?;
+        writer.add(row_of_ref(key, row))?;
+    }
+    Ok(Saved {
+        counts: writer.finish()?,
+        is_stale: true,
+    })
+}
+
+/// What a state that no majority has confirmed may lack. It is no older than its newest push.
+pub(super) fn age_text(counts: &RefCounts) -> String {
+    match counts.newest_push {
+        0 => "any change that did not reach this node; it has no refs".to_owned(),
+        at => format!(
+            "changes after its newest push, at {} ({} ago)",
+            time_text(at),
+            duration_text(unix_now().saturating_sub(at))
+        ),
+    }
+}

@@ -1,0 +1,198 @@
+//! `weir restore`: brings a backup into a running cluster.
+
+use std::{net::IpAddr, path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use futures::stream;
+use weir_cluster::ring::WEIGHT_LIMIT;
+use weir_proto::cluster::{
+    GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse, Rules,
+    SettleRequest,
+};
+
+use super::{
+    ONLY_AT_FIRST,
+    file::{BackupNode, Verified},
+    purges,
+};
+use crate::{
+    cli::{
+        NodeArgs,
+        admin_client::{self, Client},
+        block_on, say,
+        terminal::{ProgressLine, note},
+    },
+    config::check_label,
+};
+
+/// Refs that are restored by one call.
+const CALL_REFS: usize = 200;
+
+/// Number of refs that a pinned one counts as: all its blobs are looked for.
+const PINNED_WEIGHT: usize = 25;
+
+/// Bring the content of a backup into a running cluster
+///
+/// Settings are replaced, and rules of either kind if the backup has any. Refs that exist stay,
+/// unless the backup has a pin for them. Pins that cannot be restored are listed, and the exit
+/// status is 1 then.
+///
+/// For a new cluster use `weir init --restore`, which has the access rules in force from the start.
+///
+/// Examples:
+///   weir restore weir-backup.json
+///   zstdcat weir-backup.json.zst | weir restore -
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(in crate::cli) struct Restore {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// The file that `weir backup` has written, or - for standard input
+    file: PathBuf,
+}
+
+impl Restore {
+    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+        let backup = Verified::open(&self.file)?;
+        block_on(self.restore(&backup))?
+    }
+
+    async fn restore(&self, backup: &Verified) -> anyhow::Result<ExitCode> {
+        let head = &backup.head;
+        let mut admin = admin_client::connect(&self.node).await?;
+        // The access rules come first, unless they might lock the caller out.
+        let is_local = self.node.token.is_none() && is_loopback(&self.node.node);
+        if is_local {
+            set_access(&mut admin, &head.access).await?;
+        }
+        let settings = head.settings.iter();
+        let settings = settings.filter(|(name, _)| *name != ONLY_AT_FIRST);
+        let settings = settings.map(|(name, value)| format!("{name}={value}"));
+        let settings = settings.collect();
+        let settled = admin.settle(SettleRequest { settings }).await;
+        settled.map_err(admin_client::explain)?;
+        self.relabel(&mut admin, &head.nodes).await?;
+        let done = restore_refs(&mut admin, backup).await?;
+        if !head.retention.is_empty() {
+            let now = admin.get_retention(GetRetentionRequest {}).await;
+            let revision = now.map_err(admin_client::explain)?.into_inner().revision;
+            let text = head.retention.clone();
+            let set = admin.set_retention(Rules { text, revision }).await;
+            set.map_err(admin_client::explain)?;
+        }
+        if !is_local {
+            set_access(&mut admin, &head.access).await?;
+        }
+        // A purge may have been lifted since, and it would remove refs that are newer.
+        let in_force = purges(&mut admin).await?;
+        for hash in head.purges.iter().filter_map(|purge| purge.hashes.first()) {
+            if !in_force.iter().any(|purge| purge.hashes.contains(hash)) {
+                note(&format!(
+                    "The backup has a purge that is not in force here: weir blob purge {}",
+                    hash.escape_debug()
+                ));
+            }
+        }
+        let (restored, kept) = (done.restored, done.kept);
+        say(format_args!(
+            "{restored} refs were restored, and {kept} were there"
+        ));
+        if done.lost_pins.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        for lost in &done.lost_pins {
+            note(&format!("{}: {}", lost.uri.escape_debug(), lost.why));
+        }
+        note(&format!("{} pins were not restored", done.lost_pins.len()));
+        Ok(ExitCode::FAILURE)
+    }
+
+    /// Gives nodes that have kept their ids the labels that they had.
+    async fn relabel(&self, admin: &mut Client, nodes: &[BackupNode]) -> anyhow::Result<()> {
+        let (_, status) = admin_client::status(&self.node).await?;
+        for BackupNode {
+            name,
+            id,
+            zone,
+            host,
+            weight,
+        } in nodes
+        {
+            let known = status.nodes.iter().find(|node| node.id == *id);
+            let is_as_before = |node: &crate::status::NodeStatus| {
+                (&node.zone, &node.host, node.weight) == (zone, host, *weight)
+            };
+            match known {
+                None => say(format_args!(
+                    "{name} in zone {zone} is not there: the blobs that it had alone are missing"
+                )),
+                Some(node) if is_as_before(node) => {}
+                // An old backup may have such labels, and its refs must still come back.
+                Some(_) if check_label(zone).and(check_label(host)).is_err() => say(format_args!(
+                    "{name} stays as it is: zone {zone:?} or host {host:?} is not valid"
+                )),
+                Some(_) => {
+                    let relabelled = admin.relabel(RelabelRequest {
+                        node: id.clone(),
+                        zone: Some(zone.clone()),
+                        host: Some(host.clone()),
+                        // An old backup may have a larger one, which counted as this.
+                        weight: Some(WEIGHT_LIMIT.min(*weight)),
+                    });
+                    relabelled.await.map_err(admin_client::explain)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Restores all refs in many short calls, each of which can be repeated.
+async fn restore_refs(
+    admin: &mut Client,
+    backup: &Verified,
+) -> anyhow::Result<RestoreRefsResponse> {
+    let (mut sum, mut progress) = (RestoreRefsResponse::default(), ProgressLine::default());
+    let mut rows = backup.refs()?;
+    loop {
+        let (mut call, mut weight) = (Vec::new(), 0);
+        while weight < CALL_REFS
+            && let Some(row) = rows.next().transpose()?
+        {
+            weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 };
+            call.push(row);
+        }
+        if call.is_empty() {
+            progress.end();
+            return Ok(sum);
+        }
+        let done = admin.restore_refs(stream::iter(call)).await;
+        let done = done.map_err(admin_client::explain)?.into_inner();
+        sum.restored += done.restored;
+        sum.kept += done.kept;
+        sum.lost_pins.extend(done.lost_pins);
+        let (so_far, count) = (sum.restored + sum.kept, backup.count);
+        progress.show(&format!("{so_far} of {count} refs"));
+    }
+}
+
+/// Sets the access rules. A backup without any leaves those of the cluster in force.
+async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<()> {
+    if !text.is_empty() {
+        let now = admin.get_access(GetAccessRequest {}).await;
+        let revision = now.map_err(admin_client::explain)?.into_inner().revision;
+        let text = text.to_owned();
+        let set = admin.set_access(Rules { text, revision }).await;
+        set.map_err(admin_client::explain)?;
+    }
+    Ok(())
+}
+
+/// `true` for the admin address of a node on this machine, whose callers may always administer it.
+fn is_loopback(url: &str) -> bool {
+    let uri = url.parse::<http::Uri>().ok();
+    uri.as_ref().and_then(http::Uri::host).is_some_and(|host| {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    })
+}

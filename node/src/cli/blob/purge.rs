@@ -1,0 +1,221 @@
+//! `weir blob purge`: finds the refs that contain blobs, purges the blobs, and waits for the nodes.
+
+use std::{
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context;
+use clap::Args;
+use serde_json::json;
+use weir_proto::cluster::{
+    BlobHashes, PurgeBlobsRequest, RefRow, list_purges_response::Node, purge_blobs_response::Event,
+};
+
+use super::{argument, explain, fetch_list, node_document, node_line};
+use crate::cli::{
+    NodeArgs, admin_client, duration, refs, say,
+    terminal::{ProgressLine, note},
+};
+
+/// Exit status if the purge is in force, but some node may still have the bytes.
+const PENDING: u8 = 3;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Erase blobs from every disk, and remove the refs that contain them
+///
+/// Without --yes it only lists these refs. Action results and values that contain a purged blob
+/// are misses. Later uploads of it, and pushes that contain it, succeed and are not stored.
+/// A node that is down erases the blob when it returns.
+///
+/// A blob is a whole file. An archive or a log that contains the same secret is another blob.
+///
+/// Exit status: 0 if every node has erased the blobs, 3 if some are pending (see
+/// `weir blob purges`), 1 on failure or if refs are left.
+///
+/// Examples:
+///   weir blob purge deploy-key.pem
+///   weir blob purge deploy-key.pem --yes
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Purge {
+    /// A digest (HASH, HASH/SIZE, HASH-SIZE, sha256:HASH), a file to hash, or - for standard input
+    #[arg(value_name = "DIGEST|FILE", required = true)]
+    blobs: Vec<String>,
+    /// Do it. This cannot be undone
+    #[arg(long)]
+    yes: bool,
+    /// Remove pinned refs too. Without it, nothing is purged if a pinned ref contains a blob
+    #[arg(long)]
+    include_pinned: bool,
+    /// Longest wait for the running nodes to erase the blobs
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
+    timeout: Duration,
+    /// Print one JSON document for each blob, ref and node
+    #[arg(long)]
+    json: bool,
+}
+
+/// What the search of the refs has reported.
+#[derive(Default)]
+struct Findings {
+    hashes: Vec<String>,
+    containing: u64,
+    pinned: u64,
+    removed: u64,
+    unchecked: u64,
+}
+
+impl Purge {
+    pub(super) async fn run(self, node: &NodeArgs) -> anyhow::Result<ExitCode> {
+        let blobs = argument::resolve(&self.blobs)?;
+        let mut admin = admin_client::connect(node).await?;
+        let found = self.search(&mut admin, blobs).await?;
+        if found.unchecked > 0 {
+            note(&format!(
+                "{} refs cannot be checked now; run the command again when all nodes are up",
+                found.unchecked
+            ));
+        }
+        if !self.yes {
+            let flags = match found.pinned {
+                0 => "--yes",
+                _ => "--yes --include-pinned",
+            };
+            note(&format!(
+                "{} refs would be removed, {} of them pinned. Nothing was changed: add {flags} to purge",
+                found.containing, found.pinned
+            ));
+            return Ok(ExitCode::SUCCESS);
+        }
+        note(&format!("purged; {} refs were removed", found.removed));
+        if found.containing > 0 {
+            note(&format!(
+                "{} refs were pinned meanwhile and stay, but cannot be pulled; remove them with --include-pinned",
+                found.containing
+            ));
+        }
+        let is_erased = self.wait_for_nodes(&mut admin, &found.hashes).await?;
+        Ok(match (found.containing + found.unchecked, is_erased) {
+            (0, true) => ExitCode::SUCCESS,
+            (0, false) => ExitCode::from(PENDING),
+            _ => ExitCode::FAILURE,
+        })
+    }
+
+    /// Sends the request, and prints the blobs and refs of the response.
+    async fn search(
+        &self,
+        admin: &mut admin_client::Client,
+        blobs: Vec<BlobHashes>,
+    ) -> anyhow::Result<Findings> {
+        let request = PurgeBlobsRequest {
+            blobs,
+            confirmed: self.yes,
+            include_pinned: self.include_pinned,
+        };
+        let mut events = admin
+            .purge_blobs(request)
+            .await
+            .map_err(explain)?
+            .into_inner();
+        let (mut found, mut progress) = (Findings::default(), ProgressLine::default());
+        loop {
+            let message = events.message().await;
+            let event = message.map(|message| message.map(|message| message.event));
+            if !matches!(event, Ok(Some(Some(Event::SearchedRefs(_))))) {
+                progress.end();
+            }
+            let Some(event) = event.map_err(explain)? else {
+                return Ok(found);
+            };
+            match event {
+                Some(Event::SearchedRefs(refs)) => progress.show(&format!("searched {refs} refs")),
+                Some(Event::Blob(blob)) => {
+                    self.print_blob(&blob);
+                    found.hashes.extend(blob.hashes);
+                }
+                Some(Event::Containing(row)) => {
+                    found.containing += 1;
+                    found.pinned += u64::from(row.pin.is_some());
+                    self.print_ref("contains", &row)?;
+                }
+                Some(Event::Removed(row)) => {
+                    found.removed += 1;
+                    self.print_ref("removed", &row)?;
+                }
+                Some(Event::Unchecked(row)) => {
+                    found.unchecked += 1;
+                    self.print_ref("unchecked", &row)?;
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Waits until each node has erased the blobs or cannot, and prints the outcome for each.
+    /// Returns `true` if all have.
+    async fn wait_for_nodes(
+        &self,
+        admin: &mut admin_client::Client,
+        hashes: &[String],
+    ) -> anyhow::Result<bool> {
+        let (started, mut progress) = (Instant::now(), ProgressLine::default());
+        let (nodes, number) = loop {
+            let list = fetch_list(admin).await?;
+            let ours = list
+                .purges
+                .iter()
+                .filter(|purge| purge.hashes.iter().any(|hash| hashes.contains(hash)));
+            let number = ours.map(|purge| purge.number).max();
+            let number = number.context("the purge was lifted meanwhile")?;
+            let is_working = |node: &&Node| node.erased < number && node.obstacle.is_empty();
+            let working: Vec<_> = list
+                .nodes
+                .iter()
+                .filter(is_working)
+                .map(|node| &*node.name)
+                .collect();
+            if working.is_empty() || started.elapsed() >= self.timeout {
+                break (list.nodes, number);
+            }
+            progress.show(&format!("erasing on {}", working.join(", ")));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        progress.end();
+        for node in &nodes {
+            match self.json {
+                true => say(node_document(node, number)),
+                false => say(node_line(node, number)),
+            }
+        }
+        let is_erased = nodes.iter().all(|node| node.erased >= number);
+        if !is_erased {
+            note(
+                "some nodes may still have the bytes; follow their progress with `weir blob purges`",
+            );
+        }
+        Ok(is_erased)
+    }
+
+    fn print_blob(&self, blob: &BlobHashes) {
+        let hashes = blob.hashes.join(" ");
+        match (self.json, blob.size) {
+            (true, size) => say(json!({ "hashes": blob.hashes, "size": size })),
+            (false, Some(size)) => say(format!("blob {hashes}: {size} bytes")),
+            (false, None) => say(format!("blob {hashes}: no running node serves it")),
+        }
+    }
+
+    fn print_ref(&self, status: &str, row: &RefRow) -> anyhow::Result<()> {
+        if self.json {
+            let document: serde_json::Value = serde_json::from_str(&refs::document(row))?;
+            say(json!({ "ref": document, "status": status }));
+        } else {
+            let pinned = if row.pin.is_some() { "  (pinned)" } else { "" };
+            say(format!("{status:<9} {}{pinned}", refs::line(row)));
+        }
+        Ok(())
+    }
+}

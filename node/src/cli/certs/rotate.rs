@@ -1,0 +1,99 @@
+//! `weir certs rotate` and `weir certs switch`: replace the cluster CA of a running cluster.
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::ensure;
+use clap::Args;
+use weir_proto::cluster::RotateCaRequest;
+
+use crate::{
+    cli::{NodeArgs, admin_client, block_on, duration, say},
+    tls::authority,
+};
+
+/// Replace the CA between the nodes of a running cluster
+///
+/// Every data directory has the key of that CA. Run this after you have removed a node
+/// whose volume you cannot destroy, or if a ca.pem has leaked. Builds continue, clients
+/// need no change, and all join tokens are revoked.
+///
+/// Every member has to be up. If the command is interrupted, run it again.
+///
+/// Example:
+///   weir node remove --dead cache-3
+///   weir certs rotate
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Rotate {
+    /// Longest wait for transfers on connections of the old CA, which are then closed
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
+    drain_timeout: Duration,
+
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+/// After a rotation, have the new cluster CA sign the certificates of tls.names
+///
+/// Until then the CA that clients already trust signs them. Give all clients the new CA
+/// first, and afterwards the file without the old one.
+///
+/// Example:
+///   weir client-config --print-ca > ca.pem     # both CAs; install it on all clients
+///   weir certs switch ca.pem
+///   weir client-config --print-ca > ca.pem     # the new CA; install it on all clients
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Switch {
+    /// The CA file that clients have now; it must include the new CA
+    file: PathBuf,
+
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+impl Rotate {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let request = RotateCaRequest {
+            drain_seconds: self.drain_timeout.as_secs().try_into().unwrap_or(u32::MAX),
+            trusted_by_clients: None,
+        };
+        block_on(follow(&self.node, request))?
+    }
+}
+
+impl Switch {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let trusted = authority::read(&self.file)?;
+        ensure!(
+            !trusted.contains("PRIVATE KEY-----"),
+            "{} holds a private key; name the file that clients have, as \
+             `weir client-config --print-ca` prints it",
+            self.file.display()
+        );
+        let request = RotateCaRequest {
+            trusted_by_clients: Some(trusted),
+            ..RotateCaRequest::default()
+        };
+        block_on(follow(&self.node, request))?
+    }
+}
+
+/// Sends the request, and prints the progress until the end.
+async fn follow(node: &NodeArgs, request: RotateCaRequest) -> anyhow::Result<()> {
+    let mut admin = admin_client::connect(node).await?;
+    let response = admin.rotate_ca(request).await;
+    let mut progress = response.map_err(admin_client::explain)?.into_inner();
+    // An error of the transport has a source; one that the node has sent has none.
+    let explain = |status: tonic::Status| match std::error::Error::source(&status) {
+        Some(_) => anyhow::anyhow!(
+            "the connection to {} broke; run this command again, with any node",
+            node.node
+        ),
+        None => admin_client::explain(status),
+    };
+    while let Some(response) = progress.message().await.map_err(explain)? {
+        say(response.message);
+    }
+    Ok(())
+}

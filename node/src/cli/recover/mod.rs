@@ -1,0 +1,258 @@
+//! `weir recover`: makes a stopped survivor the first node of a new cluster with the old one's
+//! state.
+
+mod survey;
+
+use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use weir_cluster::{
+    ClusterId, NodeId,
+    placement::{failure_impact::slots_without, view::View},
+    raft::recovery::{self, LogEnd, Salvage},
+    state::ClusterState,
+};
+
+use self::survey::Survey;
+use super::{ConfigArgs, backup::age_text, block_on, create_files_for_owner_alone, say};
+use crate::{
+    config::Config,
+    data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
+    status::{names_text, share_text},
+};
+
+/// Most former clusters whose members a node recognizes.
+const FORMER_CLUSTERS: usize = 8;
+
+/// Make this stopped node a working cluster again, after the majority is lost for good
+///
+/// It keeps refs, pins, settings, rules, tokens and the CA, and moves no blob. Without --yes it
+/// only prints what it would keep and what may be lost. It also repairs a single node whose Raft
+/// files are damaged.
+///
+/// Leave other survivors running: the command asks them, and says which has the newest state.
+/// They rejoin afterwards with `weir join --keep-blobs`. Members of the old cluster stop when
+/// they reach this node.
+///
+/// Example:
+///   weir recover --config /etc/weir/weir.toml
+///   weir recover --config /etc/weir/weir.toml --yes
+///   weir serve --config /etc/weir/weir.toml
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Recover {
+    #[command(flatten)]
+    config: ConfigArgs,
+
+    /// A node that is stopped but will rejoin with its blobs (may be repeated)
+    #[arg(long = "survivor", value_name = "NAME", value_delimiter = ',')]
+    survivors: Vec<String>,
+
+    /// Go on although another node has a newer state, or blobs are on no survivor
+    #[arg(long)]
+    force_lose: bool,
+
+    /// Do it
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Recover {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let config = self.config.load()?;
+        create_files_for_owner_alone();
+        let data = match self.yes {
+            true => DataDir::open(&config.node.data)?,
+            false => DataDir::open_read_only(&config.node.data)?,
+        };
+        let boots = data.boot_record();
+        if !data.identity().former.is_empty() && !boots.has_started {
+            say("This node is recovered already.");
+            say(self.next_steps(&[]));
+            return Ok(ExitCode::SUCCESS);
+        }
+        let Salvaged {
+            salvage,
+            scratch: _scratch,
+        } = data.salvage()?;
+        let me = data.identity().node;
+        ensure!(
+            salvage.state.members.contains_key(&me),
+            "this node is no member of the cluster whose state it has; recover another node"
+        );
+        let survey = block_on(Survey::take(&config, &data, &salvage.state))??;
+        survey.check_majority_is_lost(&salvage, boots.may_vote.then_some(me))?;
+        let mut survivors: BTreeSet<NodeId> = survey.nodes.keys().copied().chain([me]).collect();
+        for name in &self.survivors {
+            survivors.insert(find(&salvage.state, name.trim())?);
+        }
+
+        say(report(me, &salvage, &survey, &survivors));
+        let objections = objections(me, &salvage, &survey, &survivors);
+        for objection in &objections {
+            say(format_args!("\nWarning: {objection}"));
+        }
+        let is_blocked = !objections.is_empty() && !self.force_lose;
+        match (self.yes, is_blocked) {
+            (true, true) => bail!("nothing was changed; to accept this loss, add --force-lose"),
+            (false, true) => say("\nNothing was changed. To accept this, add --force-lose --yes."),
+            (false, false) => say("\nNothing was changed. To recover, add --yes."),
+            (true, false) => {
+                let others = survivors.iter().filter(|id| **id != me);
+                let others = names(&salvage.state, others);
+                recover(&config, data, salvage, &survey, &survivors)?;
+                say(self.next_steps(&others));
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn next_steps(&self, survivors: &[String]) -> String {
+        let config = self.config.config.display();
+        let mut text = format!("Start it: weir serve --config {config}\n");
+        text += "Then create a join token here: weir token create --uses NODES\n";
+        if !survivors.is_empty() {
+            let names = names_text(survivors.to_vec());
+            text += &format!(
+                "Uploads may fail until {names} rejoined. There: weir join --keep-blobs TOKEN\n"
+            );
+        }
+        text + "On each new machine: weir join TOKEN"
+    }
+}
+
+fn recover(
+    config: &Config,
+    data: DataDir,
+    salvage: Salvage,
+    survey: &Survey,
+    survivors: &BTreeSet<NodeId>,
+) -> anyhow::Result<()> {
+    let (old, cluster) = (data.identity().clone(), ClusterId::mint(&mut rand::rng()));
+    let mut state = salvage.state.clone().recovered(cluster, survivors);
+    for (id, member) in &mut state.members {
+        if *id == old.node {
+            member.peer_address = config.addresses().peer;
+        } else if let Some(Some(located)) = survey.nodes.get(id) {
+            member.peer_address.clone_from(&located.address);
+        }
+    }
+    let founding = Founding {
+        settings: state.settings.clone(),
+        access: state.access.text.clone(),
+        join_token: None,
+    };
+    let former = [old.cluster].into_iter().chain(old.former);
+    let identity = Identity {
+        former: former.take(FORMER_CLUSTERS).collect(),
+        ..Identity::new(cluster, old.node, &old.name, Origin::Founder(founding))
+    };
+    let index = salvage.seen_index + 1;
+    let fill = |disk| recovery::seed(disk, old.node, index, state, salvage.into_refs()?);
+    let aside = data.replace_cluster(&identity, fill).context(
+        "the recovery did not finish; run it again. It needs as much free space as \
+         raft/snapshots takes",
+    )?;
+    say(format_args!(
+        "\n{} is the first node of cluster {cluster}. The old Raft files are in {}.",
+        old.name,
+        aside.display()
+    ));
+    Ok(())
+}
+
+/// What would be kept and lost, and the state of each member.
+fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<NodeId>) -> String {
+    let Salvage { state, counts, .. } = salvage;
+    let rules = [
+        (&state.access, "access rules and tokens, "),
+        (&state.retention.rules, "retention rules, "),
+    ];
+    let rules = rules.iter().filter(|(it, _)| !it.text.trim().is_empty());
+    let rules: String = rules.map(|(_, name)| *name).collect();
+    let mut lines = vec![
+        format!(
+            "Keeps: {} refs ({} pinned), settings, {rules}the CA, and all blobs on the survivors.",
+            counts.refs, counts.pinned,
+        ),
+        format!("May be lost: {}.", age_text(counts)),
+    ];
+    for damage in &salvage.damages {
+        lines.push(format!("Damaged: {damage}"));
+    }
+    if salvage.seen_index > salvage.end.index {
+        let (end, seen) = (salvage.end.index, salvage.seen_index);
+        lines.push(format!(
+            "Lost: changes of refs after entry {end}; this node had reached entry {seen}."
+        ));
+    }
+    lines.push(String::new());
+    let width = state.members.values().map(|row| row.name.len()).max();
+    let width = width.unwrap_or(0);
+    let newest = survey.newer_than(salvage.end).map_or(me, |(id, _)| id);
+    let mut rows: Vec<_> = state.members.iter().collect();
+    rows.sort_by_key(|(_, row)| &row.name);
+    for (id, row) in rows {
+        let mut what = match survey.nodes.get(id) {
+            _ if *id == me => format!("this node, at {}", end_text(salvage.end)),
+            Some(Some(located)) => format!("survivor, at {}", end_text(located.log_end)),
+            Some(None) => "survivor; it does not report its state".to_owned(),
+            None if survivors.contains(id) => "survivor; stopped, so not compared".to_owned(),
+            None => "does not respond; is left out".to_owned(),
+        };
+        if *id == newest && survivors.len() > 1 {
+            what += " (newest state)";
+        }
+        lines.push(format!("  {:width$}  {what}", row.name));
+    }
+    lines.join("\n")
+}
+
+/// Losses that the operator may be able to avoid.
+fn objections(
+    me: NodeId,
+    salvage: &Salvage,
+    survey: &Survey,
+    survivors: &BTreeSet<NodeId>,
+) -> Vec<String> {
+    let mut objections = Vec::new();
+    let state = Arc::new(salvage.state.clone());
+    if let Some((id, end)) = survey.newer_than(salvage.end) {
+        let name = &state.members[&id].name;
+        objections.push(format!(
+            "{name} has a newer state ({}). Start this node again, stop {name}, and run \
+             `weir recover` there.",
+            end_text(end)
+        ));
+    }
+    let slots = slots_without(View::from_state(me, &state, None).placements(), survivors);
+    if slots > 0 {
+        let lost = state.members.keys().filter(|id| !survivors.contains(id));
+        objections.push(format!(
+            "{} may be on no survivor, and refs that need them will be removed, pinned or not. If \
+             the volume of any of {} is left, start that node or name it with --survivor.",
+            share_text(slots),
+            names_text(names(&state, lost))
+        ));
+    }
+    objections
+}
+
+fn end_text(LogEnd { term, index }: LogEnd) -> String {
+    format!("entry {index} of term {term}")
+}
+
+fn names<'a>(state: &ClusterState, ids: impl Iterator<Item = &'a NodeId>) -> Vec<String> {
+    let rows = ids.filter_map(|id| state.members.get(id));
+    rows.map(|row| row.name.clone()).collect()
+}
+
+fn find(state: &ClusterState, name: &str) -> anyhow::Result<NodeId> {
+    let mut members = state.members.iter();
+    let found = members.find(|(id, row)| row.name == name || id.to_string() == name);
+    found.map(|(id, _)| *id).with_context(|| {
+        let all = names_text(names(state, state.members.keys()));
+        format!("--survivor: no member is named {name:?}; there are {all}")
+    })
+}

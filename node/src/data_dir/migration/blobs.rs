@@ -1,0 +1,167 @@
+//! Copy of all blobs into a new store, and its verification.
+
+use std::{fs::File, io::Read, path::Path, sync::Arc};
+
+use anyhow::Context;
+use futures::TryStreamExt;
+use tracing::{info, warn};
+use weir_cluster::{
+    Digest, Error,
+    blob::{CHUNK_BYTES, Held, Inventory, Put, SMALL_BLOB_BYTES, Stage, Verified},
+    journal::disk::RealDisk,
+};
+
+use super::progress::Progress;
+use crate::{
+    data_dir::format1::blobs::{Segment, Store},
+    store::{Capacity, Durability, LocalStore, StoreConfig},
+};
+
+/// Most small blobs that share a sync.
+const WRITE_BATCH: usize = 4_096;
+/// Most blobs that are read at once; each small one may take 1 MiB of memory.
+const READ_BATCH: usize = 64;
+
+/// Space that a new store needs to take all blobs of `old` without evicting any: it evicts from
+/// 15/16 of its limit on, keeps segments free, and has larger headers and a checkpoint.
+pub(super) fn needed_bytes(old: &Store, config: &StoreConfig) -> u64 {
+    old.bytes + old.bytes / 8 + 256 * old.indexed_blobs() + 4 * config.segment_bytes
+}
+
+/// Copies the intact blobs of `old` that the store in `dir` lacks, with their time of last use.
+/// Then opens that store again, and hashes each of them.
+pub(super) async fn copy(old: &Store, dir: &Path, config: &StoreConfig) -> anyhow::Result<()> {
+    // What exceeds the configured capacity is evicted later, by a node that knows its leases.
+    let config = StoreConfig {
+        capacity: Capacity::Percent(95),
+        durability: Durability::Fsync,
+        ..config.clone()
+    };
+    let open = || LocalStore::open(config.clone(), Arc::new(RealDisk::new(dir)));
+    let mut copier = Copier {
+        old,
+        new: open()?,
+        copied: Vec::new(),
+        damaged: 0,
+        progress: Progress::new("copying the bytes of blobs", Some(old.bytes)),
+    };
+    let failed = |path: &Path| format!("cannot copy {}", path.display());
+    for path in &old.segments {
+        copier.segment(path).await.with_context(|| failed(path))?;
+    }
+    for (digest, path) in &old.files {
+        let copied = copier.file(*digest, path).await;
+        copied.with_context(|| failed(path))?;
+    }
+    let Copier {
+        new,
+        copied,
+        damaged,
+        ..
+    } = copier;
+    new.close();
+    drop(new);
+    if damaged > 0 {
+        warn!(
+            damaged,
+            "damaged or unfinished blobs are left out; repair fetches those that other nodes have"
+        );
+    }
+
+    let new = open()?;
+    let verified = verify(&new, &copied).await;
+    new.close();
+    verified
+        .context("the new blob store failed its verification; check the disk, and start again")?;
+    info!(
+        blobs = new.report().blobs,
+        "the blobs are copied and verified"
+    );
+    Ok(())
+}
+
+struct Copier<'a> {
+    old: &'a Store,
+    new: Arc<LocalStore>,
+    copied: Vec<Digest>,
+    damaged: u64,
+    progress: Progress,
+}
+
+impl Copier<'_> {
+    async fn segment(&mut self, path: &Path) -> anyhow::Result<()> {
+        let mut segment = Segment::open(path)?;
+        while let Some(records) = segment.read()? {
+            for blobs in records.intact.chunks(WRITE_BATCH) {
+                let held = |blob: &Verified| (blob.clone(), self.held(blob.digest()));
+                let results = self.new.adopt_batch(blobs.iter().map(held).collect()).await;
+                results.into_iter().collect::<Result<(), _>>()?;
+                self.copied.extend(blobs.iter().map(Verified::digest));
+            }
+            self.damaged += records.damaged;
+            self.progress.advance(records.bytes);
+        }
+        Ok(())
+    }
+
+    async fn file(&mut self, digest: Digest, path: &Path) -> anyhow::Result<()> {
+        let Put::Upload(mut upload) = self.new.adopt(self.held(digest)).await? else {
+            self.copied.push(digest);
+            self.progress.advance(digest.size);
+            return Ok(());
+        };
+        let mut file = File::open(path)?.take(digest.size);
+        let result = loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            match (&mut file)
+                .take(CHUNK_BYTES as u64)
+                .read_to_end(&mut chunk)?
+            {
+                0 => break upload.commit().await,
+                read => self.progress.advance(read as u64),
+            }
+            if let Err(error) = upload.write(chunk.into()).await {
+                break Err(error);
+            }
+        };
+        match result {
+            Ok(()) => self.copied.push(digest),
+            Err(Error::Mismatch { .. }) => self.damaged += 1,
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    fn held(&self, digest: Digest) -> Held {
+        Held {
+            digest,
+            idle_seconds: self.old.idle_seconds(&digest),
+            lease_seconds: 0,
+            pass: 0,
+        }
+    }
+}
+
+async fn verify(store: &LocalStore, digests: &[Digest]) -> Result<(), Error> {
+    let total = digests.iter().map(|digest| digest.size).sum();
+    let mut progress = Progress::new("verifying the bytes of blobs", Some(total));
+    for batch in digests.chunks(READ_BATCH) {
+        let is_small = |digest: &Digest| digest.size <= SMALL_BLOB_BYTES;
+        let (small, large): (Vec<_>, Vec<_>) = batch.iter().copied().partition(is_small);
+        for (digest, bytes) in small.iter().zip(store.read_batch(&small).await) {
+            Verified::check(*digest, bytes?)?;
+            progress.advance(digest.size);
+        }
+        for digest in large {
+            let (mut chunks, mut stage) = (store.read(digest).await?, Stage::new(digest));
+            while let Some(chunk) = chunks.try_next().await? {
+                stage.update(&chunk)?;
+                progress.advance(chunk.len() as u64);
+            }
+            stage.finish()?;
+        }
+        // Reads from the page cache never wait, and a signal has to get its turn.
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! Migration of a data directory from format 1, at the start of `weir serve`.
+//!
+//! ```text
+//! 1 check    free space, addresses, the CA                  the old version can still start
+//! 2 stage    write migration/new/, read it back, compare    the old version can still start
+//! 3 switch   rename old and new into each other's places    only this version can go on
+//! 4 clean    delete migration/
+//! ```
+//!
+//! Each node migrates by itself, without the others. After a kill the next start goes on: staging
+//! changes no old file and keeps the blobs that it has copied, and each step of the switch can be
+//! repeated. `docs/adr/0023-migration-of-format-1.md` has the alternatives.
+
+mod blobs;
+mod progress;
+mod switch;
+#[cfg(test)]
+mod tests;
+
+use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc};
+
+use anyhow::{Context, bail, ensure};
+use tracing::{info, warn};
+use weir_cluster::{
+    journal::disk::{Disk, RealDisk, replace_file},
+    raft::import,
+};
+
+use self::progress::Progress;
+use super::{
+    BLOBS, CA_FILE, DataDirError, IDENTITY_FILE, Origin, RAFT, STATE,
+    boots::BOOTS_FILE,
+    create_subfolder,
+    format1::{self, raft::RaftFiles},
+    lock, read_identity,
+};
+use crate::{
+    config::{Config, NodeConfig},
+    status::bytes_text,
+    tls::ClusterCa,
+};
+
+/// Working directory of a migration, and in it the new and the old files.
+const WORK: &str = "migration";
+const NEW: &str = "new";
+const OLD: &str = "old";
+
+/// Space for the zeros that journals write ahead, and for what a snapshot leaves free.
+const SPARE_BYTES: u64 = 32 << 20;
+
+/// `true` for a `format` in `node.json` that [`migrate`] takes care of.
+pub(super) fn applies_to(format: u32) -> bool {
+    [format1::VERSION, switch::SWITCHING].contains(&format)
+}
+
+/// Migrates the data directory if it has format 1, or finishes a migration that was interrupted.
+/// Does nothing to any other directory. It blocks, and may be dropped at any point.
+pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
+    let data = &config.node.data;
+    let is_current = || matches!(read_identity(data), Ok(Some(_)));
+    if old_format(data).is_none() && !(is_current() && data.join(WORK).exists()) {
+        return Ok(());
+    }
+    let _lock = lock(data)?;
+    if is_current() {
+        return Ok(switch::Step::Clean.run(data)?);
+    }
+    if old_format(data) == Some(format1::VERSION) {
+        info!(path = %data.display(), "migrating the data directory from format 1");
+        stage(config).await.with_context(|| {
+            let data = data.display();
+            format!("{data} is not migrated yet; its files of format 1 are unchanged")
+        })?;
+    }
+    for step in switch::steps() {
+        let failed = || format!("cannot finish the migration of {}", data.display());
+        step.run(data).with_context(failed)?;
+    }
+    ensure!(
+        is_current(),
+        "{} is missing: the migration cannot go on",
+        data.join(WORK).display()
+    );
+    info!("the data directory is migrated; when all nodes run, run `weir finalize`");
+    if config.tls.certificate.is_none()
+        && !config.tls.is_issued()
+        && !config.tls.allow_insecure_push
+    {
+        warn!("pushes from other machines now need TLS, or tls.allow_insecure_push = true");
+    }
+    Ok(())
+}
+
+fn old_format(data: &Path) -> Option<u32> {
+    match read_identity(data) {
+        Err(DataDirError::NotMigrated { found, .. }) => Some(found),
+        _ => None,
+    }
+}
+
+/// Writes and verifies everything in `migration/new`.
+async fn stage(config: &Config) -> anyhow::Result<()> {
+    let data = &config.node.data;
+    let (identity, boots) = (format1::identity(data)?, format1::boots(data)?);
+    let store = format1::blobs::Store::open(data).context("cannot list the blobs")?;
+    check_one_volume(data)?;
+    let free = RealDisk::new(data).free_bytes()?;
+    check_space(needed_bytes(config, &store)?, free)?;
+    let raft = RaftFiles::open(data).context(RAFT_ADVICE)?;
+    let is_alone = match &raft.nodes()[..] {
+        [] => identity.origin != Origin::Joined,
+        nodes => nodes == [identity.node],
+    };
+    if !is_alone {
+        check_peer_address(config)?;
+    }
+    let work = create_subfolder(data, WORK)?;
+    provide_ca(data, is_alone)?;
+
+    create_subfolder(&work, OLD)?;
+    let new = create_subfolder(&work, NEW)?;
+    // From scratch: the old version may have run since an earlier attempt.
+    remove_tree(&new.join(RAFT))?;
+    let copied = copy_raft(&raft, &create_subfolder(&new, RAFT)?).await;
+    copied.context(RAFT_ADVICE)?;
+    create_subfolder(&new, STATE)?;
+    blobs::copy(&store, &create_subfolder(&new, BLOBS)?, &config.store).await?;
+    if let Some(boots) = boots {
+        write_json(&new, BOOTS_FILE, &boots)?;
+    }
+    Ok(write_json(&new, IDENTITY_FILE, &identity)?)
+}
+
+const RAFT_ADVICE: &str = "cannot convert raft/. If it is damaged, migrate the other nodes, and \
+                           let this one join them again with an empty directory";
+
+/// The switch renames directories, which works only within one file system.
+fn check_one_volume(data: &Path) -> anyhow::Result<()> {
+    let device = fs::metadata(data)?.dev();
+    for path in [RAFT, STATE, BLOBS].map(|name| data.join(name)) {
+        if let Ok(found) = fs::symlink_metadata(&path) {
+            ensure!(
+                found.is_dir() && found.dev() == device,
+                "{} is a link or a mount point; make it a plain directory",
+                path.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Free space that the rest of the migration needs.
+fn needed_bytes(config: &Config, store: &format1::blobs::Store) -> io::Result<u64> {
+    let data = &config.node.data;
+    // Values that name their fields take up to three times as much.
+    let raft =
+        3 * (tree_bytes(&data.join("raft/log"))? + tree_bytes(&data.join("raft/snapshots"))?);
+    let staged = tree_bytes(&data.join(WORK).join(NEW))?;
+    Ok((blobs::needed_bytes(store, &config.store) + raft + SPARE_BYTES).saturating_sub(staged))
+}
+
+fn check_space(needed: u64, free: u64) -> anyhow::Result<()> {
+    ensure!(
+        needed <= free,
+        "the migration needs {} of free space for a copy of the data, and the volume has {}. \
+         Enlarge the volume, move the directory to a larger one, or run the old version with a \
+         lower store.capacity_bytes until it has evicted enough",
+        bytes_text(needed),
+        bytes_text(free)
+    );
+    Ok(())
+}
+
+/// The old version advertised `node.host` by default, this one advertises the machine's name. If
+/// that does not resolve at the other nodes, they lose this one as soon as it announces itself.
+fn check_peer_address(config: &Config) -> anyhow::Result<()> {
+    let (host, listen) = (&config.node.host, config.listen.peer);
+    let is_default = config.advertise.peer.is_none() && listen.ip().is_unspecified();
+    ensure!(
+        !is_default || *host == NodeConfig::default().host,
+        "node.host is no longer used as an address. Set advertise.peer = \"{host}:{}\"",
+        listen.port()
+    );
+    Ok(())
+}
+
+/// Makes sure that `ca.pem` exists. The nodes of format 1 share no secret by which they could
+/// recognize each other, so the key of the CA cannot travel over the network: an operator copies it.
+fn provide_ca(data: &Path, is_alone: bool) -> anyhow::Result<()> {
+    let file = data.join(CA_FILE);
+    if file.try_exists()? {
+        let ca = ClusterCa::read(&file)?;
+        let usable = ca.issue_for_clients(vec!["localhost".into()]);
+        usable.with_context(|| format!("{} is not a CA with its key", file.display()))?;
+        // A copy may be readable by others.
+        return ca.write(&file);
+    }
+    if is_alone {
+        return ClusterCa::create()?.write(&file);
+    }
+    let proposal = data.join(WORK).join(CA_FILE);
+    if !proposal.try_exists()? {
+        ClusterCa::create()?.write(&proposal)?;
+    }
+    bail!(
+        "the nodes of a cluster now need a common CA, and this one has no {}. If another node has \
+         that file, copy it here. Otherwise copy {} to {CA_FILE} in the data directory of every \
+         node, this one included. It holds a private key: use a secure channel, such as scp. Then \
+         start the nodes again",
+        file.display(),
+        proposal.display()
+    )
+}
+
+async fn copy_raft(old: &RaftFiles, dir: &Path) -> io::Result<()> {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new(dir));
+    if let Some(snapshot) = &old.snapshot {
+        let mut progress = Progress::new("converting the refs of the snapshot", None);
+        let refs = snapshot.refs()?.inspect(|_| progress.advance(1));
+        let refs = import::write_snapshot(Arc::clone(&disk), snapshot.header.clone(), refs)?;
+        info!(refs, "the snapshot is converted and verified");
+    }
+    let count = old.log.entry_count();
+    let mut progress = Progress::new("converting the Raft log", Some(count));
+    let entries = old.log.entries().inspect(|_| progress.advance(1));
+    import::write_log(disk, old.log.marks, entries).await?;
+    info!(entries = count, "the Raft log is converted and verified");
+    Ok(())
+}
+
+fn write_json(dir: &Path, name: &str, value: &impl serde::Serialize) -> io::Result<()> {
+    let mut text = serde_json::to_vec_pretty(value)?;
+    text.push(b'\n');
+    replace_file(&RealDisk::new(dir), Path::new(name), &text)
+}
+
+/// Length of all files below a directory; 0 if it is missing.
+fn tree_bytes(dir: &Path) -> io::Result<u64> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        entries => entries?,
+    };
+    let bytes = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        match entry.metadata()? {
+            found if found.is_dir() => tree_bytes(&entry.path()),
+            found => Ok(found.len()),
+        }
+    };
+    entries.map(bytes).sum()
+}
+
+fn remove_tree(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
