@@ -11,7 +11,7 @@ use std::{
     process::ExitCode,
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use tonic::Code;
 use weir_cluster::raft::recovery::RefCounts;
@@ -113,6 +113,11 @@ impl Backup {
             Err(status) => return Err(admin_client::explain(status)),
         };
         let (_, status) = admin_client::status(&self.node).await?;
+        // An empty backup must not replace the last good one.
+        ensure!(
+            !status.nodes.is_empty(),
+            "this node has not received the cluster's state yet; ask another one"
+        );
         let rules = admin.diagnostics(DiagnosticsRequest {}).await;
         let rules = rules.map_err(admin_client::explain)?.into_inner();
         let purges = purges(&mut admin).await?;
