@@ -98,6 +98,8 @@ fn command(line: &str) -> Option<(&str, Vec<String>)> {
     };
     let mut words = line.split_whitespace().skip_while(is_variable);
     let name = words.next()?.rsplit('/').next()?;
+    // A redirection or a pipe is the shell's business.
+    let words = words.take_while(|word| ![">", "<", "|"].contains(word));
     let words = words.map(|word| word.replace(['\'', '"'], ""));
     NAMES.contains(&name).then(|| (name, words.collect()))
 }
