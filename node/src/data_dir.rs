@@ -16,37 +16,42 @@
 //!   migration/  only while the directory is migrated from format 1
 //! ```
 //!
-//! Invariants: a directory belongs to one node for ever; an identity is written over only by a
+//! Invariants: a directory belongs to one node forever; an identity is written over only by a
 //! recovery, which keeps the old one; a directory of an unknown format version is
 //! not touched.
 
 mod boots;
 mod diverged;
+mod error;
 mod format1;
+mod identity;
 mod migration;
 mod replacement;
 mod stopped;
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use rustix::fs::FlockOperation;
-use serde::{Deserialize, Serialize};
 use weir_cluster::{
     ClusterId, NodeId,
-    journal::disk::{Disk, RealDisk, replace_file},
-    state::{JoinToken, Settings},
+    journal::disk::{Disk, RealDisk},
 };
 
 pub use boots::Boots;
 pub use diverged::set_aside;
+pub use error::DataDirError;
+pub use identity::{Founding, Identity, Origin};
 pub(crate) use migration::migrate;
 pub use stopped::Salvaged;
 
+use self::{
+    error::{ca_error, failed, failed_in},
+    identity::read_identity,
+};
 use crate::tls::ClusterCa;
 
 /// Version of the layout described above and of all formats in it. It is raised where an
@@ -74,68 +79,6 @@ const LEFT: &str = "left";
 const IDENTITY_FILE: &str = "node.json";
 pub(crate) const CA_FILE: &str = "ca.pem";
 
-/// Identity of a node (`node.json`). Written by `weir init`, `weir join` or `weir recover`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    pub format: u32,
-    pub cluster: ClusterId,
-    #[serde(with = "hex_id")]
-    pub node: NodeId,
-    /// Name given when it was created; only a label.
-    pub name: String,
-    pub origin: Origin,
-    /// Peer addresses through which it joined; it starts from them if nobody calls it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub seeds: Vec<String>,
-    /// Clusters from which it has recovered this one, the latest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<ClusterId>,
-}
-
-impl Identity {
-    #[must_use]
-    pub fn new(cluster: ClusterId, node: NodeId, name: &str, origin: Origin) -> Self {
-        Self {
-            format: FORMAT,
-            cluster,
-            node,
-            name: name.into(),
-            origin,
-            seeds: Vec::new(),
-            former: Vec::new(),
-        }
-    }
-
-    /// Writes `node.json` in a directory, durably.
-    fn write(&self, dir: &Path) -> Result<(), DataDirError> {
-        let mut text = serde_json::to_vec_pretty(self).map_err(|it| failed(dir, it.into()))?;
-        text.push(b'\n');
-        let written = replace_file(&RealDisk::new(dir), Path::new(IDENTITY_FILE), &text);
-        written.map_err(|source| failed(dir, source))
-    }
-}
-
-/// Origin of a node: founder of its cluster, or joined later.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Origin {
-    /// It is the first node, and founds the cluster.
-    Founder(Founding),
-    /// It joined a cluster that existed.
-    Joined,
-}
-
-/// Initial state of a new cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Founding {
-    pub settings: Settings,
-    /// The access rules; empty for none.
-    #[serde(default)]
-    pub access: String,
-    /// The token with which its other nodes join, if that was agreed before it began.
-    pub join_token: Option<JoinToken>,
-}
-
 /// A data directory in use by this process.
 #[derive(Debug)]
 pub struct DataDir {
@@ -143,77 +86,6 @@ pub struct DataDir {
     identity: Identity,
     // Dropping it releases the lock.
     _lock: fs::File,
-}
-
-/// Error of opening or creating a data directory; its message says what to do.
-#[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
-    #[error(
-        "{path} holds no node yet; run `weir init` to begin a cluster with it, \
-         or `weir join` to make it a node of one that exists"
-    )]
-    Empty { path: PathBuf },
-    #[error(
-        "{path} already holds node {node} of cluster {cluster}; start it with `weir serve`, \
-         or choose an empty folder as node.data"
-    )]
-    Taken {
-        path: PathBuf,
-        node: NodeId,
-        cluster: ClusterId,
-    },
-    #[error(
-        "{path} is not empty but holds no node; choose an empty folder as node.data, \
-         so that no file of yours is touched"
-    )]
-    Foreign { path: PathBuf },
-    #[error(
-        "{path} is in use by another process; stop that one first. \
-         A second node needs another directory as node.data"
-    )]
-    InUse { path: PathBuf },
-    #[error(
-        "{path} has format version {found}, this weir reads version {FORMAT}; \
-         start it with the weir that wrote it"
-    )]
-    OtherFormat { path: PathBuf, found: u32 },
-    #[error("{path} was written by an earlier weir; run `weir serve`, which migrates it")]
-    NotMigrated { path: PathBuf, found: u32 },
-    #[error(
-        "{path} does not say who this node is: {cause}; restore the file, or join anew with an empty folder"
-    )]
-    Unreadable { path: PathBuf, cause: String },
-    #[error(
-        "{path} does not say when this node started last: {cause}; restore the file, or join anew \
-         with an empty folder"
-    )]
-    UnreadableBoots { path: PathBuf, cause: String },
-    #[error(
-        "{path} belongs to user {owner}, and weir runs as user {user}. As root, run \
-         `chown -R {user} {folder}`; for a container, with the path of the folder that is \
-         mounted there"
-    )]
-    OtherOwner {
-        path: PathBuf,
-        /// The folder to hand over: the other files in it mostly have that owner, too.
-        folder: PathBuf,
-        owner: u32,
-        user: u32,
-    },
-    #[error(
-        "the cluster of this node was recovered on another node, as cluster {successor}. To rejoin \
-         with its blobs, run `weir token create` there, and `weir join --keep-blobs TOKEN` here. \
-         To save refs that only this node has: weir backup --data {path} FILE"
-    )]
-    Recovered { path: PathBuf, successor: ClusterId },
-    #[error("{path}: {cause}. Copy the file from the data directory of another node")]
-    Ca { path: PathBuf, cause: String },
-    #[error("cannot use {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
 }
 
 impl DataDir {
@@ -357,6 +229,14 @@ fn create_subfolder(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> 
     Ok(path)
 }
 
+/// Removes a directory with all that it contains, if it exists.
+fn remove_tree(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 fn lock(path: &Path) -> Result<fs::File, DataDirError> {
     let file = fs::File::options()
         .create(true)
@@ -407,103 +287,11 @@ fn last_left(path: &Path) -> Result<Option<NodeId>, DataDirError> {
     Ok(last.map(|(_, node)| node))
 }
 
-fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
-    /// Fields that every format version has.
-    #[derive(Deserialize)]
-    struct AnyFormat {
-        format: u32,
-    }
-    let file = path.join(IDENTITY_FILE);
-    let text = match fs::read(&file) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(failed_in(path, &file, source)),
-    };
-    let unreadable = |error: serde_json::Error| DataDirError::Unreadable {
-        path: file.clone(),
-        cause: error.to_string(),
-    };
-    let AnyFormat { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-    if migration::applies_to(format) {
-        return Err(DataDirError::NotMigrated {
-            path: path.to_owned(),
-            found: format,
-        });
-    }
-    if format != FORMAT {
-        return Err(DataDirError::OtherFormat {
-            path: path.to_owned(),
-            found: format,
-        });
-    }
-    serde_json::from_slice(&text).map(Some).map_err(unreadable)
-}
-
-fn ca_error(path: &Path, error: &anyhow::Error) -> DataDirError {
-    DataDirError::Ca {
-        path: path.to_owned(),
-        cause: format!("{error:#}"),
-    }
-}
-
-fn failed(path: &Path, source: io::Error) -> DataDirError {
-    failed_in(path, path, source)
-}
-
-/// The error for a path in a data directory.
-fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDirError {
-    let user = rustix::process::geteuid().as_raw();
-    if source.kind() == io::ErrorKind::PermissionDenied
-        && let Some(error) = other_owner(folder, path, user)
-    {
-        return error;
-    }
-    DataDirError::Io {
-        path: path.to_owned(),
-        source,
-    }
-}
-
-/// The error for a path of another user; none if it is this one's, or missing.
-fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataDirError> {
-    // A file in a folder that only its owner may search cannot be looked at.
-    let is_hidden = |path: &&Path| {
-        let error = fs::metadata(path).err().map(|error| error.kind());
-        error == Some(io::ErrorKind::PermissionDenied)
-    };
-    let path = path.ancestors().find(|path| !is_hidden(path))?;
-    let owner = fs::metadata(path).ok()?.uid();
-    // What hides the path may be above the folder.
-    let folder = if path.starts_with(folder) {
-        folder
-    } else {
-        path
-    };
-    (owner != user).then(|| DataDirError::OtherOwner {
-        path: path.to_owned(),
-        folder: folder.to_owned(),
-        owner,
-        user,
-    })
-}
-
-/// Node ids in hexadecimal, as people see them everywhere else.
-mod hex_id {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-    use weir_cluster::NodeId;
-
-    pub(super) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(id)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
-        String::deserialize(from)?.parse().map_err(D::Error::custom)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    use super::{error::other_owner, *};
 
     const CLUSTER: ClusterId = ClusterId(1);
     const NODE: NodeId = NodeId(2);

@@ -57,7 +57,7 @@ pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 const LEAST_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The next step when a majority does not respond.
-pub(crate) const IF_LOST: &str = "if the majority is lost for good, see `weir recover --help`";
+pub(crate) const IF_LOST: &str = "if the majority is permanently lost, see `weir recover --help`";
 
 /// Raft on this node.
 pub struct RaftConsensus {

@@ -67,7 +67,7 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
         ),
         None => (
             "no leader is known: pushes wait".into(),
-            "a majority of voters answers; if it is lost for good, see `weir recover --help`",
+            "a majority of voters answers; if it is permanently lost, see `weir recover --help`",
         ),
     };
     Some(Degraded::new("leader", "P3, P4", what, until))

@@ -1,4 +1,4 @@
-//! `weir certs`: a CA for servers and clients, in a folder; and the rotation of the cluster CA.
+//! `weir certs`: a CA for servers and clients, in a directory, and the rotation of the cluster CA.
 
 mod rotate;
 

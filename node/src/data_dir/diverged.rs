@@ -1,7 +1,7 @@
 //! Setting aside a Raft log and an applied state that differ from the cluster's.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -10,7 +10,7 @@ use weir_cluster::journal::{
     reserve,
 };
 
-use super::{DataDirError, LEFT, RAFT, STATE, create_subfolder, failed};
+use super::{DataDirError, LEFT, RAFT, STATE, create_subfolder, failed, remove_tree};
 
 /// Directory below [`LEFT`].
 const DIVERGED: &str = "diverged";
@@ -22,10 +22,7 @@ const DIVERGED: &str = "diverged";
 /// its log.
 pub fn set_aside(data: &Path) -> Result<PathBuf, DataDirError> {
     let left = create_subfolder(data, LEFT)?;
-    match fs::remove_dir_all(left.join(DIVERGED)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed.map_err(|source| failed(&left, source))?,
-    }
+    remove_tree(&left.join(DIVERGED)).map_err(|source| failed(&left, source))?;
     let aside = create_subfolder(&left, DIVERGED)?;
     for name in [RAFT, STATE] {
         let from = data.join(name);

@@ -14,7 +14,8 @@ use weir_cluster::{
 };
 
 use super::{
-    DataDir, DataDirError, LEFT, RAFT, STATE, failed, hold, read_identity, replacement::COMPLETE,
+    DataDir, DataDirError, LEFT, RAFT, STATE, failed, hold, read_identity, remove_tree,
+    replacement::COMPLETE,
 };
 
 /// Directory below [`LEFT`] with the applied state that a start found without a log.
@@ -72,10 +73,7 @@ impl DataDir {
     /// is gone, although it may be the last copy of the refs.
     pub fn keep_state_without_log(&self) -> io::Result<()> {
         let kept = self.state_without_log();
-        match fs::remove_dir_all(&kept) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed?,
-        }
+        remove_tree(&kept)?;
         link_tree(&self.path.join(STATE), &kept)
     }
 

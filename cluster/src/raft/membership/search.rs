@@ -29,7 +29,7 @@ const QUICK_ROUNDS: u32 = 30;
 /// Members without a vote that are asked in one round, chosen at random.
 const OTHER_MEMBERS: usize = 8;
 
-/// Runs for ever; it makes calls only while this node has no leader.
+/// Runs forever; it makes calls only while this node has no leader.
 pub(crate) async fn run(this: Arc<RaftConsensus>) {
     let (mut rounds, mut hints) = (0, Vec::new());
     loop {

@@ -25,7 +25,7 @@ use crate::{
 /// Most former clusters whose members a node recognizes.
 const FORMER_CLUSTERS: usize = 8;
 
-/// Make this stopped node a working cluster again, after the majority is lost for good
+/// Make this stopped node a working cluster again, after the majority is permanently lost
 ///
 /// It keeps refs, pins, settings, rules, tokens and the CA, and moves no blob. Without --yes it
 /// only prints what it would keep and what may be lost. It also repairs a single node whose Raft

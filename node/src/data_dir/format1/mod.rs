@@ -26,7 +26,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use weir_cluster::{ClusterId, NodeId};
 
-use super::{FORMAT, Founding, IDENTITY_FILE, Identity, Origin, boots::BOOTS_FILE, hex_id};
+use super::{
+    FORMAT, Founding, IDENTITY_FILE, Identity, Origin, boots::BOOTS_FILE, identity::hex_id,
+};
 
 /// Value of `format` in its `node.json`.
 pub(super) const VERSION: u32 = 1;

@@ -32,7 +32,7 @@ use super::{
     boots::BOOTS_FILE,
     create_subfolder,
     format1::{self, raft::RaftFiles},
-    lock, read_identity,
+    lock, read_identity, remove_tree,
 };
 use crate::{
     config::{Config, NodeConfig},
@@ -248,11 +248,4 @@ fn tree_bytes(dir: &Path) -> io::Result<u64> {
         }
     };
     entries.map(bytes).sum()
-}
-
-fn remove_tree(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
