@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "v1/admin.proto",
     "v1/authority.proto",
     "v1/joining.proto",
+    "v1/pins.proto",
     "v1/result.proto",
 ];
 

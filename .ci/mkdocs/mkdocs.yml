@@ -34,6 +34,7 @@ nav:
 - Home: index.md
 - Use:
   - getting-started.md
+  - clients.md
   - http.md
   - key-value.md
   - operations/action-cache.md
@@ -53,6 +54,7 @@ nav:
   - operations/upgrade.md
   - operations/chaos.md
 - Reference:
+  - command-line.md
   - configuration.md
   - guarantees.md
   - known-issues.md
@@ -92,3 +94,6 @@ nav:
     - adr/0021-rotating-the-cluster-ca.md
     - adr/0022-purges-of-blobs.md
     - adr/0023-migration-of-format-1.md
+    - adr/0024-pins-by-name-and-owner.md
+    - adr/0025-each-node-fetches-the-keys-of-issuers.md
+    - adr/0026-turborepo-and-nx-below-kv.md

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use tokio::runtime::Runtime;
+use tonic::Code;
 use weir_proto::{
     asset::PushBlobRequest,
     reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest},
@@ -16,11 +17,18 @@ use crate::{
         connection::{Answer, Connection},
         content::Digest,
     },
+    rng,
     runtime::single_threaded,
 };
 
 /// Longest call: a push or a fetch may wait for an election.
 const CALL_LIMIT: Duration = Duration::from_secs(20);
+
+/// Timeout of one upload of [`fill`].
+const FILL_LIMIT: Duration = Duration::from_secs(60);
+
+/// Blobs that fill a node which a test has made small.
+const MOST_BLOBS: u64 = 10_000;
 
 /// A client of one node, with a connection of its own. The calling thread has to be in the
 /// clients' network: see [`Fleet::enter`](crate::fleet::Fleet::enter).
@@ -116,4 +124,28 @@ impl BlockingClient {
         };
         self.runtime.block_on(self.node.update_result(request))
     }
+}
+
+/// Uploads blobs until not even a small one is accepted. Returns how many were.
+pub fn fill(url: &str, seed: u64) -> Result<u64> {
+    single_threaded()?.block_on(async {
+        let node = Connection::at(0, url, FILL_LIMIT)?;
+        let mut stored = 0;
+        for size in [1 << 20, 32 << 10, 1 << 10, 64] {
+            loop {
+                ensure!(
+                    stored < MOST_BLOBS,
+                    "{url} takes {stored} blobs and is not full"
+                );
+                let data = Bytes::from(rng::bytes(seed + stored, size));
+                let answers = node.batch_update(&[(Digest::of(&data), data)]).await?;
+                match answers.into_iter().collect::<Result<(), _>>() {
+                    Ok(()) => stored += 1,
+                    Err(refusal) if refusal.code == Code::ResourceExhausted => break,
+                    Err(refusal) => return Err(refusal.into()),
+                }
+            }
+        }
+        Ok(stored)
+    })
 }

@@ -17,7 +17,7 @@ use crate::{
     trial::Trial,
 };
 
-/// Downloading and unpacking some 60 MB.
+/// Downloading and unpacking up to 400 MB.
 pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
 
 /// Has a folder with these packages, and returns its path. `make` gets the path and installs them
@@ -71,6 +71,11 @@ pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf>
             .map_err(|error| refused(packages, &error).into())
     })?;
     Ok(dir.join("node_modules/.bin"))
+}
+
+/// Installs moon, and returns the directory of its program.
+pub fn moon(trial: &Trial) -> Result<PathBuf> {
+    from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])
 }
 
 /// The reason why an installer installed nothing, in one line: no network, or a machine for which

@@ -9,7 +9,8 @@
 //!    ├── dev ── the cluster that `weir dev` starts
 //!    ├── docker ── an engine for containers of the image
 //!    ├── next_version ── `weir` as it may be tomorrow, with a new format
-//!    ├── installed, pypi ── clients that are packages of npm and PyPI
+//!    ├── installed, pypi, conda, bazel ── clients from npm, PyPI and conda-forge
+//!    ├── printed_config ── those clients with the output of `weir client-config`
 //!    ├── action ── a runner of commands with an action cache, as recc is one
 //!    └── tools, skip ── what the machine lacks, and the tests that are skipped for it
 //!
@@ -33,10 +34,12 @@
 
 pub mod action;
 pub mod balancer;
+pub mod bazel;
 pub mod builds;
 pub mod buildstream;
 pub mod cli;
 pub mod client;
+pub mod conda;
 pub mod dev;
 pub mod docker;
 pub mod drill;
@@ -52,6 +55,7 @@ pub mod nemesis;
 pub mod next_version;
 pub mod oracle;
 pub mod ports;
+pub mod printed_config;
 pub mod process;
 pub mod program;
 pub mod pypi;

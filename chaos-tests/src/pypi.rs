@@ -42,6 +42,14 @@ pub fn programs(
     Ok(dir.join("bin"))
 }
 
+/// Installs sccache, and returns the directory of its program.
+pub fn sccache(trial: &Trial) -> Result<PathBuf> {
+    let packages = ["sccache==0.16.0"];
+    programs(trial, "sccache-0.16.0", &packages, |environment| {
+        Ok(environment.install(&packages, |_| {})?)
+    })
+}
+
 impl Environment<'_> {
     fn create(&self) -> Result<(), Missing> {
         let mut create = Command::new("python3");

@@ -28,7 +28,7 @@ pub fn require(program: &str, package: &str) -> Result<PathBuf, Missing> {
 
 /// The path of a program, if it is installed. System folders that a plain user's `PATH` may
 /// lack are searched as well.
-fn find(program: &str) -> Option<PathBuf> {
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
         .chain(["/usr/sbin", "/sbin", "/usr/bin", "/bin"].map(PathBuf::from))

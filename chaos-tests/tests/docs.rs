@@ -23,6 +23,8 @@
 mod blocks;
 #[path = "docs/machines.rs"]
 mod machines;
+#[path = "docs/manifests.rs"]
+mod manifests;
 #[path = "docs/samples.rs"]
 mod samples;
 #[path = "docs/spelling.rs"]

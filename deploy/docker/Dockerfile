@@ -1,9 +1,9 @@
-# The image: weir, the libraries that it is linked with, and nothing else.
+# The image: weir, the libraries that it is linked with, the public CAs, and nothing else.
 #
 #   docker build --tag weir --file deploy/docker/Dockerfile .
 #
-# BUILDER has Rust, a C compiler and ldd. One that has the files of the image already, in
-# /image, builds nothing: for machines without the internet (deploy/docker/image-files).
+# BUILDER has Rust, a C compiler, ldd and ca-certificates. One that has the files of the image
+# already, in /image, builds nothing: for machines without the internet (deploy/docker/image-files).
 ARG BUILDER=rust:1.95-bookworm
 FROM ${BUILDER} AS build
 COPY . /src
@@ -19,6 +19,7 @@ LABEL org.opencontainers.image.title="Weir" \
 COPY --from=build /image/system /
 COPY --from=build --chown=1000:1000 /image/own /
 USER 1000:1000
+WORKDIR /home/weir
 ENV WEIR_CONFIG=/etc/weir/weir.toml \
     WEIR_CREATE=true \
     WEIR_MARK=/var/lib/weir-created/mark

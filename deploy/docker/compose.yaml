@@ -11,9 +11,12 @@ services:
     hostname: cache
     restart: unless-stopped
     read_only: true
+    tmpfs: [/tmp]
     cap_drop: [ALL]
-    ports: ["8980:8980"]
+    # The second is the dashboard, for this machine only.
+    ports: ["8980:8980", "127.0.0.1:8982:8982"]
     environment:
+      WEIR_LISTEN__ADMIN: 0.0.0.0:8982
       WEIR_ADVERTISE__CLIENT: "${NAME:-localhost}:8980"
       WEIR_TLS__CLIENT_CA: /certs/ca.pem
       WEIR_TLS__CLIENT_CRL: /certs/crl.pem

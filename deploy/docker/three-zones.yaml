@@ -10,6 +10,7 @@ x-node: &node
   image: weir
   restart: unless-stopped
   read_only: true
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   secrets: [join]
 
@@ -24,8 +25,13 @@ services:
   a:
     <<: *node
     hostname: a
-    environment: {<<: *cluster, WEIR_NODE__ZONE: a, WEIR_ADVERTISE__CLIENT: "localhost:8980"}
-    ports: ["8980:8980"]
+    environment:
+      <<: *cluster
+      WEIR_NODE__ZONE: a
+      WEIR_ADVERTISE__CLIENT: localhost:8980
+      WEIR_LISTEN__ADMIN: 0.0.0.0:8982
+    # The second is the dashboard of the whole cluster, for this machine only.
+    ports: ["8980:8980", "127.0.0.1:8982:8982"]
     networks: [backbone, zone-a]
     volumes: ["data-a:/var/lib/weir"]
 

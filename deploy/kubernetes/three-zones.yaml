@@ -3,8 +3,8 @@
 #   kubectl create secret generic weir-join --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply --filename deploy/kubernetes/three-zones.yaml
 #
-# Before that, set the names of your zones, the image, and the size of the volumes. Needs
-# Kubernetes 1.30 or newer.
+# Before that, set the names of your zones, the image, the size of the volumes, and the namespace
+# of Prometheus. Needs Kubernetes 1.30 or newer.
 
 # The nodes that have a quorum.
 apiVersion: v1
@@ -42,7 +42,7 @@ spec:
   ports:
   - {name: nodes, port: 8981}
 ---
-# Nodes are drained and upgraded one after the other.
+# Machines are drained one after the other. This limits evictions, not updates or deletions.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -52,7 +52,7 @@ spec:
   selector:
     matchLabels: {app: weir}
 ---
-# Clients reach the client port alone, and nodes each other.
+# Clients reach the client port alone, nodes each other, and Prometheus the admin port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -69,6 +69,11 @@ spec:
         matchLabels: {app: weir}
     ports:
     - {port: 8981}
+  - from:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+    ports:
+    - {port: 8982}
 ---
 # Settings of all nodes, as environment variables (docs/operations/docker.md).
 apiVersion: v1
@@ -82,6 +87,8 @@ data:
   WEIR_JOIN_USES: "1000"
   WEIR_JOIN_VALID: 3650d
   WEIR_ADVERTISE__CLIENT: weir:8980
+  # For /metrics. By the first access rules, whoever reaches it may look, and change nothing.
+  WEIR_LISTEN__ADMIN: 0.0.0.0:8982
   # More names for the certificate that the nodes issue themselves.
   WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local
 ---
@@ -92,11 +99,15 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: weir, zone: a}
   template:
     metadata:
       labels: {app: weir, zone: a}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
     spec:
       affinity:
         nodeAffinity:
@@ -118,6 +129,7 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
         # A node may wait for its peers or rebuild its index for long: up to a day.
         startupProbe:
           exec:
@@ -153,6 +165,7 @@ spec:
         - {name: data, mountPath: /var/lib/weir}
         - {name: join, mountPath: /run/secrets/weir, readOnly: true}
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -169,6 +182,8 @@ spec:
       # A certificate for clients, if there is one (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
   volumeClaimTemplates:
   - metadata:
       name: data
@@ -185,11 +200,15 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: weir, zone: b}
   template:
     metadata:
       labels: {app: weir, zone: b}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
     spec:
       affinity:
         nodeAffinity:
@@ -211,6 +230,7 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
         # A node may wait for its peers or rebuild its index for long: up to a day.
         startupProbe:
           exec:
@@ -246,6 +266,7 @@ spec:
         - {name: data, mountPath: /var/lib/weir}
         - {name: join, mountPath: /run/secrets/weir, readOnly: true}
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -262,6 +283,8 @@ spec:
       # A certificate for clients, if there is one (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
   volumeClaimTemplates:
   - metadata:
       name: data
@@ -278,11 +301,15 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: weir, zone: c}
   template:
     metadata:
       labels: {app: weir, zone: c}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
     spec:
       affinity:
         nodeAffinity:
@@ -304,6 +331,7 @@ spec:
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
         # A node may wait for its peers or rebuild its index for long: up to a day.
         startupProbe:
           exec:
@@ -339,6 +367,7 @@ spec:
         - {name: data, mountPath: /var/lib/weir}
         - {name: join, mountPath: /run/secrets/weir, readOnly: true}
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -355,6 +384,8 @@ spec:
       # A certificate for clients, if there is one (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
   volumeClaimTemplates:
   - metadata:
       name: data

@@ -4,6 +4,7 @@
 //!   client port  grpc, http ─► service ┬──► Replicated ──┬──► LocalStore
 //!                                      │                 └──► GrpcPeers ⇢ other nodes
 //!                                      └──► RaftConsensus ⇢ other nodes
+//!                Pins ──► admin
 //!   peer port        PeerService ──► LocalStore       Raft ──► RaftConsensus
 //!   admin port       admin ──► RaftConsensus, View, GrpcPeers, LocalStore
 //! ```
@@ -44,7 +45,7 @@ use crate::{
     background::{self, BackgroundParts},
     clock::unix_now,
     config::Config,
-    data_dir::{CA_FILE, DataDir, HISTORY, Identity, REMOVED, STATE},
+    data_dir::{CA_FILE, DataDir, HISTORY, ISSUER_KEYS, Identity, REMOVED, STATE},
     grpc::{self, Health},
     http::Usage,
     joining::JoiningService,
@@ -164,7 +165,8 @@ impl Node {
             interval: retention::INTERVAL,
         });
         let foreground = replicated.foreground();
-        let access = AccessSource::follow(consensus.state());
+        let key_cache = data.path().join(ISSUER_KEYS);
+        let access = AccessSource::follow_with_key_cache(consensus.state(), Some(key_cache));
         let mut metrics = Metrics {
             skipped: access.skipped(),
             ..Metrics::default()
@@ -264,7 +266,7 @@ impl Node {
             tls: Arc::clone(&peer_tls),
         };
         let routes = NodeRoutes {
-            client: client.routes,
+            client: grpc::add_admitted(client.routes, admin.pins_service(), &client.limits),
             peer: peer_port::with_notice_of_recovery(
                 &identity,
                 peer_port::for_nodes(

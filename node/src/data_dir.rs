@@ -12,6 +12,7 @@
 //!   blobs/      segments, files, index
 //!   removed/    which refs were removed, and why; may be deleted
 //!   history/    traffic for the dashboard; may be deleted
+//!   jwks/       the last keys that were fetched from issuers of tokens; may be deleted
 //!   left/       state of clusters that were lost, or that differed from the leader's; may be deleted
 //!   migration/  only while the directory is migrated from format 1
 //! ```
@@ -73,6 +74,8 @@ pub(crate) const STATE: &str = "state";
 pub const REMOVED: &str = "removed";
 /// Folder of the traffic history.
 pub const HISTORY: &str = "history";
+/// Directory of the keys that were fetched from issuers of tokens.
+pub(crate) const ISSUER_KEYS: &str = "jwks";
 /// Folder with what a node knew of clusters that it has left.
 const LEFT: &str = "left";
 
@@ -124,27 +127,36 @@ impl DataDir {
                 cluster,
             });
         }
+        Self::check_empty(path)?;
+        lock(path).map(drop)
+    }
+
+    /// Checks that a directory without a node has nobody's files.
+    pub(crate) fn check_empty(path: &Path) -> Result<(), DataDirError> {
         let mut entries = fs::read_dir(path).map_err(|source| failed(path, source))?;
-        // The folder that a file system has from the beginning, what is left where the creation
-        // of a node was interrupted, and the blobs of one that has left its cluster.
+        // What is left where the creation of a node was interrupted, and the blobs of one that
+        // has left its cluster.
         let ours = [
-            "lost+found",
             "LOCK",
             "ca.new",
             CA_FILE,
             "node.json.tmp",
+            "push.token",
             replacement::UNFINISHED,
             BLOBS,
+            ISSUER_KEYS,
             LEFT,
         ];
-        let foreign = entries.any(|entry| {
-            entry.is_ok_and(|entry| !ours.iter().any(|our| entry.file_name() == *our))
+        let is_expected = |name: &str| ours.contains(&name) || is_part_of_empty_volume(name);
+        let foreign = entries.find_map(|entry| {
+            let name = entry.ok()?.file_name().to_string_lossy().into_owned();
+            (!is_expected(&name)).then_some(name)
         });
-        if foreign {
+        if let Some(entry) = foreign {
             let path = path.to_owned();
-            return Err(DataDirError::Foreign { path });
+            return Err(DataDirError::Foreign { path, entry });
         }
-        lock(path).map(drop)
+        Ok(())
     }
 
     /// Takes a node out of its cluster, which is lost, so that it can begin anew with its
@@ -216,6 +228,24 @@ impl DataDir {
     pub fn subfolder(&self, name: &str) -> Result<PathBuf, DataDirError> {
         create_subfolder(&self.path, name)
     }
+}
+
+/// `true` for what file systems, file servers and provisioning tools put into a new volume.
+fn is_part_of_empty_volume(name: &str) -> bool {
+    const NAMES: [&str; 11] = [
+        "lost+found",
+        ".snapshot",
+        ".snapshots",
+        ".snap",
+        "#snapshot",
+        "#recycle",
+        "@eaDir",
+        ".zfs",
+        ".keep",
+        ".gitkeep",
+        ".DS_Store",
+    ];
+    NAMES.contains(&name) || name.starts_with(".Trash")
 }
 
 fn create_subfolder(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
@@ -347,7 +377,23 @@ mod tests {
         refused(open(), "restore the file");
         fs::remove_file(&file).unwrap();
         fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
-        refused(create(dir.path()), "not empty");
+        refused(create(dir.path()), "it has \"thesis.txt\"");
+    }
+
+    #[test]
+    fn what_a_new_volume_has_does_not_make_it_somebodys_directory() {
+        for (entry, is_accepted) in [
+            ("lost+found", true),
+            (".snapshot", true),
+            (".zfs", true),
+            (".keep", true),
+            (".Trash-1000", true),
+            (".ssh", false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir(dir.path().join(entry)).unwrap();
+            assert_eq!(create(dir.path()).is_ok(), is_accepted, "{entry}");
+        }
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl Developers {
     pub(super) fn prepare(fleet: &Fleet, bst: BuildStream) -> Result<Developers> {
         let mut configs = BTreeMap::new();
         for number in fleet.members() {
-            let config = fleet.weir(number, &["client-config"], COMMAND_LIMIT)?;
+            let config = fleet.weir(number, &["client-config", "--push"], COMMAND_LIMIT)?;
             ensure!(config.contains("push: true"), "no push in {config}");
             configs.insert(number, config);
         }

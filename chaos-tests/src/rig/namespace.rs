@@ -16,7 +16,7 @@ use rustix::{
     thread::{LinkNameSpaceType, gettid, move_into_link_name_space},
 };
 
-use crate::{process::Process, trial::Trial};
+use crate::{process::Process, tools::Missing, trial::Trial};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -128,6 +128,14 @@ impl Drop for NetworkGuard {
         // The namespace is held open, so there is no way in which it can fail.
         let _ = move_into_link_name_space(self.before.as_fd(), Some(LinkNameSpaceType::Network));
     }
+}
+
+/// Moves the calling thread into a new network with only loopback, until the guard is dropped.
+/// Threads and processes that it starts stay there.
+pub fn loopback_only() -> Result<NetworkGuard> {
+    let namespace = Namespace::plain()?.with_network();
+    let namespace = namespace.map_err(|error| Missing(format!("no network namespace: {error}")))?;
+    namespace.enter()
 }
 
 fn open(prepare: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Arc<Namespace>> {

@@ -1,4 +1,4 @@
-//! Bazel with the action cache of a cluster, by gRPC and by HTTP.
+//! Bazel 9 with the action cache of a cluster, by gRPC and by HTTP.
 //!
 //! Protects: a machine that has never built gets every result that another one has stored, through
 //! any node; and a killed node fails no build.
@@ -13,13 +13,15 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
+    bazel::{self, Version},
     fleet::{Fleet, Options},
     process::Process,
+    rig::namespace::loopback_only,
     tools::require,
     wait::until,
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_secs(900);
 const BUILD_LIMIT: Duration = Duration::from_secs(240);
 
 /// Small files that are made by rules, and objects that are compiled.
@@ -36,7 +38,7 @@ struct Builder<'a> {
 
 fn write_project(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
-    fs::write(dir.join("WORKSPACE"), "workspace(name = \"app\")\n")?;
+    fs::write(dir.join("MODULE.bazel"), "")?;
     fs::write(dir.join("seed"), "seed\n")?;
     for number in 0..OBJECTS {
         let text = format!("int part{number}(void) {{ return {number}; }}\n");
@@ -73,7 +75,6 @@ impl Builder<'_> {
         command
             .current_dir(&self.project)
             .env("HOME", &home)
-            .arg(format!("--output_user_root={}", home.display()))
             .args([
                 "--max_idle_secs=5",
                 "build",
@@ -106,7 +107,9 @@ impl Builder<'_> {
 #[test]
 fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
     Trial::run("bazel", LIMIT, |trial| {
-        let bazel = require("bazel", "bazel-bootstrap")?;
+        require("cc", "gcc libc6-dev")?;
+        let bazel = bazel::install(trial, Version::Nine)?.join("bazel");
+        let _network = loopback_only()?;
         let project = trial.dir().join("project");
         write_project(&project)?;
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;

@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     buildstream::{
         BuildStream, Deps, Machine, Part, Project, Release, Remote, Remotes, SourceKind,
     },
-    client::BlockingClient,
+    client::{BlockingClient, fill},
     fleet::{Fleet, Options},
     load::{connection::Connection, content::Digest},
     nemesis, rng,
@@ -24,9 +24,6 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// One command of `weir`, or one call.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Blobs that fill a node which a test has made small.
-const MOST_BLOBS: u64 = 10_000;
-
 fn project(trial: &Trial, sources: SourceKind, seed: u64) -> Result<Project> {
     trial.step(format!("project of seed {seed}"));
     Project::write(
@@ -36,30 +33,6 @@ fn project(trial: &Trial, sources: SourceKind, seed: u64) -> Result<Project> {
         sources,
         seed,
     )
-}
-
-/// Uploads blobs until not even a small one is taken; how many were.
-pub(crate) fn fill(url: &str, seed: u64) -> Result<u64> {
-    single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, STEP_LIMIT)?;
-        let mut stored = 0;
-        for size in [1 << 20, 32 << 10, 1 << 10, 64] {
-            loop {
-                ensure!(
-                    stored < MOST_BLOBS,
-                    "{url} takes {stored} blobs and is not full"
-                );
-                let data = Bytes::from(rng::bytes(seed + stored, size));
-                let answers = node.batch_update(&[(Digest::of(&data), data)]).await?;
-                match answers.into_iter().collect::<Result<(), _>>() {
-                    Ok(()) => stored += 1,
-                    Err(refusal) if refusal.code == Code::ResourceExhausted => break,
-                    Err(refusal) => return Err(refusal.into()),
-                }
-            }
-        }
-        Ok(stored)
-    })
 }
 
 /// Artifacts that were pushed to one node are pulled from every other, while a node is

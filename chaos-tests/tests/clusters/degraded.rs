@@ -6,12 +6,13 @@ use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
     buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
+    client::fill,
     fleet::{Fleet, Options},
     tree,
     wait::until,
 };
 
-use crate::{buildstream2::fill, support::ask};
+use crate::support::ask;
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(600);

@@ -29,8 +29,6 @@ const STEP_LIMIT: Duration = Duration::from_secs(60);
 /// Source files of the project.
 const FILES: usize = 100;
 
-const SCCACHE: &str = "sccache==0.16.0";
-
 /// A compiler cache that is installed here.
 enum Tool {
     Ccache(PathBuf),
@@ -209,10 +207,7 @@ fn ccache_finds_what_others_have_compiled() {
 #[test]
 fn sccache_finds_what_others_have_compiled() {
     Trial::run("kv-sccache", LIMIT, |trial| {
-        let programs = pypi::programs(trial, "sccache-0.16.0", &[SCCACHE], |environment| {
-            Ok(environment.install(&[SCCACHE], |_| {})?)
-        })?;
-        let tool = Tool::Sccache(programs.join("sccache"));
+        let tool = Tool::Sccache(pypi::sccache(trial)?.join("sccache"));
         check(trial, &tool, "sccache")
     });
 }

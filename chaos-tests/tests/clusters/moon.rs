@@ -18,8 +18,6 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-const MOON: &str = "@moonrepo/cli@2.5.5";
-
 const WORKSPACE: &str = "projects: ['app']\nremote:\n  host: 'grpc://overridden:1'\n  cache:\n    \
                          compression: 'zstd'\n    verifyIntegrity: true\n";
 
@@ -118,7 +116,7 @@ impl Workspace<'_> {
 #[test]
 fn every_machine_gets_what_the_tasks_of_others_made() {
     Trial::run("moon", LIMIT, |trial| {
-        let programs = installed::from_npm(trial, "moon-2.5.5", &[MOON])?;
+        let programs = installed::moon(trial)?;
         let workspace = Workspace {
             trial,
             moon: programs.join("moon"),

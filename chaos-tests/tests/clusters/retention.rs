@@ -26,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Of each node. An artifact with its build tree takes some 10 MiB.
-const CAPACITY: u64 = 96 << 20;
+pub(crate) const CAPACITY: u64 = 96 << 20;
 const BLOB: usize = 1 << 20;
 
 /// Number of times that other builds fill the cluster, unless `WEIR_FILLINGS` is set.
@@ -34,7 +34,7 @@ const FILLINGS: u64 = 3;
 
 /// Uploads other things until they would have filled a node, as builds do: what is refused
 /// while leases hold is sent again.
-fn fill(url: &str, round: u64) -> Result<()> {
+pub(crate) fn fill(url: &str, round: u64) -> Result<()> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, url, STEP_LIMIT)?;
         for number in 0..CAPACITY / BLOB as u64 {
@@ -190,7 +190,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
             .build(&project, "app.bst")?
             .insist_none_failed("Push")?;
         let shown = weir(&["ref", "show", "--element", "app.bst", "--pinned"])?;
-        ensure!(shown.contains("for ever: release 1"), "{shown}");
+        ensure!(shown.contains("forever: release 1"), "{shown}");
         Ok(())
     });
 }

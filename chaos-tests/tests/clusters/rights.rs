@@ -3,9 +3,20 @@
 //! Protects: everybody pulls and CI pushes, as the manual says, by a token or on a port of its
 //! own; who may not push is told so, and still pulls.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+mod issuer;
+mod oidc;
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
+    path::PathBuf,
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
 use tonic::Code;
 use weir_chaos_tests::{
     Trial,
@@ -57,6 +68,110 @@ fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
     let file = file.display().to_string();
     let words = [&["access", "set", &file], &admin[..]].concat();
     fleet.weir(0, &words, STEP_LIMIT).map(drop)
+}
+
+/// Runs a command against the admin port of the first node.
+fn weir(fleet: &Fleet, words: &[&str]) -> Result<String> {
+    fleet.weir(
+        0,
+        &[words, &["--node", &fleet.node(0).admin]].concat(),
+        STEP_LIMIT,
+    )
+}
+
+/// The HTTP statuses of writing and then reading one value with a token.
+fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
+    let status = |method: &str| -> Result<u16> {
+        let mut stream = TcpStream::connect(fleet.node(0).client.trim_start_matches("http://"))?;
+        stream.set_read_timeout(Some(STEP_LIMIT))?;
+        let body = if method == "PUT" { "value" } else { "" };
+        let request = format!(
+            "{method} /kv/test/key HTTP/1.1\r\nhost: weir\r\nauthorization: Bearer {token}\r\n\
+             content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(request.as_bytes())?;
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line)?;
+        match line.split(' ').nth(1).context("no status")?.parse()? {
+            200..300 => Ok(200),
+            other => Ok(other),
+        }
+    };
+    Ok([status("PUT")?, status("GET")?])
+}
+
+#[test]
+fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
+    Trial::run("rights-tokens", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let run = |line: &str| weir(&fleet, &Vec::from_iter(line.split(' ')));
+        let json = |line: &str| {
+            anyhow::Ok(serde_json::from_str::<Value>(&run(&format!(
+                "{line} --json"
+            ))?)?)
+        };
+        let create = |options: &str| {
+            let created = json(&format!("access token create {options}"))?;
+            anyhow::Ok(created["token"].as_str().context("no token")?.to_owned())
+        };
+        let refused = |line: &str, why: &str| match run(line) {
+            Err(error) if error.to_string().contains(why) => Ok(()),
+            other => bail!("{line}: {other:?}"),
+        };
+        refused("access token create ci --may push", "--others pull")?;
+        let first = create("ci --may push --others pull")?;
+        ensure!(put_and_get(&fleet, &first)? == [200, 200]);
+        let laptops = create("laptops --may store")?;
+        ensure!(put_and_get(&fleet, &laptops)? == [403, 200]);
+        let listed = json("access token list")?;
+        ensure!(
+            listed[1]["name"] == "laptops" && listed[1]["rules"][0]["may"] == "store",
+            "{listed}"
+        );
+        ensure!(json("access explain token:ci")?["may"] == "push");
+
+        let second = create("ci --replace")?;
+        ensure!(put_and_get(&fleet, &first)? == [401, 401]);
+        refused("token revoke ci", "weir access token revoke")?;
+        ensure!(put_and_get(&fleet, &second)? == [200, 200]);
+        run("access token revoke ci")?;
+        ensure!(put_and_get(&fleet, &second)? == [401, 401]);
+        ensure!(put_and_get(&fleet, &laptops)? == [403, 200]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
+    Trial::run("rights-revision", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let file = trial.dir().join("rules.toml");
+        let set = |command: &str, text: &str| {
+            fs::write(&file, text)?;
+            weir(&fleet, &[command, "set", &file.to_string_lossy()])
+        };
+        let pulls = "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+        for (command, rules) in [("access", pulls), ("retention", "# no rules\n")] {
+            set(command, rules)?;
+            let copy = weir(&fleet, &[command])?;
+            let edited = format!("# mine\n{copy}");
+            set(command, &edited)?;
+            ensure!(set(command, &edited)?.contains("nothing changes"));
+            for before in ["\u{feff}", "\n", "# ours\n", rules] {
+                let error = set(command, &format!("{before}{copy}")).expect_err("it is stale");
+                ensure!(
+                    error.to_string().contains("has the line `# revision "),
+                    "{error}"
+                );
+            }
+        }
+        weir(&fleet, &["access", "token", "colleague"])?;
+        let said = set("access", &pulls.repeat(2))?;
+        ensure!(said.contains("does not have them: colleague"), "{said}");
+        ensure!(said.contains("rule 2 never applies"), "{said}");
+        Ok(())
+    });
 }
 
 const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\

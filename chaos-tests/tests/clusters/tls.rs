@@ -121,6 +121,35 @@ fn commands_that_cannot_connect_say_what_to_do() {
     });
 }
 
+#[test]
+fn a_client_certificate_has_its_lifetime_and_names_no_ca_for_the_server() {
+    Trial::run("tls-certs", LIMIT, |trial| {
+        let certs = |words: &str| {
+            let mut command = std::process::Command::new(weir_chaos_tests::program::weir(trial)?);
+            command
+                .arg("certs")
+                .args(words.split(' '))
+                .current_dir(trial.dir());
+            let output = command.output()?;
+            ensure!(output.status.success(), "{output:?}");
+            Ok(String::from_utf8(output.stdout)?)
+        };
+        let said = certs("client ci")?;
+        ensure!(
+            said.contains("client_crl = ") && !said.contains("server-cert:"),
+            "{said}"
+        );
+        for (options, days) in [("--valid 2w", 14), ("--days 3", 3)] {
+            let now = || anyhow::Ok(std::time::UNIX_EPOCH.elapsed()?.as_secs());
+            let (before, issued) = (now()?, certs(&format!("client ci --json {options}"))?);
+            let end = serde_json::from_str::<serde_json::Value>(&issued)?["expires_at"].as_u64();
+            let start = end.unwrap_or_default().saturating_sub(days * 86_400);
+            ensure!((before..=now()?).contains(&start), "{issued}");
+        }
+        Ok(())
+    });
+}
+
 /// Connects by TLS, trusting this CA alone.
 pub(crate) async fn connect(url: &str, ca: &Path) -> Result<ByteStreamClient<Channel>> {
     let ca = Certificate::from_pem(fs::read(ca)?);

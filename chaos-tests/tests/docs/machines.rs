@@ -41,6 +41,9 @@ serve) serves='weir status' ;;
 dev) serves='test -f weir-dev/dev.json'; set -- "$@" --base-port "$DEV_PORT" ;;
 *) exec "$program" "$@" ;;
 esac
+# Nodes that begin a cluster together wait for each other, so it is enough that one has started.
+has_started() { grep -q -x program /proc/$!/comm; }
+case "$*" in *--peers*) serves=has_started ;; esac
 setsid "$program" "$@" >>weir.log 2>&1 &
 echo $! >weir.pid
 until $serves >/dev/null 2>&1; do
@@ -84,6 +87,19 @@ kill "-$1" "$pid"
 while grep -q -s '^State:.[^ZX]' /proc/"$pid"/task/*/status; do sleep 0.1; done
 "#;
 
+/// `open-cluster MACHINE...`: takes the access rules and TLS from the cluster of these machines,
+/// and TLS from those that come later. The commands of later pages are written for such a cluster.
+const OPEN_CLUSTER: &str = r#"#!/bin/sh -e
+echo '# no rules' | weir access set -
+sed -i '/^\[tls\]/d; /^names = /d' ../cache-*/weir.toml
+for machine; do
+    stop TERM "$machine"
+    cd "../$machine"
+    admin=$(sed -n 's/^admin = "\(.*\)"/\1/p' weir.toml | head -n 1)
+    WEIR_NODE=http://$admin weir serve --config weir.toml
+done
+"#;
+
 pub(crate) struct Machines {
     trial: Trial,
     first_port: u16,
@@ -103,6 +119,7 @@ impl Machines {
             ("cargo", CARGO),
             ("await", AWAIT),
             ("stop", STOP),
+            ("open-cluster", OPEN_CLUSTER),
             ("docker", DOCKER_SCRIPT),
         ];
         for (name, script) in scripts {

@@ -4,7 +4,12 @@
 //! that of Prometheus is read by promtool, blocks with `file:` by the commands after them, and
 //! of the rest only the syntax is checked.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
@@ -36,15 +41,13 @@ fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
 #[test]
 fn samples_in_yaml_can_be_read() {
     Trial::run("docs-yaml", LIMIT, |trial| {
-        let programs = pypi::programs(trial, "pyyaml-6.0.5", &[PYYAML], |environment| {
-            Ok(environment.install(&[PYYAML], |_| {})?)
-        })?;
+        let python = python_with_yaml(trial)?;
         let (file, log) = (trial.dir().join("sample.yaml"), trial.dir().join("log"));
         for block in blocks_in("yaml")? {
             fs::write(&file, &block.text)?;
             let (program, words) = match block.text.contains("scrape_configs:") {
                 true => (require("promtool", "prometheus")?, ["check", "config"]),
-                false => (programs.join("python3"), ["-c", READ_YAML]),
+                false => (python.clone(), ["-c", READ_YAML]),
             };
             let mut command = Command::new(program);
             command.args(words).arg(&file);
@@ -52,6 +55,14 @@ fn samples_in_yaml_can_be_read() {
         }
         Ok(())
     });
+}
+
+/// A Python that has PyYAML.
+pub(crate) fn python_with_yaml(trial: &Trial) -> Result<PathBuf> {
+    let programs = pypi::programs(trial, "pyyaml-6.0.5", &[PYYAML], |environment| {
+        Ok(environment.install(&[PYYAML], |_| {})?)
+    })?;
+    Ok(programs.join("python3"))
 }
 
 /// Reads a sample as the kind of file that its tables and keys belong to.

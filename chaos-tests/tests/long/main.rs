@@ -1,6 +1,8 @@
-//! Clusters of real processes that take minutes. `.ci/long clusters` runs them; `.ci/run` only
-//! compiles them.
+//! Clusters of real processes that take minutes. `.ci/long clusters clients` runs them; `.ci/run`
+//! only compiles them.
 
+mod clients;
 mod membership;
 mod nemesis;
+mod oidc;
 mod upgrade;

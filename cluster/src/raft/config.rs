@@ -2,19 +2,22 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, raft::consensus::QUEUE_LIMIT};
+use crate::{NodeId, raft::consensus::QUEUE_LIMIT, words::units::deserialize::milliseconds};
 
 /// Timing and snapshots of Raft. Use the same values on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftConfig {
     /// Milliseconds between the leader's heartbeats.
+    #[serde(deserialize_with = "milliseconds")]
     pub heartbeat_ms: u64,
     /// Milliseconds of silence after which a node may call an election, at least
     /// and at most; each node draws its own between them. Shorter finds a dead
     /// leader sooner; too short, and a disk that stalls costs an election. At
     /// least three heartbeats, and ten times what an fsync takes here.
+    #[serde(deserialize_with = "milliseconds")]
     pub election_min_ms: u64,
+    #[serde(deserialize_with = "milliseconds")]
     pub election_max_ms: u64,
     /// Log entries after which a snapshot is made and the log cut; each node adds
     /// up to half of it, so that they do not write all refs at the same time.

@@ -43,6 +43,8 @@ impl fmt::Display for Proposal {
             Command::RaiseVersion { .. } => "raise cluster version",
             Command::SetRetention { .. } => "set retention rules",
             Command::PinRefs { .. } => "pin refs",
+            Command::AddPin { .. } => "add a pin",
+            Command::RemovePin { .. } => "remove a pin",
             Command::TrimRefs { .. } => "trim refs",
             Command::RequestPass => "request a retention pass",
             Command::EndPass { .. } => "end a retention pass",

@@ -101,6 +101,7 @@ fn without_contents(record: ActionRecord) -> ActionRecord {
     let value = record.value.map(|value| Value {
         content: Bytes::new(),
         pieces: Bytes::new(),
+        headers: Vec::new(),
         ..value
     });
     ActionRecord {

@@ -2,10 +2,15 @@
 
 use serde::Deserialize;
 
-use super::rules::{Keep, MAX_RULES, Rule, Rules};
+use super::rules::{Keep, MAX_RULES, NO_RULE, PINS, Rule, Rules};
 use crate::{
     state::refs::{artifact_name::normal_element, manifest::ArtifactParts},
-    words::{glob::Glob, units::parse_duration_ms},
+    words::{
+        glob::Glob,
+        printable::printable,
+        toml_error::toml_message,
+        units::{is_basic_duration, parse_duration},
+    },
 };
 
 /// Longest name of a rule.
@@ -20,6 +25,13 @@ pub enum DocumentError {
     Rule { name: String, fault: String },
     #[error("there are {0} rules, expected at most {MAX_RULES}")]
     TooMany(usize),
+}
+
+/// What is noticed in a valid document.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Remarks {
+    pub(super) warnings: Vec<String>,
+    pub(super) new_syntax: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -58,12 +70,14 @@ enum Since {
 
 pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
     let document: Document =
-        toml::from_str(text).map_err(|error| DocumentError::Toml(error.to_string()))?;
+        toml::from_str(text).map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
     if document.rules.len() > MAX_RULES {
         return Err(DocumentError::TooMany(document.rules.len()));
     }
     let mut rules: Vec<Rule> = Vec::new();
+    let mut remarks = Remarks::default();
     for entry in document.rules {
+        entry.remark(&mut remarks);
         let name = entry.name.clone();
         let known = rules.iter().any(|rule| rule.name == name);
         let read = match known {
@@ -72,10 +86,71 @@ pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
         };
         rules.push(read.map_err(|fault| DocumentError::Rule { name, fault })?);
     }
-    Ok(Rules::new(rules))
+    let mut rules = Rules::new(rules);
+    rules.remarks = remarks;
+    Ok(rules)
+}
+
+/// A warning for a duration such as `6m`, which people write for months where the time is how long
+/// something is kept.
+#[must_use]
+pub fn minutes_warning(text: &str) -> Option<String> {
+    let text = text.trim();
+    let before = text.strip_suffix('m')?.trim_end();
+    let number = &before[before.trim_end_matches(|c: char| c.is_ascii_digit()).len()..];
+    // After hours, as in 1h30m, nobody means months.
+    let is_ambiguous = !number.is_empty() && !before.contains('h');
+    is_ambiguous.then(|| {
+        format!("{number}m means {number} minutes; write {number}mo for months, or {number}min")
+    })
+}
+
+/// `true` for the ways to write that something has no end.
+#[must_use]
+pub fn is_forever(text: &str) -> bool {
+    ["forever", "for ever"].contains(&&*text.trim().to_lowercase())
 }
 
 impl RuleEntry {
+    fn remark(&self, remarks: &mut Remarks) {
+        let rule = format!("rule {:?}", self.name);
+        let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
+        if printable(&self.name) != self.name {
+            warn("the name has control characters, which are shown escaped".into());
+        }
+        if [PINS, NO_RULE].contains(&&*self.name) {
+            warn("reports use this name for something else; choose another".into());
+        }
+        if let Some(instance) = &self.instance {
+            let meant = instance.split('*').next().unwrap_or_default();
+            let advice = match meant.trim_matches('/') {
+                "" => "for all instances, leave it out".to_owned(),
+                name => format!("{name:?} matches that instance and those below it"),
+            };
+            if instance.contains('*') || instance.trim_matches('/') != instance {
+                warn(format!(
+                    "instance = {instance:?} is not a pattern, so the rule keeps nothing; {advice}"
+                ));
+            }
+        }
+        for (key, time) in [
+            ("keep", &self.keep),
+            ("older_than", &self.older_than),
+            ("build_trees", &self.build_trees),
+            ("sources", &self.sources),
+            ("build_roots", &self.build_roots),
+        ] {
+            let Some(time) = time else { continue };
+            if let Some(warning) = minutes_warning(time) {
+                warn(format!("{key}: {warning}"));
+            }
+            if time != "forever" && !is_basic_duration(time) {
+                let value = format!("{rule}: {key} = {time:?}");
+                remarks.new_syntax.get_or_insert(value);
+            }
+        }
+    }
+
     fn read(self) -> Result<Rule, String> {
         if self.name.is_empty() || self.name.len() > NAME_BYTES {
             return Err(format!("expected a name of 1 to {NAME_BYTES} bytes"));
@@ -86,7 +161,7 @@ impl RuleEntry {
                 return Err("expected keep, keep_last or both: it keeps nothing".into());
             }
             (None, Since::Push) => None,
-            (Some("forever"), _) => Some(Keep::Forever),
+            (Some(time), _) if is_forever(time) => Some(Keep::Forever),
             (Some(time), Since::Push) => Some(Keep::SincePush(seconds("keep", time)?)),
             (Some(time), Since::Use) => Some(Keep::SinceUse(seconds("keep", time)?)),
         };
@@ -128,11 +203,11 @@ fn glob(key: &str, text: String) -> Result<Glob, String> {
 }
 
 fn seconds(key: &str, text: &str) -> Result<u64, String> {
-    let milliseconds = parse_duration_ms(text);
-    milliseconds
-        .map(|milliseconds| milliseconds / 1_000)
-        .ok_or_else(|| {
-            let forever = if key == "keep" { " or \"forever\"" } else { "" };
-            format!("{key} = {text:?}: expected a time as 90d or 12h{forever}")
-        })
+    let forever = if key == "keep" {
+        ", or \"forever\""
+    } else {
+        ""
+    };
+    let duration = parse_duration(text).map_err(|error| format!("{key} = {error}{forever}"))?;
+    Ok(duration.as_secs())
 }

@@ -62,22 +62,27 @@ impl Keeper {
     ///
     /// Fails if that is not certain, since a node does not answer.
     pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
-        let mut read = HashMap::new();
-        if let Some(manifest) = found.value.manifest {
-            match self.stores.read_anywhere(manifest).await {
-                Ok(bytes) => drop(read.insert(manifest, bytes)),
-                Err(Error::NotFound(_)) => return Ok(Some(manifest)),
-                Err(error) => return Err(error),
-            }
-        }
-        let closure = closure(found, &read, found.parts())?;
-        let closure: Vec<_> = closure.into_iter().map(|(digest, _)| digest).collect();
+        let closure = match self.closure(found).await {
+            Err(Error::NotFound(manifest)) => return Ok(Some(manifest)),
+            closure => closure?,
+        };
         let marked = self.stores.keep(&closure, pass).await;
         let missed = marked.missed.into_values().next();
         match (marked.absent.first(), missed) {
             (Some(_), Some(error)) => Err(error),
             (absent, _) => Ok(absent.copied()),
         }
+    }
+
+    /// The blobs that a ref needs, without using any. [`Error::NotFound`] if no node has its
+    /// manifest.
+    pub async fn closure(&self, found: &Ref) -> Result<Vec<Digest>, Error> {
+        let mut read = HashMap::new();
+        if let Some(manifest) = found.value.manifest {
+            read.insert(manifest, self.stores.read_anywhere(manifest).await?);
+        }
+        let closure = closure(found, &read, found.parts())?;
+        Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
     /// Goes through all refs, and counts what these rules would keep at `now`, a Unix second.

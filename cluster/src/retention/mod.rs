@@ -35,6 +35,7 @@
 //! the moment in which it is withdrawn.
 
 mod containing;
+mod distinct_bytes;
 pub mod document;
 mod judge;
 mod keeper;
@@ -62,6 +63,7 @@ use tokio::{
 };
 
 pub use self::{
+    distinct_bytes::DistinctBytes,
     keeper::{Holding, Keeper},
     source::RulesSource,
 };

@@ -3,10 +3,10 @@
 //! A ref is kept while any rule keeps it, or a pin. So no order of rules matters, and one more
 //! rule never lets anything go. What none keeps lives for as long as it is used.
 
-use super::document::DocumentError;
+use super::document::{DocumentError, Remarks};
 use crate::{
     state::{
-        Ref, RefKey,
+        Pin, Ref, RefKey,
         refs::{artifact_name::ArtifactName, is_within, manifest::ArtifactParts},
     },
     words::glob::Glob,
@@ -18,12 +18,16 @@ pub const MAX_RULES: usize = 62;
 /// Name of the row of what lives by last use alone, where usage is counted by rule.
 pub const NO_RULE: &str = "no rule";
 
+/// Name under which pins appear among the rules that keep a ref.
+pub const PINS: &str = "pins";
+
 /// The retention rules of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rules {
     pub(super) rules: Vec<Rule>,
     /// `true` if the document could not be read here: then everything is kept.
     keeps_all: bool,
+    pub(super) remarks: Remarks,
 }
 
 /// A rule. What it leaves open fits all refs.
@@ -124,7 +128,7 @@ impl Rules {
     pub(super) fn new(rules: Vec<Rule>) -> Self {
         Self {
             rules,
-            keeps_all: false,
+            ..Self::default()
         }
     }
 
@@ -136,9 +140,22 @@ impl Rules {
     /// Rules for a document that this version does not understand.
     pub(super) fn keeping_all() -> Self {
         Self {
-            rules: Vec::new(),
             keeps_all: true,
+            ..Self::default()
         }
+    }
+
+    /// What the document says that its author probably did not mean.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.remarks.warnings
+    }
+
+    /// The first value of the document that needs
+    /// [`ClusterVersion::RULE_SYNTAX`](crate::state::ClusterVersion::RULE_SYNTAX), if any.
+    #[must_use]
+    pub fn new_syntax(&self) -> Option<&str> {
+        self.remarks.new_syntax.as_deref()
     }
 
     /// The name of a member of a [`RuleSet`].
@@ -146,7 +163,7 @@ impl Rules {
     pub fn name(&self, index: usize) -> &str {
         match self.rules.get(index) {
             Some(rule) => &rule.name,
-            None if index == MAX_RULES => "pins",
+            None if index == MAX_RULES => PINS,
             None => NO_RULE,
         }
     }
@@ -174,8 +191,7 @@ impl Rules {
             until: now,
         };
         if self.keeps_all || subject.found.is_pinned_at(now) {
-            let pin = subject.found.pin.as_ref();
-            let until = pin.and_then(|pin| pin.until).unwrap_or(u64::MAX);
+            let until = subject.found.longest_pin().map_or(u64::MAX, Pin::end);
             kept.add(RuleSet::PINS, ArtifactParts::all(), until);
         }
         let age = now.saturating_sub(subject.found.value.pushed_at);

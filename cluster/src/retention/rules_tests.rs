@@ -110,13 +110,12 @@ fn documents_that_mean_nothing_are_refused_by_name() {
     let rule = |text: &str| Rules::parse(&format!("[[rule]]\nname = \"a\"\n{text}"));
     for (text, why) in [
         ("", "expected keep, keep_last or both"),
-        (
-            "keep = \"1y\"",
-            "expected a time as 90d or 12h or \"forever\"",
-        ),
+        ("keep = \"30\"", "the unit is missing"),
+        ("keep = \"always\"", ", or \"forever\""),
+        ("keep = \"6M\"", "minutes (min) or months (mo)"),
         (
             "keep = \"1d\"\nsources = \"forever\"",
-            "expected a time as 90d or 12h",
+            "sources = \"forever\": it does not start with a number",
         ),
         ("keep_last = 1\nsince = \"use\"", "keep, which is missing"),
         ("keep = \"1d\"\nelement = \"*a*\"", "one * at most"),
@@ -128,6 +127,51 @@ fn documents_that_mean_nothing_are_refused_by_name() {
     ] {
         let error = rule(text).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
+    }
+}
+
+#[test]
+fn durations_that_older_nodes_cannot_read_are_marked() {
+    for (keep, expected, is_new) in [
+        ("90d", Keep::SincePush(90 * DAY), false),
+        ("6m", Keep::SincePush(360), false),
+        ("forever", Keep::Forever, false),
+        ("30 days", Keep::SincePush(30 * DAY), true),
+        ("2w", Keep::SincePush(14 * DAY), true),
+        ("1y", Keep::SincePush(365 * DAY + DAY / 4), true),
+        ("1h30m", Keep::SincePush(5_400), true),
+        (" 1d", Keep::SincePush(DAY), true),
+        ("Forever", Keep::Forever, true),
+    ] {
+        let rules = Rules::parse(&format!("[[rule]]\nname = 'a'\nkeep = '{keep}'")).unwrap();
+        assert_eq!(rules.rules[0].keep, Some(expected), "{keep}");
+        assert_eq!(rules.new_syntax().is_some(), is_new, "{keep}");
+    }
+    for key in ["older_than", "build_trees", "sources", "build_roots"] {
+        let text = format!("[[rule]]\nname = 'a'\nkeep = '1d'\n{key} = '2w'");
+        assert!(Rules::parse(&text).unwrap().new_syntax().is_some(), "{key}");
+    }
+}
+
+#[test]
+fn rules_that_keep_less_than_was_meant_get_a_warning() {
+    for (keys, expected) in [
+        ("name = 'a', keep = '6m'", "6m means 6 minutes; write 6mo"),
+        ("name = 'a', keep = '1y 6 m'", "6m means 6 minutes"),
+        ("name = 'a', sources = '3m'", "sources: 3m means 3 minutes"),
+        ("name = 'a', instance = '*'", "leave it out"),
+        ("name = 'a', instance = 'team/*'", "\"team\" matches"),
+        ("name = 'a', instance = 'team/'", "\"team\" matches"),
+        ("name = 'pins'", "choose another"),
+        ("name = \"a\\u001b\"", "control characters"),
+        ("name = 'a', keep = '6min', instance = 'team/a'", ""),
+        ("name = 'a', keep = '1h30m', instance = ''", ""),
+        ("name = 'a', keep = '6mo'", ""),
+    ] {
+        let rules = Rules::parse(&format!("rule = [{{ keep_last = 1, {keys} }}]")).unwrap();
+        let warnings = rules.warnings().concat();
+        assert!(warnings.contains(expected), "{keys}: {warnings}");
+        assert_eq!(warnings.is_empty(), expected.is_empty(), "{keys}");
     }
 }
 

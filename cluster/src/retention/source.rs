@@ -50,7 +50,7 @@ impl RulesSource {
     /// that is fetched.
     #[must_use]
     pub fn lease(&self, key: &RefKey, found: Option<&Ref>) -> Lease {
-        let is_pinned = found.is_some_and(|found| found.pin.is_some());
+        let is_pinned = found.is_some_and(Ref::has_pins);
         let is_kept = is_pinned || self.rules().keep_new(key);
         let state = self.state.borrow();
         Lease {

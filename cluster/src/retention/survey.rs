@@ -5,7 +5,7 @@
 //! megabytes however much there is. Large blobs are few, and weigh much; they have a sample of
 //! their own.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use indexmap::IndexMap;
 
@@ -131,9 +131,10 @@ impl Survey {
             refs,
             bytes: self.small.bytes(is_in) + self.large.bytes(is_in),
         };
-        let mut by_rule: Vec<_> = self.rule_refs.iter().collect();
-        by_rule.sort_unstable();
-        let by_rule = by_rule.into_iter().map(|(rule, refs)| {
+        // A rule that keeps nothing has a row too: it may be misspelt.
+        let mut by_rule: BTreeMap<_, _> = (0..rules.rules.len()).map(|rule| (rule, 0)).collect();
+        by_rule.extend(self.rule_refs.iter().map(|(rule, refs)| (*rule, *refs)));
+        let by_rule = by_rule.iter().map(|(rule, refs)| {
             // What no rule keeps is what would go.
             let is_in = |blob: &Counted| match blob.rules == RuleSet::NONE {
                 true => *rule == RuleSet::NONE_INDEX,
@@ -238,7 +239,7 @@ impl Sample {
 }
 
 /// Eight bytes of the hash that are not those of its slot, by which a node has many or none.
-fn key_of(digest: &Digest) -> u64 {
+pub(super) fn key_of(digest: &Digest) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&digest.hash[16..24]);
     u64::from_be_bytes(bytes) ^ u64::from(digest.space.namespace)
@@ -291,6 +292,16 @@ mod tests {
         assert_eq!(rows(&usage.instances), [row("a", 1, 10), row("b", 1, 15)]);
         assert_eq!(rows(&usage.parts), [row("files", 0, 20)]);
         assert_eq!(survey.kept_bytes(), 10_000);
+    }
+
+    #[test]
+    fn a_rule_that_keeps_nothing_has_a_row() {
+        let rules = Rules::parse("[[rule]]\nname = \"typo\"\nkeep = \"1d\"").unwrap();
+        let expected = UsageRow {
+            name: "typo".into(),
+            ..UsageRow::default()
+        };
+        assert_eq!(Survey::default().usage(&rules, 7).rules, [expected]);
     }
 
     #[test]

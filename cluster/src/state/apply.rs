@@ -15,7 +15,9 @@ mod recovery;
 mod retention;
 
 pub use members::is_next_boot;
-pub use retention::{MAX_NOTE_BYTES, MAX_RETENTION_BYTES};
+pub use retention::MAX_RETENTION_BYTES;
+
+pub use super::pins::MAX_NOTE_BYTES;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +129,8 @@ pub fn apply(
             })
         }
         Command::PinRefs { refs, pin } => retention::pin(rows, refs, pin)?,
+        Command::AddPin { refs, new, now } => retention::add_pin(rows, refs, &new, now)?,
+        Command::RemovePin { refs, id } => retention::remove_pin(rows, refs, &id)?,
         Command::TrimRefs {
             refs,
             parts,

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterVersion, ContentHash, JoinToken, Member, Pin, RefKey, RefValue, ResultFilter, Settings,
-    authority::RotationStep, refs::manifest::ArtifactParts, retention::Usage,
+    ClusterVersion, ContentHash, JoinToken, Member, NewPin, Pin, PinId, RefKey, RefValue,
+    ResultFilter, Settings, authority::RotationStep, refs::manifest::ArtifactParts,
+    retention::Usage,
 };
 use crate::{ClusterId, Epoch, NodeId};
 
@@ -119,11 +120,21 @@ pub enum Command {
     RaiseVersion { version: ClusterVersion },
     /// Replaces the retention rules, as [`Self::SetAccess`] does the access rules.
     SetRetention { text: String, replaces: u64 },
-    /// Pins refs, or ends that, each only if it still has the given revision.
+    /// Overwrites or removes the pin without a name, on each ref only if it still has the given
+    /// revision.
     PinRefs {
         refs: Vec<(RefKey, u64)>,
         pin: Option<Pin>,
     },
+    /// Adds a pin to each ref that still has the given revision and has room for it.
+    AddPin {
+        refs: Vec<(RefKey, u64)>,
+        new: NewPin,
+        /// Pins that have ended at this Unix second are dropped.
+        now: u64,
+    },
+    /// Removes one pin from each ref that still has the given revision.
+    RemovePin { refs: Vec<(RefKey, u64)>, id: PinId },
     /// Takes parts of artifacts out of what refs promise, each only if it still has the given
     /// revision.
     TrimRefs {
@@ -169,6 +180,8 @@ impl Command {
                 | Self::PushRefs { .. }
                 | Self::RemoveRefs { .. }
                 | Self::PinRefs { .. }
+                | Self::AddPin { .. }
+                | Self::RemovePin { .. }
                 | Self::TrimRefs { .. }
         )
     }
@@ -186,7 +199,8 @@ impl Command {
             | Self::TrimRefs {
                 unless_pinned_at: Some(now),
                 ..
-            } => *now = time.earliest,
+            }
+            | Self::AddPin { now, .. } => *now = time.earliest,
             _ => {}
         }
     }
@@ -236,6 +250,7 @@ impl Command {
             Self::RotateCa { .. } => ClusterVersion::CA_ROTATION,
             Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
             Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
+            Self::AddPin { .. } | Self::RemovePin { .. } => ClusterVersion::NAMED_PINS,
         }
     }
 
@@ -248,6 +263,8 @@ impl Command {
             }
             Self::RemoveRefs { refs, .. }
             | Self::PinRefs { refs, .. }
+            | Self::AddPin { refs, .. }
+            | Self::RemovePin { refs, .. }
             | Self::TrimRefs { refs, .. } => refs.iter().map(|(key, _)| key.text_bytes()).sum(),
             Self::SetAccess { text, .. }
             | Self::SetRetention { text, .. }

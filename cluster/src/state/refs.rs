@@ -6,10 +6,12 @@
 pub mod artifact_name;
 pub mod manifest;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use self::manifest::ArtifactParts;
-use super::Pin;
+use super::{Pin, PinId};
 use crate::Digest;
 
 /// Kind of a ref, by the service it belongs to. The same URI may name one ref of
@@ -86,8 +88,12 @@ pub struct Ref {
     /// Unique and increasing over all writes of the cluster (the Raft log index).
     #[serde(rename = "r")]
     pub revision: u64,
+    /// The operators' pin without a name. [`Self::pins`] has all pins.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<Pin>,
+    /// The pins that have a name or an owner.
+    #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub named_pins: BTreeMap<PinId, Pin>,
     /// Parts of the artifact that it does not promise any more, as a retention rule says.
     #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
@@ -101,6 +107,7 @@ impl Ref {
             value,
             revision,
             pin: None,
+            named_pins: BTreeMap::new(),
             without: ArtifactParts::empty(),
         }
     }
@@ -109,11 +116,6 @@ impl Ref {
     #[must_use]
     pub fn parts(&self) -> ArtifactParts {
         ArtifactParts::all() - self.without
-    }
-
-    #[must_use]
-    pub fn is_pinned_at(&self, now: u64) -> bool {
-        self.pin.as_ref().is_some_and(|pin| pin.holds_at(now))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Agreed part of retention: rules, pins, and the passes that keep blobs.
+//! Agreed part of retention: rules, and the passes that keep blobs.
 //!
 //! The loop around it is in [`crate::retention`].
 
@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use super::pins::Pin;
 use super::{ClusterState, ClusterVersion, Command, Document, RefKey};
 use crate::NodeId;
 
@@ -52,30 +53,17 @@ pub struct UsageRow {
     pub bytes: u64,
 }
 
-/// Pin of a ref: it stays as it is, whatever the rules say.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Pin {
-    /// Unix second of its end; none for never.
-    #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<u64>,
-    /// For people.
-    #[serde(rename = "n")]
-    pub note: String,
-}
-
-impl Pin {
-    #[must_use]
-    pub fn holds_at(&self, now: u64) -> bool {
-        self.until.is_none_or(|end| now < end)
-    }
-}
-
 impl Retention {
     /// The pass whose marks blobs get now. They count until a later one has ended.
     #[must_use]
     pub fn next_pass(&self) -> u32 {
         self.pass.saturating_add(1)
+    }
+
+    /// `true` if a pass was requested and has not ended.
+    #[must_use]
+    pub fn is_pass_pending(&self) -> bool {
+        self.changed != self.covered
     }
 
     pub(super) fn is_unused(&self) -> bool {
@@ -121,14 +109,19 @@ impl ClusterState {
         is_due && self.has_retention()
     }
 
-    /// `true` if a full node may request a retention pass at a Unix second: there are rules, no
-    /// pass is requested yet, and the last one is ten minutes old, or a lease if that is shorter.
+    /// `true` if a full node may request a retention pass at a Unix second: there are rules, and
+    /// [`Self::allows_pass_request`].
     #[must_use]
     pub fn allows_early_pass(&self, now: u64) -> bool {
-        let retention = &self.retention;
+        !self.retention.rules.text.is_empty() && self.allows_pass_request(now)
+    }
+
+    /// `true` if no pass is requested yet at a Unix second, and the last one is ten minutes old, or
+    /// a lease if that is shorter. A request restarts a running pass, so frequent ones would keep
+    /// it from ever ending.
+    #[must_use]
+    pub fn allows_pass_request(&self, now: u64) -> bool {
         let pause = u64::from(self.settings.lease_seconds).min(600);
-        !retention.rules.text.is_empty()
-            && retention.changed == retention.covered
-            && self.is_pass_due(now, pause)
+        !self.retention.is_pass_pending() && self.is_pass_due(now, pause)
     }
 }

@@ -39,11 +39,11 @@ pub(super) fn join_token(uses: u32, expires_at: u64) -> JoinToken {
     }
 }
 
-fn key(uri: &str) -> RefKey {
+pub(super) fn key(uri: &str) -> RefKey {
     RefKey::new(RefKind::Blob, "main", uri, vec![])
 }
 
-fn value(text: &str) -> RefValue {
+pub(super) fn value(text: &str) -> RefValue {
     RefValue {
         digest: Digest::of(text.as_bytes()),
         manifest: None,
@@ -58,7 +58,7 @@ fn value(text: &str) -> RefValue {
 #[derive(Default, Clone, PartialEq, Debug)]
 pub(super) struct Machine {
     pub(super) state: ClusterState,
-    rows: Rows,
+    pub(super) rows: Rows,
     revision: u64,
 }
 

@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(5);
+    pub const NEWEST: Self = Self(6);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -54,6 +54,10 @@ impl ClusterVersion {
     pub const CA_ROTATION: Self = Self(5);
     /// Erasure of blobs from all disks.
     pub const BLOB_PURGES: Self = Self(5);
+    /// Several named pins on a ref.
+    pub const NAMED_PINS: Self = Self(6);
+    /// Keys and spellings in access rules and retention rules that earlier versions reject.
+    pub const RULE_SYNTAX: Self = Self(6);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

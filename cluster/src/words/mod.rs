@@ -1,5 +1,5 @@
 //! Basic types that everything else uses: digests, keys, identifiers, sets of slots,
-//! errors, patterns and units.
+//! errors, patterns, units and printable text.
 
 pub mod blob_hash;
 pub mod digest;
@@ -8,5 +8,7 @@ pub mod glob;
 pub mod hasher;
 pub mod ids;
 pub mod key;
+pub mod printable;
 pub mod slot_set;
+pub mod toml_error;
 pub mod units;

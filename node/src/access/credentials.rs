@@ -6,9 +6,13 @@ use base64::{
     Engine, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
+use futures::future::BoxFuture;
 use http::{HeaderMap, Uri, header::AUTHORIZATION};
 
-use super::{Access, Identity};
+use super::{
+    Access, Identity,
+    jwt::{self, TokenError},
+};
 
 /// With and without padding: clients do not agree.
 const ANY_PADDING: GeneralPurposeConfig =
@@ -33,20 +37,37 @@ impl Access {
         headers: &HeaderMap,
         uri: &Uri,
     ) -> Identity {
-        let token = match (headers.get(AUTHORIZATION), userinfo(uri)) {
-            (Some(value), _) => value.to_str().ok().and_then(token_in_header),
-            (None, Some(userinfo)) => password(userinfo),
-            (None, None) => return connection.clone(),
+        let Some(token) = credentials(headers, uri) else {
+            return connection.clone();
         };
         match token.as_deref().map(|token| self.token_name(token)) {
             Some(Ok(name)) => Identity::Token(Arc::from(&*name)),
             _ if self.rules.is_empty() => connection.clone(),
-            Some(Err(why)) => Identity::Rejected(why),
+            Some(Err(TokenError::Expired)) => Identity::Expired,
+            Some(Err(TokenError::Invalid(why))) => Identity::Rejected(why),
             None => Identity::Rejected(
                 "the credentials cannot be read: expected \"authorization: Bearer TOKEN\", or \
                  Basic with the token as the password",
             ),
         }
+    }
+
+    /// For a request whose token was rejected: if its issuer may have published the key since the
+    /// last fetch, a future that ends when the request should be identified again.
+    pub(crate) fn missing_key(
+        &self,
+        headers: &HeaderMap,
+        uri: &Uri,
+    ) -> Option<BoxFuture<'static, ()>> {
+        jwt::missing_key(&self.issuers, &credentials(headers, uri)??)
+    }
+}
+
+/// None without credentials; otherwise the token, if they can be read.
+fn credentials(headers: &HeaderMap, uri: &Uri) -> Option<Option<String>> {
+    match headers.get(AUTHORIZATION) {
+        Some(value) => Some(value.to_str().ok().and_then(token_in_header)),
+        None => userinfo(uri).map(password),
     }
 }
 

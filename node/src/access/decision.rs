@@ -63,8 +63,13 @@ impl Access {
         };
         let rule = self.rules.iter().position(fits);
         let decisive = rule.map(|index| &self.rules[index]);
+        let may = decisive.and_then(|rule| rule.may);
         Verdict {
-            may: decisive.and_then(|rule| rule.may),
+            // A job must not gain a right by losing the rule that was meant for its token.
+            may: match identity {
+                Identity::Expired => may.min(Some(Right::Pull)),
+                _ => may,
+            },
             rule: rule.map(|index| index + 1),
             skips: decisive.is_some_and(|rule| rule.skips),
         }
@@ -118,6 +123,10 @@ impl Verdict {
         };
         let needed = right.name();
         Err(match (identity, self.may) {
+            (Identity::Expired, _) => Denied::Unauthenticated(format!(
+                "the token has expired, and this needs the right to {needed}{place}: renew it \
+                 during the build (`weir token --help`)"
+            )),
             // Whoever may do something without credentials has not forgotten them.
             (Identity::Anonymous, None) => Denied::Unauthenticated(format!(
                 "this needs the right to {needed}{place}: send a client certificate or a token"

@@ -4,12 +4,13 @@ use std::{borrow::Cow, collections::HashMap};
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use weir_cluster::words::toml_error::toml_message;
 
 use super::{
     Right,
     identity::Who,
     isolation::{Instance, InstanceEntry},
-    jwt::{self, Issuer, IssuerEntry},
+    jwt::{self, Issuer, IssuerEntry, TokenError},
 };
 
 /// Longest name of a token. It is kept with each ref that is pushed with it.
@@ -25,9 +26,11 @@ pub struct Access {
     /// Names of tokens by their SHA-256.
     tokens: HashMap<[u8; 32], String>,
     /// Services that sign tokens.
-    issuers: Vec<Issuer>,
+    pub(super) issuers: Vec<Issuer>,
     /// Instances that say whether their blobs are shared.
     pub(super) instances: Vec<Instance>,
+    /// The first key or spelling that nodes before cluster version 6 would reject.
+    pub(crate) newer_syntax: Option<String>,
 }
 
 /// A rule. What it leaves open fits everybody.
@@ -56,7 +59,7 @@ pub enum DocumentError {
     #[error("jwt {name:?}: {fault}")]
     Issuer { name: String, fault: String },
     #[error("instance {name:?}: {fault}")]
-    Instance { name: String, fault: &'static str },
+    Instance { name: String, fault: String },
 }
 
 #[derive(Deserialize)]
@@ -78,24 +81,25 @@ struct RuleEntry {
     who: OneOrMore,
     instance: Option<String>,
     port: Option<u16>,
-    may: May,
+    may: OneOrMore,
     #[serde(default)]
     denied: DeniedEntry,
 }
 
 #[derive(Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a string, or a list of strings")]
 enum OneOrMore {
     One(String),
     More(Vec<String>),
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum May {
-    Nothing,
-    #[serde(untagged)]
-    Do(Right),
+impl OneOrMore {
+    fn all(&self) -> &[String] {
+        match self {
+            Self::One(one) => std::slice::from_ref(one),
+            Self::More(more) => more,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -117,8 +121,9 @@ struct TokenEntry {
 impl Access {
     /// Reads a document. An empty one has no rules: then everybody may do everything.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
-        let document: Document =
-            toml::from_str(text).map_err(|error| DocumentError::Toml(error.to_string()))?;
+        let document: Document = toml::from_str(text)
+            .map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
+        let newer_syntax = document.newer_syntax();
         let mut tokens = HashMap::new();
         for TokenEntry { name, sha256 } in document.tokens {
             let fault = match hash_of(&sha256) {
@@ -167,6 +172,7 @@ impl Access {
             tokens,
             issuers,
             instances,
+            newer_syntax,
         })
     }
 
@@ -186,8 +192,13 @@ impl Access {
         Ok(self)
     }
 
+    /// The names of the tokens, in no order.
+    pub(crate) fn token_names(&self) -> impl Iterator<Item = &str> {
+        self.tokens.values().map(String::as_str)
+    }
+
     /// The name of a token; or why it is not accepted.
-    pub(crate) fn token_name(&self, token: &str) -> Result<Cow<'_, str>, &'static str> {
+    pub(crate) fn token_name(&self, token: &str) -> Result<Cow<'_, str>, TokenError> {
         // Found by its hash: how long it takes says nothing about the token.
         match self.tokens.get(&sha256(token)) {
             Some(name) => Ok(Cow::Borrowed(name)),
@@ -196,13 +207,49 @@ impl Access {
     }
 }
 
+impl Document {
+    fn newer_syntax(&self) -> Option<String> {
+        let rules = self.rules.iter().filter_map(RuleEntry::newer_syntax);
+        let issuers = self.issuers.iter().filter_map(IssuerEntry::newer_syntax);
+        let instances = self
+            .instances
+            .iter()
+            .filter_map(InstanceEntry::newer_syntax);
+        rules.chain(issuers).chain(instances).next()
+    }
+}
+
 impl RuleEntry {
+    /// The right; of a list, the highest.
+    fn may(&self) -> Result<Option<Right>, String> {
+        let rights = self.may.all().iter().map(|name| Right::parse(name));
+        let rights: Vec<_> = rights
+            .collect::<Result<_, _>>()
+            .map_err(|fault| format!("may = {fault}"))?;
+        match rights.iter().max() {
+            Some(Some(_)) if rights.contains(&None) => {
+                Err("may lists \"nothing\" beside a right".into())
+            }
+            Some(highest) => Ok(*highest),
+            None => {
+                Err("may is an empty list; write \"nothing\", or a right such as \"pull\"".into())
+            }
+        }
+    }
+
+    fn newer_syntax(&self) -> Option<String> {
+        let name = self.may().ok()?.map_or("nothing", Right::name);
+        match &self.may {
+            OneOrMore::One(written) if written == name => None,
+            OneOrMore::One(written) => Some(format!("may = {written:?} (write {name:?})")),
+            OneOrMore::More(written) => Some(format!("may = {written:?} (write {name:?})")),
+        }
+    }
+
     fn read(self, is_known: impl Fn(&str) -> bool) -> Result<Rule, String> {
-        let names = match self.who {
-            OneOrMore::One(name) => vec![name],
-            OneOrMore::More(names) => names,
-        };
-        let who: Vec<Who> = names
+        let who: Vec<Who> = self
+            .who
+            .all()
             .iter()
             .map(|name| Who::parse(name))
             .collect::<Result<_, _>>()?;
@@ -215,7 +262,7 @@ impl RuleEntry {
                     Some((issuer, _)) => format!("there is no [[jwt]] with the name {issuer:?}"),
                     None => {
                         format!(
-                            "there is no token {name:?}; create it with `weir access token {name}`"
+                            "there is no token {name:?}; create it with `weir access token create {name}`"
                         )
                     }
                 });
@@ -223,12 +270,9 @@ impl RuleEntry {
         }
         Ok(Rule {
             who,
+            may: self.may()?,
             instance: self.instance,
             port: self.port,
-            may: match self.may {
-                May::Nothing => None,
-                May::Do(right) => Some(right),
-            },
             skips: self.denied == DeniedEntry::Skip,
         })
     }

@@ -10,7 +10,11 @@ use std::{
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use weir_cluster::{DigestFunction, Keyspace, state::refs::is_within, words::units::parse_seconds};
+use weir_cluster::{
+    DigestFunction, Keyspace,
+    state::refs::is_within,
+    words::units::{is_basic_duration, parse_seconds},
+};
 
 use super::Access;
 
@@ -52,8 +56,19 @@ enum Cas {
 }
 
 impl InstanceEntry {
+    /// What nodes before cluster version 6 would reject in this entry.
+    pub(super) fn newer_syntax(&self) -> Option<String> {
+        let age = self
+            .max_age
+            .as_ref()
+            .filter(|age| !is_basic_duration(age))?;
+        Some(format!(
+            "max_age = {age:?} (write one number and unit, as in \"30d\")"
+        ))
+    }
+
     /// Reads an entry beside those before it; an error says what is expected.
-    pub(super) fn read(self, others: &[Instance]) -> Result<Instance, &'static str> {
+    pub(super) fn read(self, others: &[Instance]) -> Result<Instance, String> {
         let Self {
             name,
             cas,
@@ -62,34 +77,37 @@ impl InstanceEntry {
             max_age,
         } = self;
         if name.is_empty() || name.split('/').any(str::is_empty) {
-            return Err("expected an instance name, as clients send it");
+            return Err("expected an instance name, as clients send it".into());
         }
         if others.iter().any(|known| known.name == name) {
-            return Err("there are two of this name");
+            return Err("there are two of this name".into());
         }
         let namespace = match cas {
             Cas::Shared => 0,
             Cas::Isolated => namespace(&name),
         };
         if namespace > 0 && others.iter().any(|known| known.namespace == namespace) {
-            return Err("choose another name: this one has the number of another instance");
+            return Err("choose another name: this one has the number of another instance".into());
         }
         let percent = |text: &str| text.strip_suffix('%')?.parse().ok();
         let share = match share.as_deref().map(percent) {
             None => None,
             Some(_) if namespace == 0 => {
-                return Err("a share is for cas = \"isolated\": others have their blobs together");
+                return Err(
+                    "a share is for cas = \"isolated\": others have their blobs together".into(),
+                );
             }
             Some(Some(share @ 1..=100)) => Some(share),
-            Some(_) => return Err("share: expected 1% to 100%"),
+            Some(_) => return Err("share: expected 1% to 100%".into()),
         };
         let max_age = match max_age.as_deref().map(parse_seconds) {
             None => None,
             Some(_) if !is_within(&name, SPACES) => {
-                return Err("max_age is for the key-value cache: kv, or kv/SPACE");
+                return Err("max_age is for the key-value cache: kv, or kv/SPACE".into());
             }
-            Some(Some(seconds @ 1..)) => Some(Duration::from_secs(seconds.into())),
-            Some(_) => return Err("max_age: expected a time such as 12h or 30d"),
+            Some(Ok(seconds @ 1..)) => Some(Duration::from_secs(seconds.into())),
+            Some(Err(error)) => return Err(format!("max_age = {error}")),
+            Some(_) => return Err("max_age: expected a time such as 12h or 30d".into()),
         };
         Ok(Instance {
             name,

@@ -11,16 +11,20 @@
 mod credentials;
 mod decision;
 mod document;
+pub(crate) mod edit;
+pub(crate) mod https;
 mod identity;
 mod isolation;
 mod jwt;
 mod source;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 pub(crate) use decision::{Denied, Permit, Verdict};
+use document::is_label;
+pub(crate) use document::token_hash;
 pub use document::{Access, DocumentError};
-pub(crate) use document::{is_label, token_hash};
 pub(crate) use identity::Identity;
 pub(crate) use isolation::SPACES;
 pub use source::AccessSource;
@@ -44,6 +48,23 @@ pub enum Right {
 }
 
 impl Right {
+    /// Reads the name of a right, in any case, or `nothing`. `read` is `pull`, and `write` is `push`.
+    pub(crate) fn parse(text: &str) -> Result<Option<Self>, String> {
+        Ok(Some(match text.trim().to_ascii_lowercase().as_str() {
+            "nothing" | "none" => return Ok(None),
+            "pull" | "read" => Self::Pull,
+            "store" => Self::Store,
+            "push" | "write" => Self::Push,
+            "admin" => Self::Admin,
+            _ => {
+                return Err(format!(
+                    "{text:?}: expected \"nothing\", \"pull\", \"store\", \"push\" or \"admin\"; each \
+                     includes those before it"
+                ));
+            }
+        }))
+    }
+
     /// The name in rules.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -1,6 +1,10 @@
 //! The access rules that this node has applied last.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::{sync::watch, time::timeout};
@@ -45,11 +49,21 @@ impl AccessSource {
 
     /// Follows the agreed state, for as long as it is published.
     #[must_use]
-    pub fn follow(mut states: watch::Receiver<Arc<ClusterState>>) -> Self {
+    pub fn follow(states: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self::follow_with_key_cache(states, None)
+    }
+
+    /// The same, and keeps the keys that it fetches from issuers of tokens in a directory, so that
+    /// they are known after a restart while an issuer is down.
+    #[must_use]
+    pub fn follow_with_key_cache(
+        mut states: watch::Receiver<Arc<ClusterState>>,
+        cache: Option<PathBuf>,
+    ) -> Self {
         let first = states.borrow_and_update().clone();
         // Not its revision: after a reload from the leader, that may have another text.
         let mut document = first.access.clone();
-        let (sender, receiver) = watch::channel(read(&first));
+        let (sender, receiver) = watch::channel(read(&first, &Rules::Unknown, cache.as_deref()));
         tokio::spawn(async move {
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
@@ -58,7 +72,8 @@ impl AccessSource {
                     continue;
                 }
                 document = state.access.clone();
-                sender.send_replace(read(&state));
+                let previous = sender.borrow().clone();
+                sender.send_replace(read(&state, &previous, cache.as_deref()));
             }
         });
         Self::new(receiver)
@@ -94,12 +109,19 @@ impl AccessSource {
     }
 }
 
-fn read(state: &ClusterState) -> Rules {
+fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>) -> Rules {
     if state.cluster.is_none() {
         return Rules::Unknown;
     }
     match Access::parse(&state.access.text) {
-        Ok(access) => Rules::Known(Arc::new(access)),
+        Ok(mut access) => {
+            let previous = match previous {
+                Rules::Known(previous) => Some(&**previous),
+                Rules::Unknown | Rules::Unreadable => None,
+            };
+            access.follow_keys(previous, cache);
+            Rules::Known(Arc::new(access))
+        }
         Err(error) => {
             tracing::error!(%error, "the access rules cannot be read; nobody may do anything here");
             Rules::Unreadable

@@ -105,6 +105,68 @@ fn a_refusal_says_who_may_do_what_and_why() {
 }
 
 #[test]
+fn rights_are_read_as_people_write_them() {
+    let parse =
+        |written: &str| Access::parse(&format!("rule = [{{ who = 'anyone', may = {written} }}]"));
+    for (written, expected, is_newer) in [
+        ("'nothing'", None, false),
+        ("'store'", Some(Right::Store), false),
+        ("'none'", None, true),
+        ("'read'", Some(Right::Pull), true),
+        ("'write'", Some(Right::Push), true),
+        ("'Push'", Some(Right::Push), true),
+        ("' ADMIN '", Some(Right::Admin), true),
+        ("['pull']", Some(Right::Pull), true),
+        ("['push', 'read']", Some(Right::Push), true),
+    ] {
+        let access = parse(written).unwrap();
+        let read = (access.rules[0].may, access.newer_syntax.is_some());
+        assert_eq!(read, (expected, is_newer), "{written}");
+    }
+    for (written, cause) in [
+        (
+            "'all'",
+            r#"rule 1: may = "all": expected "nothing", "pull", "store", "push" or "admin""#,
+        ),
+        ("['nothing', 'push']", "beside a right"),
+        ("[]", "empty list"),
+        ("true", "expected a string, or a list"),
+    ] {
+        let error = parse(written).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+    for (age, is_newer) in [("30d", false), ("30 days", true), ("2w", true)] {
+        let access = Access::parse(&format!(
+            "instance = [{{ name = 'kv', max_age = '{age}' }}]"
+        ));
+        assert_eq!(access.unwrap().newer_syntax.is_some(), is_newer, "{age}");
+    }
+}
+
+#[test]
+fn an_expired_token_reads_what_anybody_may_and_writes_nothing() {
+    for (rule, pull, push) in [
+        ("who = 'anyone', may = 'pull'", Some(Permit::Keep), None),
+        ("who = 'anyone', may = 'push'", Some(Permit::Keep), None),
+        (
+            "who = 'anyone', may = 'pull', denied = 'skip'",
+            Some(Permit::Keep),
+            Some(Permit::Skip),
+        ),
+        ("who = 'token:*', may = 'push'", None, None),
+    ] {
+        let access = Access::parse(&format!("rule = [{{ {rule} }}]")).unwrap();
+        let verdict = access.decide(&Identity::Expired, PORT, "");
+        for (right, expected) in [(Right::Pull, pull), (Right::Push, push)] {
+            match (verdict.check(right, &Identity::Expired, ""), expected) {
+                (Err(Denied::Unauthenticated(why)), None) => assert!(why.contains("has expired")),
+                (found, _) => assert_eq!(found, Ok(expected.unwrap()), "{rule}"),
+            }
+        }
+    }
+}
+
+#[test]
 fn tokens_are_found_in_every_place_where_clients_put_them() {
     let text = format!(
         r#"
@@ -189,7 +251,7 @@ fn a_document_that_makes_no_sense_is_refused() {
         (r#"rule = [{ who = [], may = "pull" }]"#, "names nobody"),
         (
             r#"rule = [{ who = "token:x", may = "pull" }]"#,
-            "weir access token x",
+            "weir access token create x",
         ),
         (
             r#"token = [{ name = "a b", sha256 = "" }]"#,

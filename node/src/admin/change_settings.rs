@@ -3,12 +3,14 @@
 use tonic::Status;
 use weir_cluster::{
     retention,
-    state::{ClusterState, Command, Settings},
+    state::{ClusterState, ClusterVersion, Command, Document, Settings},
 };
 use weir_proto::cluster::Rules;
 
 use super::Admin;
 use crate::{access::Access, status::duration_text};
+
+const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
 
 impl Admin {
     /// Changes the settings given as `name=value`, all in one step; the others stay.
@@ -41,26 +43,45 @@ impl Admin {
 
     /// Replaces the access rules, if they can be read and nobody else has changed them.
     pub(super) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
-        let Rules { text, revision } = rules;
-        let access = Access::parse(&text).and_then(Access::check_instances);
+        let access = Access::parse(&rules.text).and_then(Access::check_instances);
         let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let state = self.fresh_state().await?;
         // A node of the version before could not read them, and would allow nothing.
-        if access.has_limits() && !self.fresh_state().await?.has_retention() {
+        if access.has_limits() && !state.has_retention() {
             return Err(Status::failed_precondition(
                 "limits of instances need `weir finalize` after the upgrade",
             ));
         }
-        let replaces = revision;
+        if let Some(syntax) = &access.newer_syntax
+            && state.version < ClusterVersion::RULE_SYNTAX
+        {
+            return Err(Status::failed_precondition(format!(
+                "{syntax} needs `weir finalize` after the upgrade: nodes of the previous version \
+                 cannot read it"
+            )));
+        }
+        if is_applied(&rules, &state.access, "access")? {
+            return Ok(UNCHANGED.into());
+        }
+        let (text, replaces) = (rules.text, rules.revision);
         self.propose(Command::SetAccess { text, replaces }).await?;
-        Ok("the access rules are changed, on all nodes that answer".into())
+        let mut message = "the access rules are changed, on all nodes that answer".to_owned();
+        let previous = Access::parse(&state.access.text).unwrap_or_default();
+        for failure in access.try_new_key_urls(&previous).await {
+            message += &format!("\nwarning: {failure}; the nodes keep trying");
+        }
+        Ok(message)
     }
 
     /// Replaces the retention rules, as [`Self::set_access`].
     pub(super) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
-        let Rules { text, revision } = rules;
-        retention::rules::Rules::parse(&text)
+        retention::rules::Rules::parse(&rules.text)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let replaces = revision;
+        let state = self.fresh_state().await?;
+        if is_applied(&rules, &state.retention.rules, "retention")? {
+            return Ok(UNCHANGED.into());
+        }
+        let (text, replaces) = (rules.text, rules.revision);
         self.propose(Command::SetRetention { text, replaces })
             .await?;
         Ok(
@@ -69,6 +90,24 @@ impl Admin {
                 .into(),
         )
     }
+}
+
+/// Refuses rules that were made from another revision than the current one, unless they are the
+/// current ones: then it returns `true`. `command` prints the current rules.
+fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, Status> {
+    let (old, now) = (new.revision, current.revision);
+    if old == now {
+        return Ok(false);
+    }
+    if new.text.trim() == current.text.trim() {
+        return Ok(true);
+    }
+    Err(Status::failed_precondition(format!(
+        "the rules were changed meanwhile, by somebody else or by your own last change: they are at \
+         revision {now}, and this document has the line `# revision {old}`. Print them again with \
+         `weir {command}` and repeat your edit; or, to overwrite them, change that line to \
+         `# revision {now}`"
+    )))
 }
 
 /// The settings after `name=value` changes, validated.

@@ -23,6 +23,7 @@ mod member_reports;
 mod members;
 mod metrics;
 mod pages;
+mod pins;
 mod plan;
 mod purge_blobs;
 mod purges;
@@ -50,8 +51,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tonic::{Status, service::Routes};
+use tokio::sync::{Semaphore, watch};
+use tonic::{
+    Request, Status,
+    service::{Routes, interceptor::InterceptedService},
+};
 use weir_cluster::{
     ClusterId, Error, NodeId,
     journal::disk::Disk,
@@ -63,16 +67,21 @@ use weir_cluster::{
     raft::Consensus,
     retention::Keeper,
 };
-use weir_proto::cluster::admin_server::AdminServer;
+use weir_proto::cluster::{admin_server::AdminServer, pins_server::PinsServer};
 
+pub(crate) use self::refs::{
+    filter::pin_label,
+    keys as artifact_keys,
+    rows::{pins_of_row, ref_of_row, row as row_of_ref},
+};
 use self::{
     history::{History, Period},
     links::Links,
     member_reports::MemberReports,
+    pins::PinsService,
     service::AdminService,
     tracker::Tracker,
 };
-pub(crate) use self::{refs::row as row_of_ref, restore::ref_of_row};
 use crate::{
     clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
     service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
@@ -129,7 +138,10 @@ pub struct Admin {
     history: Mutex<History>,
     // A blocking mutex: held to take or put a pointer, never across an await.
     last: Mutex<Option<Arc<MemberReports>>>,
+    client_turns: Semaphore,
 }
+
+type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
 
 impl Admin {
     /// Starts to poll all members in the background, for as long as the listener
@@ -142,6 +154,7 @@ impl Admin {
             tracker: Tracker::default(),
             links: Links::default(),
             last: Mutex::new(None),
+            client_turns: Semaphore::new(pins::CLIENT_TURNS),
         });
         tokio::spawn(poll_in_background(Arc::downgrade(&this)));
         this
@@ -154,7 +167,16 @@ impl Admin {
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = pages::routes().with_state(Arc::clone(self));
         let service = AdminService::new(Arc::clone(self));
-        Routes::from(http).add_service(AdminServer::with_interceptor(service, service::admit))
+        Routes::from(http)
+            .add_service(AdminServer::with_interceptor(service, service::admit))
+            .add_service(self.pins_service())
+    }
+
+    /// The one service of operators that client ports have too.
+    pub(crate) fn pins_service(
+        self: &Arc<Self>,
+    ) -> InterceptedService<PinsServer<PinsService>, Admit> {
+        PinsServer::with_interceptor(PinsService(Arc::clone(self)), pins::admit as Admit)
     }
 
     pub(crate) fn node(&self) -> NodeId {

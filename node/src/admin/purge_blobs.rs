@@ -159,7 +159,7 @@ impl Run {
             return self.list(|_| true).await.map(drop);
         }
         if !self.include_pinned {
-            let pinned = self.list(|found| found.pin.is_some()).await?;
+            let pinned = self.list(Ref::has_pins).await?;
             if pinned > 0 {
                 return Err(Status::failed_precondition(format!(
                     "nothing was purged: {pinned} pinned refs contain the blob, or cannot be \
@@ -224,7 +224,7 @@ impl Run {
                         .removal(revisions.collect(), &why, spare_pins);
                 self.admin.propose(removal).await?;
                 for (key, found) in refs.iter().cloned() {
-                    had_pins |= found.pin.is_some();
+                    had_pins |= found.has_pins();
                     let left = consensus.applied_ref(&key).map_err(to_status)?;
                     let event = match left.filter(|left| left.revision == found.revision) {
                         // It was pinned after the first search.
@@ -262,7 +262,7 @@ impl Run {
         let answers = parts.keeper.containing(&rows, &self.hashes).await;
         let (mut page, now) = (Page::default(), self.admin.now());
         for ((key, mut found), contains) in refs.into_iter().zip(answers) {
-            found.pin.take_if(|pin| !pin.holds_at(now));
+            found.retain_pins(|_, pin| pin.holds_at(now));
             match contains {
                 Ok(true) => page.containing.push((key, found)),
                 Err(_) => page.unchecked.push((key, found)),

@@ -7,7 +7,7 @@ use tonic::Status;
 use weir_cluster::Digest;
 use weir_proto::cluster::ReadBlobsResponse;
 
-use super::{Admin, restore, to_status};
+use super::{Admin, refs::rows::digest, to_status};
 
 impl Admin {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
@@ -15,7 +15,7 @@ impl Admin {
         self: &Arc<Self>,
         blobs: Vec<String>,
     ) -> Result<impl Stream<Item = Result<ReadBlobsResponse, Status>> + use<>, Status> {
-        let blobs = blobs.iter().map(|key| restore::digest(key));
+        let blobs = blobs.iter().map(|key| digest(key));
         let blobs: Result<Vec<Digest>, String> = blobs.collect();
         let blobs = blobs.map_err(Status::invalid_argument)?;
         let admin = Arc::clone(self);

@@ -1,26 +1,22 @@
-//! Refs for operators: list, remove, pin and unpin those that fit a filter.
+//! Refs for operators: select, list and remove those that match a filter.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-};
+pub(super) mod filter;
+pub(crate) mod keys;
+pub(super) mod rows;
 
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use std::{collections::HashMap, pin::pin, sync::Arc};
+
+use futures::{Stream, TryStreamExt, stream};
 use tonic::Status;
 use weir_cluster::{
-    retention::rules::Rules,
-    state::{
-        Command, Pin, Ref, RefKey, RefKind,
-        refs::{
-            artifact_name::{ArtifactName, normal_element},
-            is_within,
-        },
-    },
-    words::glob::Glob,
+    retention::RulesSource,
+    state::{Ref, RefKey, refs::artifact_name::ArtifactName},
 };
-use weir_proto::cluster::{self as proto, RefFilter, RefRow, RemovedRef};
+use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 
-use super::{Admin, to_status};
+use self::filter::Filter;
+pub(super) use self::rows::row;
+use super::{Admin, pins::Actor, to_status};
 use crate::clock::cluster_now;
 
 /// Refs that are read at once.
@@ -29,10 +25,7 @@ pub(super) const PAGE_REFS: usize = 2_000;
 /// Refs in one proposal: with the longest keys 2 MiB.
 pub(super) const REFS_AT_ONCE: usize = 128;
 
-/// Refs whose blobs are marked at once, before they are pinned.
-const KEPT_AT_ONCE: usize = 8;
-
-/// Action on the refs that fit.
+/// Action on the refs that match.
 #[derive(Clone, Debug)]
 pub(super) enum Action {
     List,
@@ -40,76 +33,44 @@ pub(super) enum Action {
     Remove {
         why: String,
     },
-    /// Those that lack a blob are not pinned.
-    Pin(Pin),
-    Unpin,
 }
 
-/// A filter, as it was asked for. What it leaves open fits all refs.
-struct Filter {
-    uri: Option<Glob>,
-    pushed_by: Option<Glob>,
-    pushed_since: u64,
-    /// This instance and those below it.
-    instance: Option<String>,
-    project: Option<Glob>,
-    element: Option<Glob>,
-    keys: HashSet<String>,
-    pinned: Option<bool>,
-    /// Unix second of the question: a pin that has ended by then counts as none.
-    now: u64,
-    judged: bool,
+/// The refs that match a filter, among those that an actor may see.
+pub(super) struct Selection {
+    pub(super) filter: Filter,
+    pub(super) actor: Actor,
 }
 
-impl Filter {
-    fn new(filter: RefFilter, now: u64) -> Self {
-        let glob = |text: String| (!text.is_empty()).then(|| Glob::new(text));
-        Self {
-            uri: glob(filter.uri),
-            pushed_by: glob(filter.pushed_by),
-            pushed_since: filter.pushed_since,
-            instance: filter.instance,
-            project: glob(filter.project),
-            element: glob(normal_element(&filter.element)),
-            keys: filter.keys.into_iter().collect(),
-            pinned: filter.pinned,
-            now,
-            judged: filter.judged,
+/// A ref of a selection, with only the pins that the actor may see.
+pub(super) struct Selected {
+    pub(super) key: RefKey,
+    pub(super) found: Ref,
+    /// The rules that keep it, if they were asked for.
+    pub(super) kept_by: Vec<String>,
+}
+
+impl Selected {
+    pub(super) fn into_row(self) -> RefRow {
+        RefRow {
+            kept_by: self.kept_by,
+            ..row(self.key, self.found)
         }
     }
+}
 
-    fn fits(&self, key: &RefKey, found: &Ref) -> bool {
-        let value = &found.value;
-        let pushed_by = self.pushed_by.as_ref();
-        value.pushed_at >= self.pushed_since
-            && pushed_by.is_none_or(|glob| glob.fits(&value.pushed_by))
-            && self
-                .pinned
-                .is_none_or(|is| is == found.is_pinned_at(self.now))
-            && self.fits_key(key)
-    }
-
-    /// `true` if what the filter says of names fits.
-    fn fits_key(&self, key: &RefKey) -> bool {
-        let instance = self.instance.as_deref();
-        instance.is_none_or(|prefix| is_within(&key.instance, prefix))
-            && self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
-            && self.fits_artifact(ArtifactName::of(key))
-    }
-
-    fn fits_artifact(&self, name: Option<ArtifactName<'_>>) -> bool {
-        let Some(ArtifactName {
-            project,
-            element,
-            key,
-        }) = name
-        else {
-            return self.project.is_none() && self.element.is_none() && self.keys.is_empty();
-        };
-        let fits = |glob: &Option<Glob>, text: &str| glob.as_ref().is_none_or(|it| it.fits(text));
-        fits(&self.project, project)
-            && fits(&self.element, element)
-            && (self.keys.is_empty() || self.keys.contains(key))
+impl Selection {
+    fn select(&self, key: &RefKey, found: &Ref) -> Option<Selected> {
+        if !self.filter.matches(key, found) || !self.actor.sees_instance(&key.instance) {
+            return None;
+        }
+        let mut found = found.clone();
+        self.actor.hide_foreign_pins(&mut found);
+        // Again, or the filter would reveal the hidden pins.
+        self.filter.matches(key, &found).then(|| Selected {
+            key: key.clone(),
+            found,
+            kept_by: Vec::new(),
+        })
     }
 }
 
@@ -119,65 +80,129 @@ impl Admin {
         cluster_now(&*self.parts.consensus)
     }
 
-    /// The refs that fit a filter, in the order of their keys, after something was done with
+    /// The refs that match a filter, in the order of their keys, after something was done with
     /// them. Those that are pushed again meanwhile are left alone.
     ///
     /// Nothing is done before the stream is read, nor after it is dropped.
     pub(super) async fn refs(
         self: &Arc<Self>,
-        filter: RefFilter,
+        mut filter: RefFilter,
         action: Action,
-    ) -> Result<impl Stream<Item = Result<RefRow, Status>> + use<>, Status> {
-        let consensus = &self.parts.consensus;
-        let opened = consensus.opened().await;
-        opened.map_err(to_status)?;
-        if !(filter.stale && matches!(action, Action::List)) {
-            self.fresh_state().await?;
-        }
-        let (admin, filter) = (Arc::clone(self), Arc::new(Filter::new(filter, self.now())));
-        let pages = stream::try_unfold(None, move |after: Option<RefKey>| {
-            let (admin, filter, action) = (Arc::clone(&admin), Arc::clone(&filter), action.clone());
+    ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
+        let is_change = matches!(action, Action::Remove { .. });
+        filter.stale &= !is_change;
+        let judged = filter.judged;
+        let selection = self.selection(filter, Actor::Operator).await?;
+        let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let checked = async move {
+            if is_change {
+                admin.check_selection(&selected, None).await?;
+            }
+            Ok::<_, Status>(admin.pages(&selected, judged))
+        };
+        let admin = Arc::clone(self);
+        let pages = stream::once(checked).try_flatten();
+        let pages = pages.and_then(move |mut page| {
+            let (admin, action) = (Arc::clone(&admin), action.clone());
             async move {
-                let page = admin
-                    .parts
-                    .consensus
-                    .applied_refs(after.as_ref(), PAGE_REFS);
-                let page = page.await.map_err(to_status)?;
-                let Some((last, _)) = page.last() else {
-                    if matches!(action, Action::Unpin) {
-                        // Soon, and not at the next one of each day.
-                        admin.propose(Command::RequestPass).await?;
-                    }
-                    return Ok(None);
-                };
-                let last = last.clone();
-                let mut kept_by = match filter.judged {
-                    true => admin.kept_by(&page).await?,
-                    false => HashMap::new(),
-                };
-                let fits = page
-                    .into_iter()
-                    .filter(|(key, found)| filter.fits(key, found));
-                let rows = admin.act(&action, fits.collect()).await?;
-                let rows = rows.into_iter().map(move |(key, found, lacks)| {
-                    let kept_by = kept_by.remove(&key).unwrap_or_default();
-                    Ok(RefRow {
-                        kept_by,
-                        lacks,
-                        ..row(key, found)
-                    })
-                });
-                Ok::<_, Status>(Some((stream::iter(rows), Some(last))))
+                if let Action::Remove { why } = action {
+                    admin.remove_unpinned(&mut page, &why).await?;
+                }
+                let rows: Vec<Result<_, Status>> =
+                    page.into_iter().map(|one| Ok(one.into_row())).collect();
+                Ok(stream::iter(rows))
             }
         });
         Ok(pages.try_flatten())
     }
 
+    /// Prepares a selection: waits until this node's refs are current, unless the filter accepts
+    /// stale ones.
+    pub(super) async fn selection(
+        &self,
+        filter: RefFilter,
+        actor: Actor,
+    ) -> Result<Arc<Selection>, Status> {
+        let opened = self.parts.consensus.opened().await;
+        opened.map_err(to_status)?;
+        if !filter.stale {
+            self.fresh_state().await?;
+        }
+        let filter = Filter::new(filter, self.now())?;
+        Ok(Arc::new(Selection { filter, actor }))
+    }
+
+    /// The selected refs, page by page in the order of their keys. `judged` asks for
+    /// [`Selected::kept_by`].
+    pub(super) fn pages(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        judged: bool,
+    ) -> impl Stream<Item = Result<Vec<Selected>, Status>> + Send + use<> {
+        let (admin, selection) = (Arc::clone(self), Arc::clone(selection));
+        stream::try_unfold(None, move |after: Option<RefKey>| {
+            let (admin, selection) = (Arc::clone(&admin), Arc::clone(&selection));
+            async move {
+                let _turn = admin.client_turn(&selection.actor).await;
+                let consensus = &admin.parts.consensus;
+                let page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await;
+                let mut page = page.map_err(to_status)?;
+                let mut selected = Vec::new();
+                for (key, found) in &page {
+                    selected.extend(selection.select(key, found));
+                }
+                if judged && !selected.is_empty() {
+                    let mut kept_by = admin.kept_by(&page).await?;
+                    for one in &mut selected {
+                        one.kept_by = kept_by.remove(&one.key).unwrap_or_default();
+                    }
+                }
+                Ok(page.pop().map(|(last, _)| (selected, Some(last))))
+            }
+        })
+    }
+
+    /// Checks a selection before anything is changed: each abbreviated key has to stand for one
+    /// key, and there may be a limit of refs.
+    pub(super) async fn check_selection(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        limit: Option<usize>,
+    ) -> Result<(), Status> {
+        let keys = &selection.filter.keys;
+        if !keys.has_abbreviations() && limit.is_none() {
+            return Ok(());
+        }
+        let (mut count, mut full_keys) = (0, HashMap::new());
+        let mut pages = pin!(self.pages(selection, false));
+        while let Some(page) = pages.try_next().await? {
+            count += page.len();
+            if let Some(limit) = limit.filter(|limit| count > *limit) {
+                return Err(Status::resource_exhausted(format!(
+                    "nothing was changed: a client may pin at most {limit} refs with one command"
+                )));
+            }
+            for name in page.iter().filter_map(|one| ArtifactName::of(&one.key)) {
+                for entry in keys.matching(name) {
+                    let first = full_keys.entry(entry).or_insert(name.key.to_owned());
+                    if *first != name.key {
+                        return Err(Status::invalid_argument(format!(
+                            "nothing was changed: the key {entry} is ambiguous, it abbreviates \
+                             {first} and {}; use bst show --format '%{{full-key}}'",
+                            name.key
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// The refs that were removed, as far as this node remembers, and are not there again. Only
     /// what the filter says of names counts.
     pub(super) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
-        let filter = Filter::new(filter, self.now());
-        self.removed_where(move |key| filter.fits_key(key)).await
+        let filter = Filter::new(filter, self.now())?;
+        self.removed_where(move |key| filter.matches_key(key)).await
     }
 
     /// The same for any condition.
@@ -206,92 +231,22 @@ impl Admin {
         Ok(removed)
     }
 
-    /// Does something with refs; returns each with a blob that it lacks, if that was looked for.
-    pub(super) async fn act(
-        &self,
-        action: &Action,
-        refs: Vec<(RefKey, Ref)>,
-    ) -> Result<Vec<(RefKey, Ref, String)>, Status> {
+    /// Removes the refs on which no pin holds. Afterwards, those with pins are the ones that stay.
+    async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
         let state = self.parts.consensus.state().borrow().clone();
-        let mut rows: Vec<_> = match action {
-            Action::Pin(_) => self.keep(refs).await?,
-            _ => {
-                let rows = refs.into_iter();
-                rows.map(|(key, found)| (key, found, String::new()))
-                    .collect()
-            }
-        };
-        if matches!(action, Action::Remove { .. }) {
-            // A pin that has ended protects nothing, and a pin in the answer says that a ref stays.
-            let now = self.now();
-            for (_, found, _) in &mut rows {
-                if !found.is_pinned_at(now) {
-                    found.pin = None;
+        for chunk in page.chunks_mut(REFS_AT_ONCE) {
+            let (now, mut refs) = (self.now(), Vec::new());
+            for Selected { key, found, .. } in chunk {
+                found.retain_pins(|_, pin| pin.holds_at(now));
+                if !found.has_pins() {
+                    refs.push((key.clone(), found.revision));
                 }
             }
-        }
-        let is_meant = |found: &Ref, lacks: &str| match action {
-            Action::List => false,
-            Action::Remove { .. } => found.pin.is_none(),
-            Action::Pin(_) => lacks.is_empty(),
-            Action::Unpin => found.pin.is_some(),
-        };
-        let meant = rows
-            .iter()
-            .filter(|(_, found, lacks)| is_meant(found, lacks));
-        let meant: Vec<_> = meant
-            .map(|(key, found, _)| (key.clone(), found.revision))
-            .collect();
-        for refs in meant.chunks(REFS_AT_ONCE) {
-            let refs = refs.to_vec();
-            self.propose(match action {
-                Action::List => break,
-                Action::Remove { why } => state.removal(refs, why, Some(self.now())),
-                Action::Pin(pin) => Command::PinRefs {
-                    refs,
-                    pin: Some(pin.clone()),
-                },
-                Action::Unpin => Command::PinRefs { refs, pin: None },
-            })
-            .await?;
-        }
-        if let Action::Pin(pin) = action {
-            for (key, found, _) in rows.iter_mut().filter(|(_, _, lacks)| lacks.is_empty()) {
-                let now = self.parts.consensus.applied_ref(key).map_err(to_status)?;
-                if now.is_none_or(|now| now.revision != found.revision) {
-                    return Err(Status::aborted(format!(
-                        "{} was removed or pushed again before it was pinned; try again",
-                        key.uri
-                    )));
-                }
-                found.pin = Some(pin.clone());
-            }
-            let now = self.parts.consensus.state().borrow().retention.next_pass();
-            if now != state.retention.next_pass() {
-                // A retention pass has ended meanwhile, and the next one may come to them late.
-                let refs = rows
-                    .iter()
-                    .map(|(key, found, _)| (key.clone(), found.clone()));
-                self.keep(refs.collect()).await?;
+            if !refs.is_empty() {
+                self.propose(state.removal(refs, why, Some(now))).await?;
             }
         }
-        Ok(rows)
-    }
-
-    /// Has all nodes keep what refs need; returns each with a blob that it lacks, if any.
-    async fn keep(&self, refs: Vec<(RefKey, Ref)>) -> Result<Vec<(RefKey, Ref, String)>, Status> {
-        let keeper = &self.parts.keeper;
-        let pass = self.parts.consensus.state().borrow().retention.next_pass();
-        stream::iter(refs)
-            .map(async |(key, found)| {
-                let lacks = keeper.keep(&found, pass).await;
-                let lacks = lacks.map_err(to_status)?;
-                let lacks = lacks.map_or_else(String::new, |blob| blob.to_string());
-                Ok((key, found, lacks))
-            })
-            .buffered(KEPT_AT_ONCE)
-            .try_collect()
-            .await
+        Ok(())
     }
 
     /// The names of the rules that keep each ref of a page.
@@ -300,10 +255,7 @@ impl Admin {
         page: &[(RefKey, Ref)],
     ) -> Result<HashMap<RefKey, Vec<String>>, Status> {
         let consensus = &*self.parts.consensus;
-        let text = consensus.state().borrow().retention.rules.text.clone();
-        let rules = Rules::parse(&text);
-        let rules = rules.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let rules = Arc::new(rules);
+        let rules = RulesSource::new(consensus.state()).rules();
         let judged = self.parts.keeper.judge(consensus, &rules, page, self.now());
         let judged = judged.await.map_err(to_status)?;
         let names = judged.into_iter().map(|kept| {
@@ -313,43 +265,10 @@ impl Admin {
         let keys = page.iter().map(|(key, _)| key.clone());
         Ok(keys.zip(names).collect())
     }
-}
 
-pub(crate) fn row(key: RefKey, found: Ref) -> RefRow {
-    let without = found.without.names();
-    let Ref {
-        value,
-        pin,
-        revision,
-        ..
-    } = found;
-    let kind = match key.kind {
-        RefKind::Blob => "blob",
-        RefKind::Directory => "directory",
-        RefKind::BuildStream1 => "buildstream1",
-    };
-    let qualifiers = key.qualifiers.into_iter();
-    RefRow {
-        revision,
-        kind: kind.into(),
-        instance: key.instance,
-        uri: key.uri,
-        qualifiers: qualifiers
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect(),
-        digest: value.digest.to_string(),
-        blob: value.digest.key(),
-        manifest: value.manifest.map_or_else(String::new, |blob| blob.key()),
-        index_only: value.index_only,
-        expire_at: value.expire_at.unwrap_or_default(),
-        pushed_at: value.pushed_at,
-        pushed_by: value.pushed_by,
-        pin: pin.map(|pin| proto::Pin {
-            until: pin.until.unwrap_or_default(),
-            note: pin.note,
-        }),
-        without: without.collect(),
-        kept_by: Vec::new(),
-        lacks: String::new(),
+    /// A ref as this node has applied it.
+    pub(super) fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {
+        let found = self.parts.consensus.applied_ref(key);
+        found.map_err(to_status)
     }
 }

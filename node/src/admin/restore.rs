@@ -3,19 +3,19 @@
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 use tonic::Status;
-use weir_cluster::{
-    Digest,
-    state::{Command, Pin, Ref, RefKey, RefKind, RefValue, refs::manifest::ArtifactParts},
-};
+use weir_cluster::state::{Command, NewPin, PinId, Ref, RefKey};
 use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 
-use super::{Admin, to_status};
+use super::{Admin, refs::rows::ref_of_row, to_status};
 
 /// Proposals that wait for Raft at once. They share its syncs.
 const PROPOSALS: usize = 256;
 
 /// Pinned refs whose blobs are looked for at once.
 const CHECKS: usize = 8;
+
+const NAMES_NEED_FINALIZE: &str =
+    "its pins became one without a name; run `weir finalize` and restore again";
 
 /// What became of one ref of a backup.
 struct Outcome {
@@ -56,9 +56,15 @@ impl Admin {
     }
 
     async fn restore_ref(&self, row: RefRow, checks: &Semaphore) -> Result<Outcome, Status> {
-        let (key, saved) = ref_of_row(row, 0).map_err(Status::invalid_argument)?;
+        let (key, mut saved) = ref_of_row(row, 0).map_err(Status::invalid_argument)?;
         let now = self.now();
         let is_pinned = saved.is_pinned_at(now);
+        let has_names = self.parts.consensus.state().borrow().has_named_pins();
+        let loses_names = !has_names && !saved.named_pins.is_empty();
+        if loses_names {
+            saved.pin = saved.longest_pin().cloned();
+            saved.named_pins.clear();
+        }
         let mut trouble = None;
         if is_pinned && !saved.value.index_only {
             let _turn = checks.acquire().await;
@@ -70,10 +76,13 @@ impl Admin {
             differs && is_pinned && trouble.is_none() && !present.is_pinned_at(now)
         });
         if is_restored {
-            // Its pin has ended, but may have held at the time of the saved push.
-            if let Some(present) = present.filter(|present| present.pin.is_some()) {
-                let refs = vec![(key.clone(), present.revision)];
-                self.propose(Command::PinRefs { refs, pin: None }).await?;
+            // Its pins have ended, but may have held at the time of the saved push.
+            if let Some(present) = &present {
+                let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
+                for id in ended {
+                    let refs = vec![(key.clone(), present.revision)];
+                    self.propose(id.removal(refs)).await?;
+                }
             }
             let (keys, value) = (vec![key.clone()], saved.value.clone());
             self.propose(Command::SetRefs { keys, value }).await?;
@@ -86,14 +95,25 @@ impl Admin {
             _ if !is_pinned => None,
             _ if trouble.is_some() => trouble,
             Some(set) if set.value.digest != saved.value.digest && set.is_pinned_at(now) => Some(
-                "it is pinned with other content; run `weir ref unpin` and restore again".into(),
+                "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore \
+                 again"
+                    .into(),
             ),
-            Some(set) if set.value.digest == saved.value.digest && set.is_pinned_at(now) => None,
+            Some(set) if set.value.digest == saved.value.digest && set.is_pinned_at(now) => {
+                let mut in_force = saved.pins().filter(|(_, pin)| pin.holds_at(now));
+                if loses_names {
+                    Some(NAMES_NEED_FINALIZE.into())
+                } else if in_force.all(|(id, pin)| set.covers(id, pin)) {
+                    None
+                } else {
+                    Some("it has no room for all pins of the backup".into())
+                }
+            }
             _ => Some("it was changed during the restore; restore again".into()),
         };
         Ok(Outcome {
             is_restored,
-            has_pin: saved.pin.is_some(),
+            has_pin: saved.has_pins(),
             lost_pin: why.map(|why| LostPin {
                 instance: key.instance,
                 uri: key.uri,
@@ -111,7 +131,7 @@ impl Admin {
         }
     }
 
-    /// Gives a ref the trimmed parts and the pin of a saved one with the same content. A pin is
+    /// Gives a ref the trimmed parts and the pins of a saved one with the same content. A pin is
     /// never shortened.
     async fn trim_and_pin(
         &self,
@@ -121,67 +141,28 @@ impl Admin {
         now: u64,
     ) -> Result<(), Status> {
         let refs = vec![(key.clone(), set.revision)];
-        let is_unfinished = set.value == saved.value && set.pin.is_none();
+        let is_unfinished = set.value == saved.value && !set.has_pins();
         if is_unfinished && set.without != saved.without {
             self.propose(Command::TrimRefs {
-                refs: refs.clone(),
+                refs,
                 parts: saved.without,
                 unless_pinned_at: None,
             })
             .await?;
         }
-        let end = |it: &Ref| it.pin.as_ref().map(|pin| pin.until.unwrap_or(u64::MAX));
         let is_same = set.value.digest == saved.value.digest;
-        if end(saved) > end(set) && (is_unfinished || (is_same && saved.is_pinned_at(now))) {
-            let pin = saved.pin.clone();
-            self.propose(Command::PinRefs { refs, pin }).await?;
+        let state = self.parts.consensus.state().borrow().clone();
+        let mut commands = Vec::new();
+        for (id, pin) in saved.pins() {
+            if !set.covers(id, pin) && (is_unfinished || (is_same && pin.holds_at(now))) {
+                let (id, pin, force) = (id.clone(), pin.clone(), false);
+                let refs = vec![(key.clone(), set.clone())];
+                commands.extend(state.pinning(refs, &NewPin { id, pin, force }, now));
+            }
+        }
+        for command in commands {
+            self.propose(command).await?;
         }
         Ok(())
     }
-
-    fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {
-        let found = self.parts.consensus.applied_ref(key);
-        found.map_err(to_status)
-    }
-}
-
-/// The ref of a row, with this revision; an error says what is wrong with it.
-pub(crate) fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
-    let kind = match &*row.kind {
-        "blob" => RefKind::Blob,
-        "directory" => RefKind::Directory,
-        "buildstream1" => RefKind::BuildStream1,
-        other => return Err(format!("refs of kind {other:?} are not known here")),
-    };
-    let qualifiers = row.qualifiers.iter().map(|text| {
-        let (name, value) = text.split_once('=').ok_or("a qualifier has no value")?;
-        Ok((name.to_owned(), value.to_owned()))
-    });
-    let qualifiers: Result<_, String> = qualifiers.collect();
-    let manifest = (!row.manifest.is_empty()).then(|| digest(&row.manifest));
-    let without = row.without.iter();
-    let found = Ref {
-        value: RefValue {
-            digest: digest(&row.blob)?,
-            manifest: manifest.transpose()?,
-            index_only: row.index_only,
-            expire_at: Some(row.expire_at).filter(|at| *at > 0),
-            pushed_at: row.pushed_at,
-            pushed_by: row.pushed_by,
-        },
-        revision,
-        pin: row.pin.map(|pin| Pin {
-            until: (pin.until > 0).then_some(pin.until),
-            note: pin.note,
-        }),
-        without: without
-            .filter_map(|it| ArtifactParts::of_name(it))
-            .collect(),
-    };
-    Ok((RefKey::new(kind, row.instance, row.uri, qualifiers?), found))
-}
-
-pub(super) fn digest(key: &str) -> Result<Digest, String> {
-    let digest = Digest::parse_key(key).map_err(|error| error.to_string())?;
-    digest.ok_or_else(|| format!("{key:?} names no blob"))
 }

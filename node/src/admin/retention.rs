@@ -1,11 +1,15 @@
-//! Trial of retention rules: what they would keep, and for how long the disks suffice.
+//! Checks of retention rules: whether all nodes can read them, what they would keep, and for how
+//! long the disks suffice.
 
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use weir_cluster::retention::{rules::Rules, survey::Survey};
+use weir_cluster::{
+    retention::{rules::Rules, survey::Survey},
+    state::ClusterVersion,
+};
 use weir_proto::cluster::PlanRetentionResponse;
 
 use super::{Admin, to_status};
@@ -15,6 +19,21 @@ use crate::status::RetentionPlan;
 const MESSAGES: usize = 4;
 
 impl Admin {
+    /// Fails if a node of the previous release could not read the rules: it would keep everything.
+    pub(super) async fn check_rule_syntax(&self, text: &str) -> Result<(), Status> {
+        let rules = Rules::parse(text);
+        let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        match rules.new_syntax() {
+            Some(value) if self.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX => {
+                Err(Status::failed_precondition(format!(
+                    "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
+                     write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Counts what rules would keep. Ends when the stream is dropped.
     pub(super) async fn plan_retention(
         self: &Arc<Self>,

@@ -23,7 +23,7 @@ const SCAN_LIMIT: Duration = Duration::from_secs(15);
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 pub(super) struct Search {
-    /// Part of a ref's name, or the hash of a blob or an action.
+    /// Part of a ref's name or of a pin's name or note, or the hash of a blob or an action.
     #[serde(rename = "q")]
     pub(super) text: String,
     /// Instance of that blob or action.
@@ -92,9 +92,12 @@ impl Admin {
         found: &mut Findings,
     ) -> Result<(), Status> {
         let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
-        let now = self.now();
+        let (now, text) = (self.now(), search.text.trim());
         let fits = |(key, row): &&(RefKey, Ref)| {
-            (names(key) || hash.is_some_and(|blob| blob.hash == row.value.digest.hash))
+            let mut pins = row.pins();
+            (names(key)
+                || hash.is_some_and(|blob| blob.hash == row.value.digest.hash)
+                || pins.any(|(id, pin)| id.name.contains(text) || pin.note.contains(text)))
                 && (row.is_pinned_at(now) || !search.pinned)
                 && operator.may_see(&key.instance)
         };

@@ -7,20 +7,19 @@ use http::header::ORIGIN;
 use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use weir_cluster::state::Pin as RefPin;
 use weir_proto::cluster::{
-    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest,
-    DiagnosticsResponse, DrainRequest, ExplainResultRequest, ExplainResultResponse,
-    FinalizeRequest, GetAccessRequest, GetRetentionRequest, LiftPurgesRequest, ListPurgesRequest,
-    ListPurgesResponse, PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest,
-    PlanRetentionResponse, PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest,
-    ReadBlobsResponse, RefFilter, RefRow, RelabelRequest, RemoveRequest, RemovedRef, RequestFilter,
-    RequestRow, RestoreRefsResponse, ResultFilter, ResultRow, RevokeJoinTokensRequest,
-    RotateCaRequest, Rules, ScrubNodesRequest, SettleRequest, StatusRequest, StatusResponse,
-    admin_server::Admin as AdminApi,
+    AddPinRequest, ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
+    DiagnosticsRequest, DiagnosticsResponse, DrainRequest, ExplainResultRequest,
+    ExplainResultResponse, FinalizeRequest, GetAccessRequest, GetRetentionRequest,
+    LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, NamedPin, PinRefsRequest,
+    PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse, PurgeBlobsRequest,
+    PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow, RelabelRequest,
+    RemovePinsRequest, RemoveRequest, RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse,
+    ResultFilter, ResultRow, RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest,
+    SettleRequest, StatusRequest, StatusResponse, admin_server::Admin as AdminApi,
 };
 
-use super::{Admin, refs::Action};
+use super::{Admin, pins::Actor, refs::Action};
 use crate::{
     access::Right, grpc::arguments::connection, listen::caller::Connection,
     telemetry::requests::is_grpc,
@@ -40,15 +39,20 @@ type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 
 /// Refuses callers that may call no method, before their message takes memory.
 pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
-    // A browser posts any bytes for any page, also to this machine, which needs no credentials.
+    reject_web_pages(&request)?;
+    operator(&request, Right::Pull)?;
+    Ok(request)
+}
+
+/// A browser posts any bytes for any page, also to this machine, which needs no credentials.
+pub(super) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     let headers = request.metadata().as_ref();
     if !is_grpc(headers) || headers.contains_key(ORIGIN) {
         return Err(Status::permission_denied(
             "this is for gRPC clients, not for web pages",
         ));
     }
-    operator(&request, Right::Pull)?;
-    Ok(request)
+    Ok(())
 }
 
 /// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
@@ -295,14 +299,33 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Right::Admin)?;
         let PinRefsRequest { filter, pin } = request.into_inner();
         tracing::info!(%operator, ?pin, "an operator pins refs");
-        let action = match pin {
-            None => Action::Unpin,
-            Some(pin) => Action::Pin(RefPin {
-                until: (pin.until > 0).then_some(pin.until),
-                note: pin.note,
-            }),
+        let is_removal = pin.is_none();
+        let outcomes = match pin {
+            None => {
+                let request = RemovePinsRequest {
+                    filter,
+                    ..RemovePinsRequest::default()
+                };
+                self.admin.remove_pins(request, Actor::Operator).await?
+            }
+            Some(pin) => {
+                let request = AddPinRequest {
+                    filter,
+                    until: pin.until,
+                    note: pin.note,
+                    ..AddPinRequest::default()
+                };
+                self.admin.add_pin(request, Actor::Operator).await?
+            }
         };
-        let rows = self.admin.refs(filter.unwrap_or_default(), action).await?;
+        let rows = outcomes.map_ok(move |mut outcome| {
+            let mut row = outcome.row.unwrap_or_default();
+            // Callers of this method expect the pin that was removed.
+            if is_removal && let Some(NamedPin { until, note, .. }) = outcome.removed.pop() {
+                row.pin = Some(weir_proto::cluster::Pin { until, note });
+            }
+            row
+        });
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -355,7 +378,9 @@ impl AdminApi for AdminService {
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Right::Admin)?;
-        let changed = self.admin.set_retention(request.into_inner()).await;
+        let rules = request.into_inner();
+        self.admin.check_rule_syntax(&rules.text).await?;
+        let changed = self.admin.set_retention(rules).await;
         changed.map(done(operator))
     }
 

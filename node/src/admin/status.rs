@@ -68,6 +68,7 @@ pub(super) fn document(
         last_hour,
         settings: settings_of(settings),
         retention: reports.view.state().retention.usage.clone(),
+        retention_pass_pending: reports.view.state().retention.is_pass_pending(),
         copies,
         safe_to_stop: safe_to_stop::names(reports),
         ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),

@@ -31,7 +31,10 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
+mod access_rules;
+mod client_pins;
 mod figures;
+mod pins;
 mod purges;
 mod refs;
 mod results;

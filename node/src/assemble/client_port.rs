@@ -43,6 +43,8 @@ pub struct ClientPort {
     /// Counts the lookups of refs.
     pub lookups: Lookups,
     pub(crate) results: ResultFinder,
+    /// Admission control, for services that are added to the routes.
+    pub(crate) limits: Arc<Limits>,
 }
 
 impl ClientPort {
@@ -82,6 +84,7 @@ impl ClientPort {
             unkept,
             lookups,
             results,
+            limits,
         })
     }
 }

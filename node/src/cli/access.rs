@@ -1,17 +1,18 @@
 //! `weir access`: shows and changes the access rules.
 
-use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
+mod tokens;
 
-use anyhow::Context;
+use std::{path::PathBuf, process::ExitCode, sync::Arc};
+
 use clap::{Args, Subcommand};
 use rand::distr::{Alphanumeric, SampleString};
-use serde::Deserialize;
-use toml::Spanned;
+use serde_json::json;
+use tonic::Code;
 use weir_proto::cluster::{GetAccessRequest, Rules};
 
-use super::{NodeArgs, admin_client, block_on, rules_file, say, terminal::note};
+use super::{NodeArgs, admin_client, block_on, rules_file, say, say_json, terminal::note};
 use crate::{
-    access::{self, Identity, Right, is_label, token_hash},
+    access::{self, Identity, Right, edit, token_hash},
     tls::CertificateNames,
 };
 
@@ -21,7 +22,10 @@ const SAMPLE: &str = include_str!("../../samples/access.toml");
 /// Letters and digits of a token: 256 random bits.
 const TOKEN_CHARACTERS: usize = 43;
 
-/// Show or change the access rules
+/// Attempts of a change while others change the rules too.
+const ATTEMPTS: usize = 8;
+
+/// Show or change the access rules and the tokens of clients
 ///
 /// The rules say who may pull, store (upload blobs), push (set refs) and admin (change the
 /// cluster). They are one TOML document for all nodes. Without rules everybody may do
@@ -30,21 +34,28 @@ const TOKEN_CHARACTERS: usize = 43;
 /// Examples:
 ///   weir access > access.toml
 ///   weir access set access.toml
-///   weir access token ci
+///   weir access token create ci --may push
 ///   weir access explain token:ci --instance main
 #[derive(Args)]
-#[command(verbatim_doc_comment, args_conflicts_with_subcommands = true)]
+#[command(verbatim_doc_comment)]
 pub(super) struct Access {
     #[command(subcommand)]
     command: Option<AccessCommand>,
+    /// Print the result as JSON
+    #[arg(long, global = true)]
+    json: bool,
     #[command(flatten)]
     node: NodeArgs,
 }
 
 #[derive(Subcommand)]
 enum AccessCommand {
+    /// Print the rules, as `weir access` alone does
+    #[command(aliases = ["list", "get"])]
+    Show,
     Set(Set),
-    Token(Token),
+    #[command(alias = "tokens")]
+    Token(tokens::Tokens),
     Keys(Keys),
     Explain(Explain),
 }
@@ -53,44 +64,24 @@ enum AccessCommand {
 ///
 /// They apply to all nodes at once. A call that has begun goes on.
 ///
-/// The first line of what `weir access` prints is the revision of the rules. A document with
-/// it is refused if somebody has changed them since; one without it replaces what there is.
+/// `weir access` prints a line with the revision of the rules. A document that has it, anywhere,
+/// is refused if the rules have changed since; one without it replaces what there is.
 #[derive(Args)]
 struct Set {
-    #[command(flatten)]
-    node: NodeArgs,
     /// The new document; - for standard input
     file: PathBuf,
-}
-
-/// Create a token
-///
-/// Prints it once: the cluster keeps its hash alone. A rule has to say what it may do. To
-/// withdraw it, delete its entry from the rules.
-///
-/// Example:
-///   weir access token ci > /run/secrets/weir
-#[derive(Args)]
-#[command(verbatim_doc_comment)]
-struct Token {
-    #[command(flatten)]
-    node: NodeArgs,
-    /// Name for rules and logs
-    name: String,
 }
 
 /// Replace the public keys of a service that signs tokens
 ///
 /// Takes the JWKS file that the service publishes, and leaves the rest of the rules as it is.
-/// Run it daily to follow the service's key rotation.
+/// Only for nodes that cannot reach the service: with keys_url they fetch the keys themselves.
 ///
 /// Example:
 ///   curl -f https://gitlab.example.com/oauth/discovery/keys | weir access keys gitlab -
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Keys {
-    #[command(flatten)]
-    node: NodeArgs,
     /// Name of its jwt entry in the rules
     name: String,
     /// The JSON Web Key Set; - for standard input
@@ -104,8 +95,6 @@ struct Keys {
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Explain {
-    #[command(flatten)]
-    node: NodeArgs,
     /// anonymous, certificate:NAME or token:NAME
     #[arg(value_parser = identity)]
     who: Identity,
@@ -133,13 +122,14 @@ fn identity(text: &str) -> Result<Identity, String> {
 
 impl Access {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let (node, json) = (&self.node, self.json);
         block_on(async {
             match self.command {
-                None => show(&self.node).await?,
-                Some(AccessCommand::Set(set)) => set.run().await?,
-                Some(AccessCommand::Token(token)) => token.run().await?,
-                Some(AccessCommand::Keys(keys)) => keys.run().await?,
-                Some(AccessCommand::Explain(explain)) => explain.run().await?,
+                None | Some(AccessCommand::Show) => show(node, json).await?,
+                Some(AccessCommand::Set(set)) => set.run(node, json).await?,
+                Some(AccessCommand::Token(tokens)) => tokens.run(node, json).await?,
+                Some(AccessCommand::Keys(keys)) => keys.run(node, json).await?,
+                Some(AccessCommand::Explain(explain)) => explain.run(node, json).await?,
             }
             Ok(ExitCode::SUCCESS)
         })?
@@ -152,29 +142,96 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
     Ok(rules.map_err(admin_client::explain)?.into_inner())
 }
 
-async fn set(node: &NodeArgs, rules: Rules) -> anyhow::Result<String> {
+/// Changes the current rules, again if somebody else has changed them in between. Returns the new
+/// rules, and the node's message.
+async fn change(
+    node: &NodeArgs,
+    edit: impl Fn(&str) -> anyhow::Result<String>,
+) -> anyhow::Result<(access::Access, String)> {
     let mut admin = admin_client::connect(node).await?;
-    let changed = admin.set_access(rules).await;
-    Ok(changed.map_err(admin_client::explain)?.into_inner().message)
+    let mut current = get(node).await?;
+    let mut attempts = 1..ATTEMPTS;
+    loop {
+        let (text, revision) = (edit(&current.text)?, current.revision);
+        let access = access::Access::parse(&text)?;
+        let status = match admin.set_access(Rules { text, revision }).await {
+            Ok(response) => return Ok((access, response.into_inner().message)),
+            Err(status) => status,
+        };
+        if status.code() == Code::FailedPrecondition && attempts.next().is_some() {
+            current = get(node).await?;
+        }
+        if current.revision == revision {
+            return Err(admin_client::explain(status));
+        }
+    }
 }
 
-async fn show(node: &NodeArgs) -> anyhow::Result<()> {
-    rules_file::print(&get(node).await?, "everybody may do everything", SAMPLE);
+async fn show(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    let rules = get(node).await?;
+    match json {
+        true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
+        false => rules_file::print(&rules, "everybody may do everything", SAMPLE),
+    }
     Ok(())
 }
 
 impl Set {
-    async fn run(self) -> anyhow::Result<()> {
-        let rules = match rules_file::read(&self.file)? {
-            (text, Some(revision)) => Rules { text, revision },
-            (text, None) => Rules {
-                revision: get(&self.node).await?.revision,
-                text,
-            },
+    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+        let document = rules_file::read_text(&self.file)?;
+        let (text, printed) = rules_file::split(&document)?;
+        let current = get(node).await?;
+        let revision = printed.unwrap_or(current.revision);
+        let mut admin = admin_client::connect(node).await?;
+        // The node decides. But errors from here have the line numbers of the file.
+        let (message, new) = match (
+            admin.set_access(Rules { text, revision }).await,
+            access::Access::parse(&document),
+        ) {
+            (Ok(response), new) => (response.into_inner().message, new.ok()),
+            (Err(status), Err(error)) if status.code() == Code::InvalidArgument => {
+                return Err(error.into());
+            }
+            (Err(status), _) => return Err(admin_client::explain(status)),
         };
-        say(set(&self.node, rules).await?);
+        let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
+        if let (None, Some(new)) = (printed, &new) {
+            warnings.extend(lost_tokens(&current.text, new));
+        }
+        report(&message, warnings, json);
         Ok(())
     }
+}
+
+/// Names the tokens that a document without a revision has removed: its author may not know them.
+fn lost_tokens(old: &str, new: &access::Access) -> Option<String> {
+    let old = access::Access::parse(old).ok()?;
+    let mut lost: Vec<_> = old
+        .token_names()
+        .filter(|name| !new.has_token(name))
+        .collect();
+    lost.sort_unstable();
+    (!lost.is_empty()).then(|| {
+        format!(
+            "these tokens are revoked, since the document does not have them: {}. It has no line \
+             `# revision N`, which guards against that in a copy from `weir access`",
+            lost.join(", ")
+        )
+    })
+}
+
+/// Prints the node's message, whose further lines are warnings too.
+fn report(message: &str, mut warnings: Vec<String>, json: bool) {
+    let mut lines = message.split("\nwarning: ");
+    let message = lines.next().unwrap_or_default();
+    warnings.extend(lines.map(str::to_owned));
+    if json {
+        return say_json(&json!({"message": message, "warnings": warnings}));
+    }
+    for warning in warnings {
+        note(&format!("warning: {warning}"));
+    }
+    say(message);
 }
 
 /// Creates a token that nobody can guess, and that no shell or program takes for an option.
@@ -188,63 +245,41 @@ pub(super) fn token_entry(name: &str, token: &str) -> String {
     format!("\n[[token]]\nname = {name:?}\nsha256 = {hash:?}\n")
 }
 
-impl Token {
-    async fn run(self) -> anyhow::Result<()> {
-        let name = &self.name;
-        anyhow::ensure!(
-            is_label(name),
-            "{name:?}: expected a name of letters, digits, - _ . and @"
-        );
-        let token = new_token();
-        let mut rules = get(&self.node).await?;
-        // A table at the end of a TOML document is right whatever is before it.
-        rules.text += &token_entry(name, &token);
-        set(&self.node, rules).await?;
-        note(&format!(
-            "This is shown once. A rule with who = \"token:{name}\" says what it may do."
-        ));
-        say(token);
-        Ok(())
-    }
-}
-
 impl Keys {
-    async fn run(self) -> anyhow::Result<()> {
+    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
         let keys = rules_file::read_text(&self.file)?;
-        let mut rules = get(&self.node).await?;
-        replace_keys(&mut rules.text, &self.name, keys.trim())?;
-        say(set(&self.node, rules).await?);
+        let replace = |rules: &str| edit::replace_keys(rules, &self.name, keys.trim());
+        report(&change(node, replace).await?.1, Vec::new(), json);
         Ok(())
     }
-}
-
-fn replace_keys(rules: &mut String, name: &str, keys: &str) -> anyhow::Result<()> {
-    #[derive(Deserialize)]
-    struct Document {
-        #[serde(default)]
-        jwt: Vec<Service>,
-    }
-    #[derive(Deserialize)]
-    struct Service {
-        name: String,
-        keys: Spanned<String>,
-    }
-    let mut services = toml::from_str::<Document>(rules)?.jwt.into_iter();
-    let service = services.find(|service| service.name == name);
-    let service = service.with_context(|| format!("the rules have no [[jwt]] named {name:?}"))?;
-    rules.replace_range(service.keys.span(), &toml::Value::from(keys).to_string());
-    Ok(())
 }
 
 impl Explain {
-    async fn run(self) -> anyhow::Result<()> {
+    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
         let text = match &self.file {
-            Some(file) => fs::read_to_string(file)
-                .with_context(|| format!("cannot read {}", file.display()))?,
-            None => get(&self.node).await?.text,
+            Some(file) => rules_file::read_text(file)?,
+            None => get(node).await?.text,
         };
         let access = access::Access::parse(&text)?;
+        if let Identity::Token(name) = &self.who
+            && !name.contains(':')
+            && !access.has_token(name)
+        {
+            note(&format!(
+                "warning: there is no token {name:?}; this is what it could do if there were"
+            ));
+        }
         let verdict = access.decide(&self.who, self.port, &self.instance);
+        if json {
+            say_json(&json!({
+                "who": self.who.to_string(),
+                "instance": self.instance,
+                "port": self.port,
+                "may": verdict.may.map_or("nothing", Right::name),
+                "rule": verdict.rule,
+            }));
+            return Ok(());
+        }
         let may = verdict.may.map_or("do nothing", Right::name);
         let why = match verdict.rule {
             Some(number) => format!("rule {number} says so"),
@@ -253,19 +288,5 @@ impl Explain {
         };
         say(format_args!("{} may {may}: {why}", self.who));
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn new_keys_change_nothing_else_in_the_rules() {
-        let old = "[[jwt]]\nname = 'a'\nkeys = '1'\n[[jwt]] # ours\nkeys = '2'\nname = 'b'\n";
-        let mut rules = old.to_owned();
-        replace_keys(&mut rules, "b", r#"{"keys":[]}"#).unwrap();
-        assert_eq!(rules, old.replace('2', r#"{"keys":[]}"#));
-        replace_keys(&mut rules, "c", "").unwrap_err();
     }
 }

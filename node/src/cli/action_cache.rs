@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use serde_json::json;
-use weir_cluster::BlobHash;
+use serde_json::{Value, json};
+use weir_cluster::{BlobHash, words::printable::printable};
 use weir_proto::cluster::{ExplainResultRequest, ResultEvent, ResultFilter, ResultRow};
 
 use super::{
-    NodeArgs,
+    NodeArgs, Output,
     admin_client::{self, Client},
-    block_on, say,
+    block_on, say, say_json,
     terminal::note,
     times::moment,
 };
@@ -29,14 +29,18 @@ use crate::status::time_text;
 pub(super) struct ActionCache {
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     command: AcCommand,
 }
 
 #[derive(Subcommand)]
 enum AcCommand {
+    #[command(visible_aliases = ["list", "ls"])]
     Show(Show),
     Explain(Explain),
+    #[command(visible_alias = "remove")]
     Rm(Rm),
     Purge(Purge),
 }
@@ -49,9 +53,6 @@ enum AcCommand {
 struct Show {
     #[command(flatten)]
     selection: Selection,
-    /// Print one JSON document for each
-    #[arg(long)]
-    json: bool,
 }
 
 /// Say why clients get the result of an action, or why they do not
@@ -109,14 +110,14 @@ struct Selection {
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<u64>,
     /// Only those that were written until then
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, visible_alias = "before", value_name = "TIME", value_parser = moment)]
     until: Option<u64>,
 }
 
 /// The hash of an action; clients print its size behind it.
 fn action(text: &str) -> Result<BlobHash, String> {
-    let hash = text.split('/').next().unwrap_or_default();
-    BlobHash::parse(hash).map_err(|error| error.to_string())
+    let hash = text.trim().split('/').next().unwrap_or_default();
+    BlobHash::parse(&hash.to_ascii_lowercase()).map_err(|error| error.to_string())
 }
 
 impl ActionCache {
@@ -126,12 +127,13 @@ impl ActionCache {
 
     async fn call(self) -> anyhow::Result<ExitCode> {
         let mut admin = admin_client::connect(&self.node).await?;
+        let (output, json) = (self.output, self.output.json);
         match self.command {
-            AcCommand::Show(Show { selection, json }) => {
+            AcCommand::Show(Show { selection }) => {
                 let count = list(&mut admin, selection.filter(), json).await?;
                 note(&format!("{count} results"));
             }
-            AcCommand::Explain(explain) => return explain.call(&mut admin).await,
+            AcCommand::Explain(explain) => return explain.call(&mut admin, output).await,
             AcCommand::Rm(Rm { actions, instance }) => {
                 let actions = actions.iter().map(|action| action.hash.to_vec().into());
                 let filter = ResultFilter {
@@ -139,7 +141,7 @@ impl ActionCache {
                     actions: actions.collect(),
                     ..ResultFilter::default()
                 };
-                say(purge(&mut admin, filter).await?);
+                output.confirm(&purge(&mut admin, filter).await?);
             }
             AcCommand::Purge(Purge { selection, yes }) => {
                 anyhow::ensure!(
@@ -148,9 +150,9 @@ impl ActionCache {
                 );
                 let filter = selection.filter();
                 if yes {
-                    say(purge(&mut admin, filter).await?);
+                    output.confirm(&purge(&mut admin, filter).await?);
                 } else {
-                    let count = list(&mut admin, filter, false).await?;
+                    let count = list(&mut admin, filter, json).await?;
                     note(&format!(
                         "{count} results would be removed; add --yes to do it"
                     ));
@@ -166,7 +168,10 @@ async fn list(admin: &mut Client, filter: ResultFilter, json: bool) -> anyhow::R
     let mut count = 0;
     let print = |row: ResultRow| {
         count += 1;
-        say(if json { document(&row) } else { line(&row) });
+        match json {
+            true => say_json(&document(&row)),
+            false => say(line(&row)),
+        }
     };
     each_result(admin, filter, print).await?;
     Ok(count)
@@ -223,20 +228,23 @@ impl Selection {
 
 impl Explain {
     /// Exits with 1 if clients do not get the result.
-    async fn call(self, admin: &mut Client) -> anyhow::Result<ExitCode> {
+    async fn call(self, admin: &mut Client, output: Output) -> anyhow::Result<ExitCode> {
         let request = ExplainResultRequest {
             instance: self.instance,
             action: self.action.to_string(),
         };
         let explained = admin.explain_result(request).await;
         let explained = explained.map_err(admin_client::explain)?.into_inner();
-        say(&explained.why);
-        if let Some(row) = &explained.result {
-            say(format_args!("  {}", line(row)));
-        }
-        for event in &explained.events {
-            say(format_args!("  {}", event_text(event)));
-        }
+        let details = explained.result.iter().map(line);
+        let details = details.chain(explained.events.iter().map(event_text));
+        let details: String = details.map(|line| format!("\n  {line}")).collect();
+        let document = json!({
+            "found": explained.found,
+            "reason": explained.why,
+            "result": explained.result.as_ref().map(document),
+            "events": explained.events.iter().map(event_document).collect::<Value>(),
+        });
+        output.report(format_args!("{}{details}", explained.why), &document);
         Ok(match explained.found {
             true => ExitCode::SUCCESS,
             false => ExitCode::FAILURE,
@@ -252,6 +260,15 @@ fn event_text(event: &ResultEvent) -> String {
     }
 }
 
+fn event_document(event: &ResultEvent) -> Value {
+    let kind = if event.refused.is_some() {
+        "denied"
+    } else {
+        "evicted"
+    };
+    json!({ "at": time_text(event.at), "event": kind, "client": event.refused })
+}
+
 fn line(row: &ResultRow) -> String {
     let or_dash = |text: &str| {
         if text.is_empty() {
@@ -262,10 +279,10 @@ fn line(row: &ResultRow) -> String {
     };
     let (at, by) = (time_text(row.written_at), &row.written_by);
     let (tool, instance) = (or_dash(&row.tool), or_dash(&row.instance));
-    format!("{at}  {by}  {tool}  {instance}  {}", row.action)
+    printable(&format!("{at}  {by}  {tool}  {instance}  {}", row.action)).into_owned()
 }
 
-fn document(row: &ResultRow) -> String {
+fn document(row: &ResultRow) -> Value {
     json!({
         "action": row.action,
         "instance": row.instance,
@@ -273,5 +290,4 @@ fn document(row: &ResultRow) -> String {
         "written_by": row.written_by,
         "tool": row.tool,
     })
-    .to_string()
 }

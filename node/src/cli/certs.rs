@@ -1,23 +1,24 @@
 //! `weir certs`: a CA for servers and clients, in a directory, and the rotation of the cluster CA.
 
 mod rotate;
+mod show;
 
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
+    time::Duration,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::{Args, Subcommand};
+use serde_json::json;
 
-use super::{say, terminal::note};
+use super::{duration, say, say_json, terminal::note};
 use crate::{
     clock::seconds_until,
-    status::{duration_text, table},
     tls::{
-        CertificateNames,
-        authority::{self, Authority, Issued, PRIVATE, PUBLIC, Purpose},
-        certificate_expiry,
+        authority::{self, Authority, CA_DAYS, DAY, Issued, PRIVATE, PUBLIC, Purpose},
+        certificate_expiry, read_certificates,
     },
 };
 
@@ -27,7 +28,8 @@ const RENEWAL_SECONDS: u64 = 30 * 86_400;
 /// Issue certificates for servers and clients, where there is no CA yet
 ///
 /// The first certificate creates a CA in the folder. Keep its ca.key secret: whoever has
-/// it can pass for any server and any client. Give ca.pem to all clients.
+/// it can pass for any server and any client. Its ca.pem is for tls.client_ca on every node,
+/// and for clients if the nodes have certificates of `weir certs server`.
 ///
 /// With --keep it may run at every start of a machine.
 ///
@@ -48,6 +50,10 @@ pub(super) struct Certs {
     /// The folder of the CA and its certificates
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
+
+    /// Print the result as JSON
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Subcommand)]
@@ -69,11 +75,8 @@ enum CertsCommand {
         name: String,
     },
     /// List certificates with their expiry
-    Show {
-        /// Print one JSON document
-        #[arg(long)]
-        json: bool,
-    },
+    #[command(aliases = ["list", "ls"])]
+    Show,
     Rotate(rotate::Rotate),
     Switch(rotate::Switch),
 }
@@ -99,9 +102,21 @@ struct Life {
     /// Days until it expires
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
+    /// Time until it expires, e.g. 90d or 1y
+    #[arg(long, value_name = "TIME", value_parser = lifetime, conflicts_with = "days")]
+    valid: Option<Duration>,
     /// Issue nothing if there is a certificate of this name that is good for another 30 days
     #[arg(long)]
     keep: bool,
+}
+
+/// A certificate does not outlive its CA. Ten years of 365.25 days are a little longer than that.
+fn lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = duration(text).map_err(|error| error.to_string())?;
+    match (Duration::from_secs(1)..=(CA_DAYS + 3) * DAY).contains(&lifetime) {
+        true => Ok(lifetime.min(CA_DAYS * DAY)),
+        false => Err("expected a time from 1 second to 10 years".into()),
+    }
 }
 
 /// A name is part of a path.
@@ -122,9 +137,9 @@ impl Certs {
             CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
             CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
             CertsCommand::Revoke { name } => self.revoke(name)?,
-            CertsCommand::Show { json } => self.show(*json)?,
-            CertsCommand::Rotate(command) => command.run()?,
-            CertsCommand::Switch(command) => command.run()?,
+            CertsCommand::Show => show::show(&self.dir, self.json)?,
+            CertsCommand::Rotate(command) => command.run(self.json)?,
+            CertsCommand::Switch(command) => command.run(self.json)?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -141,39 +156,68 @@ impl Certs {
 
     fn server(&self, names: &[String], life: &Life) -> anyhow::Result<()> {
         let path = self.dir.join(format!("{}.pem", names[0]));
-        if life.keeps(&path)? {
-            return Ok(());
+        let is_new = !life.keeps(&path)?;
+        if is_new {
+            let issued = self
+                .authority()?
+                .issue_for(Purpose::Server, names, life.lifetime());
+            let Issued { certificate, key } = issued?;
+            authority::write(&path, &(certificate + &key), PRIVATE)?;
         }
-        let issued = self.authority()?.issue(Purpose::Server, names, life.days);
-        let Issued { certificate, key } = issued?;
-        authority::write(&path, &(certificate + &key), PRIVATE)?;
-        say(format_args!(
-            "{} is for weir.toml:\n\n[tls]\ncertificate = {:?}",
-            path.display(),
-            std::path::absolute(&path)?
-        ));
-        Ok(())
+        let file = absolute(&path)?;
+        let text = format!(
+            "{} is for weir.toml:\n\n[tls]\ncertificate = {file:?}",
+            path.display()
+        );
+        self.report_issued([&path, &path], is_new, &text)
     }
 
     fn client(&self, name: &str, life: &Life) -> anyhow::Result<()> {
         let [certificate_path, key_path] =
             ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")));
+        let paths = [&*certificate_path, &key_path];
         if life.keeps(&certificate_path)? {
-            return Ok(());
+            return self.report_issued(paths, false, "");
         }
         let names = [name.to_owned()];
         let authority = self.authority()?;
-        let Issued { certificate, key } = authority.issue(Purpose::Client, &names, life.days)?;
+        let Issued { certificate, key } =
+            authority.issue_for(Purpose::Client, &names, life.lifetime())?;
         authority::write(&key_path, &key, PRIVATE)?;
         authority::write(&certificate_path, &certificate, PUBLIC)?;
-        say(format_args!(
-            "{} is for clients. In buildstream.conf, at each server:\n\n    auth:\n      \
-             server-cert: {}\n      client-cert: {}\n      client-key: {}",
+        // The CA of the nodes' own certificates is usually another one, and not known here.
+        let text = format!(
+            "{} is for clients. In buildstream.conf, add to `auth` of each server, and leave its \
+             server-cert as it is:\n\n      client-cert: {}\n      client-key: {}\n\n\
+             Copy these two files to every node, and name them in its weir.toml:\n\n\
+             [tls]\nclient_ca = {:?}\nclient_crl = {:?}\n\n\
+             Access rules name this client as \"certificate:{name}\".",
             certificate_path.display(),
-            absolute(&authority.certificate())?,
             absolute(&certificate_path)?,
             absolute(&key_path)?,
-        ));
+            absolute(&authority.certificate())?,
+            absolute(&authority.revoked())?,
+        );
+        self.report_issued(paths, true, &text)
+    }
+
+    /// Prints `text` for a new certificate, and nothing for one that was kept; or else JSON.
+    fn report_issued(
+        &self,
+        [certificate, key]: [&Path; 2],
+        is_new: bool,
+        text: &str,
+    ) -> anyhow::Result<()> {
+        if self.json {
+            say_json(&json!({
+                "certificate": absolute(certificate)?,
+                "key": absolute(key)?,
+                "issued": is_new,
+                "expires_at": expiry(certificate)?,
+            }));
+        } else if is_new {
+            say(text);
+        }
         Ok(())
     }
 
@@ -186,7 +230,7 @@ impl Certs {
         let authority = Authority::open(&self.dir)?;
         let file = Path::new(name);
         if file.is_file() {
-            authority.revoke(&authority::read(file)?)?;
+            authority.revoke(&read_certificates(file)?)?;
         } else {
             ensure!(
                 authority.revoke_name(name)? > 0,
@@ -194,79 +238,35 @@ impl Certs {
                 self.dir.display()
             );
         }
-        say(format_args!(
-            "{name} is revoked in {}. Nodes read it by themselves where tls.client_crl names it.",
-            authority.revoked().display()
-        ));
-        Ok(())
-    }
-
-    fn show(&self, json: bool) -> anyhow::Result<()> {
-        let dir = &self.dir;
-        let entries = dir.read_dir();
-        let entries = entries.with_context(|| format!("cannot read {}", dir.display()))?;
-        let mut files: Vec<_> = entries
-            .map(|entry| entry.map(|entry| entry.path()))
-            .collect::<Result<_, _>>()?;
-        files.retain(|file| !authority::is_record(file));
-        files.sort();
-        let listed: Vec<_> = files.iter().filter_map(|file| Listed::read(file)).collect();
-        let rows = listed.iter().map(Listed::row).collect();
-        match json {
-            true => say(serde_json::to_string_pretty(&listed)?),
-            false => say(table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows).trim_end()),
+        let list = authority.revoked();
+        match self.json {
+            true => say_json(&json!({"name": name, "revoked": true, "crl": absolute(&list)?})),
+            false => say(format_args!(
+                "{name} is revoked in {}. Copy that file to tls.client_crl of every node; they \
+                 read it within seconds.",
+                list.display()
+            )),
         }
         Ok(())
     }
 }
 
 impl Life {
+    fn lifetime(&self) -> Duration {
+        self.valid.unwrap_or(self.days * DAY)
+    }
+
     /// `true` if the certificate in a file is to be kept.
     fn keeps(&self, file: &Path) -> anyhow::Result<bool> {
-        if !self.keep || !file.exists() {
-            return Ok(false);
-        }
-        let text = authority::read(file)?;
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes())?;
-        let expiry = certificate_expiry(&pem.contents).map_err(anyhow::Error::msg)?;
-        Ok(seconds_until(expiry) > RENEWAL_SECONDS)
+        Ok(self.keep && file.exists() && seconds_until(expiry(file)?) > RENEWAL_SECONDS)
     }
+}
+
+/// Unix second at which the first certificate in a file expires.
+fn expiry(file: &Path) -> anyhow::Result<u64> {
+    certificate_expiry(&read_certificates(file)?[0]).map_err(anyhow::Error::msg)
 }
 
 fn absolute(path: &Path) -> anyhow::Result<String> {
     Ok(std::path::absolute(path)?.display().to_string())
-}
-
-/// A certificate, as it is listed.
-#[derive(serde::Serialize)]
-struct Listed {
-    file: String,
-    names: Vec<String>,
-    /// Unix second.
-    expires_at: u64,
-}
-
-impl Listed {
-    /// None unless the file begins with a certificate.
-    fn read(file: &Path) -> Option<Self> {
-        let text = std::fs::read(file).ok()?;
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;
-        let names = CertificateNames::of(&pem.contents);
-        Some(Self {
-            file: file.file_name()?.to_string_lossy().into_owned(),
-            names: match names.alternative.is_empty() {
-                true => Vec::from_iter(names.common),
-                false => names.alternative,
-            },
-            expires_at: certificate_expiry(&pem.contents).ok()?,
-        })
-    }
-
-    fn row(&self) -> [String; 3] {
-        let expiry = match seconds_until(self.expires_at) {
-            0 => "has expired".to_owned(),
-            seconds => format!("in {}", duration_text(seconds)),
-        };
-        [self.file.clone(), self.names.join(", "), expiry]
-    }
 }

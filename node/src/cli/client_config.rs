@@ -1,298 +1,298 @@
 //! `weir client-config`: prints what to paste into the configuration of a build tool.
 
+mod buildstream;
+mod client;
+mod grpc_tools;
+mod key_value_tools;
+#[cfg(test)]
+mod tests;
 mod tools;
 
-use std::{fmt::Write, process::ExitCode};
+use std::{env, process::ExitCode};
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use clap::Args;
+use weir_proto::cluster::GetAccessRequest;
 
-use self::tools::Tool;
-
-use super::{NodeArgs, admin_client, block_on, say};
-use crate::service::publish::index_setting;
+pub(super) use self::client::{Auth, Role};
+use self::{
+    client::{Client, DEFAULT_DIR, OtherServer, WORKSPACE_DIR},
+    tools::Tool,
+};
+use super::{
+    NodeArgs, admin_client, block_on,
+    connection::{Address, Scheme},
+    say, say_json,
+    terminal::note,
+};
+use crate::{
+    access::{Access, Identity, Right},
+    listen::instance::{InstanceScope, is_unprintable},
+};
 
 /// Print the configuration of a build tool for this cluster
 ///
-/// Paste it into the file that it names; for BuildStream that is ~/.config/buildstream.conf. It
-/// has the client address of the node given by --node; the address of any other node works as
-/// well.
+/// Use --read-only for developers and --push for CI. Without either, the configuration pushes
+/// only if clients may push without credentials. Its first lines say where to paste it and
+/// which files and variables it needs. It contains no secrets.
 ///
-/// Blobs and refs of BuildStream may be on different servers. With --storage another server keeps
-/// the blobs, and this cluster the refs: for remote execution, which has a storage of
-/// its own. With --index another server keeps the refs, and this cluster the blobs.
-/// The first lines of the output name the cluster setting that this needs.
+/// --auth selects how the build tool authenticates. --token, --cert and --ca are the
+/// credentials with which this command calls --node.
 ///
-/// If the cluster has issued the node's certificate itself (tls.names), clients need its CA:
-/// save what --print-ca prints in the file that the configuration names.
+/// BuildStream can keep blobs and refs on different servers. With --storage another server
+/// keeps the blobs, as for remote execution. With --index another server keeps the refs. With
+/// both, no node is contacted, and the default is to push.
 ///
 /// Examples:
-///   weir client-config
-///   weir client-config bazel --instance main >> .bazelrc
-///   weir client-config --print-ca > ~/.config/weir/ca.pem
-///   weir client-config --node http://cache-1:8982 > ~/.config/buildstream.conf
+///   weir client-config --read-only > ~/.config/buildstream.conf
+///   weir client-config bazel --push --instance main >> .bazelrc
+///   weir client-config bazel --push --auth certificate --url https://cache.example
+///   mkdir -p ~/.config/weir && weir client-config --print-ca > ~/.config/weir/ca.pem
 ///   weir client-config --storage http://cas.example:8980
-///   weir client-config --index http://cache-1:8980 --storage http://cas.example:8980
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct ClientConfig {
-    #[command(flatten)]
-    node: NodeArgs,
     /// The build tool
     #[arg(value_name = "TOOL", value_enum, default_value_t)]
     tool: Tool,
+    /// Only pull from the cache, as developers do
+    #[arg(long, conflicts_with = "push")]
+    read_only: bool,
+    /// Pull from the cache and push to it, as CI does
+    #[arg(long)]
+    push: bool,
+    /// How the tool authenticates. Default: with a token if the access rules require
+    /// credentials
+    #[arg(long, value_enum)]
+    auth: Option<Auth>,
+    /// Address that clients use, such as a load balancer. Default: the client address of --node
+    #[arg(long, value_name = "URL", conflicts_with_all = ["index", "storage"])]
+    url: Option<Address>,
+    /// Instance name that clients use; none by default. For ccache, sccache, Gradle, Turborepo
+    /// and Nx, the space of the key-value cache
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "",
+        hide_default_value = true
+    )]
+    instance: String,
+    /// Clients need a CA file to trust the server. Implied by tls.names
+    #[arg(long)]
+    private_ca: bool,
+    /// Directory of the CA, token and certificate files on the client machine. Default:
+    /// ~/.config/weir. .bazelrc and moon's workspace.yml cannot expand ~, so they get .weir in
+    /// the workspace unless ~/.config/weir exists on this machine
+    #[arg(long, value_name = "DIR")]
+    credentials_dir: Option<String>,
     /// Client address of the server that keeps the refs
     #[arg(long, value_name = "URL")]
-    index: Option<String>,
+    index: Option<Address>,
     /// Client address of the server that keeps the blobs
     #[arg(long, value_name = "URL")]
-    storage: Option<String>,
-    /// Instance name that clients use; none by default. For ccache, sccache and Gradle the space
-    /// of the key-value cache
-    #[arg(long, value_name = "NAME", default_value = "")]
-    instance: String,
+    storage: Option<Address>,
     /// Print the CA of the cluster's certificates instead
     #[arg(long)]
     print_ca: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    node: NodeArgs,
 }
 
-/// Path at which a client keeps the CA of the cluster's certificates.
-const OWN_CA: &str = "~/.config/weir/ca.pem";
-
-/// Off by default in BuildStream, so that the first hiccup would end a pull.
-const CONNECTION: &str = "    # From BuildStream 2.5 on.
-    connection-config:
-      keepalive-time: 60
-      retry-limit: 5
-      retry-delay: 1000
-";
-
-const PUSH: &str = "    push: true\n";
-
-/// BuildStream drops an entry whose push probe fails, for pulls too (docs/adr/0017).
-const PULL_ONLY: &str =
-    "  # The same without push: pulls go on while the cache cannot take pushes.\n";
-
-/// BuildStream 2.0 to 2.8 crash with a TypeError when the upload of a source is rejected.
-const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:
-    # push: true
-";
-
-/// The cache servers in a client's configuration.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Servers {
-    /// One server for refs and blobs.
-    Whole(Server),
-    /// One server for refs, another for blobs.
-    Split { index: Server, storage: Server },
+/// What a node reports about the way clients reach it.
+struct Cluster {
+    url: String,
+    private_ca: bool,
+    /// The highest right of a client without credentials.
+    anonymous: Option<Right>,
 }
 
-/// A cache server, and what a client needs for it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Server {
-    pub(super) url: String,
-    /// `true` if its certificate is by the CA in ~/.config/weir/ca.pem.
-    pub(super) has_own_ca: bool,
-    /// `true` if the client has a token in ~/.config/weir/token.
-    pub(super) has_token: bool,
+/// The BuildStream configuration for a server, with credentials in `~/.config/weir`.
+pub(super) fn buildstream_config(url: &str, private_ca: bool, role: Role, auth: Auth) -> String {
+    buildstream::config(&Client {
+        url: url.to_owned(),
+        private_ca,
+        role,
+        auth,
+        instance: String::new(),
+        dir: DEFAULT_DIR.to_owned(),
+        other: None,
+    })
 }
 
 impl ClientConfig {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         if self.print_ca {
-            let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
-            say(ca.with_context(|| {
-                let node = &self.node.node;
-                format!(
-                    "{node} has no certificate by the cluster's CA: set tls.names, and restart \
-                     it. With tls.certificate, clients need the CA of that file instead, e.g. \
-                     the ca.pem of `weir certs`"
-                )
-            })?);
+            self.show_ca()?;
             return Ok(ExitCode::SUCCESS);
         }
-        let here = || block_on(own(&self.node))?;
-        let server = |url: &Option<String>| match url {
-            Some(url) => Ok(Server::plain(url.clone())),
-            None => here(),
+        let cluster = match (&self.index, &self.storage) {
+            (Some(index), Some(_)) => Cluster {
+                url: client_url(index).context("--index")?,
+                private_ca: false,
+                anonymous: Some(Right::Push),
+            },
+            _ => block_on(self.ask_cluster())??,
         };
-        let config = match (&self.index, &self.storage) {
-            (None, None) => self.tool.config(&here()?, &self.instance),
-            (index, storage) => {
-                anyhow::ensure!(
-                    self.tool == Tool::BuildStream,
-                    "--index and --storage are for BuildStream: other tools have no refs"
-                );
-                let (index, storage) = (server(index)?, server(storage)?);
-                let hint = match index.has_own_ca {
-                    true => self.tool.ca_hint(&index),
-                    false => self.tool.ca_hint(&storage),
-                };
-                let servers = Servers::Split { index, storage };
-                hint + &servers.to_buildstream(&self.instance)
-            }
-        };
-        say(config.trim_end());
+        let client = self.client(cluster)?;
+        let output = self.tool().output(&client);
+        if self.json {
+            say_json(&output);
+            return Ok(ExitCode::SUCCESS);
+        }
+        say(output.config.trim_end());
+        if client.role == Role::ReadOnly && !self.read_only {
+            note("This configuration is read-only. For machines that push, add --push.");
+        }
         Ok(ExitCode::SUCCESS)
     }
-}
 
-impl Server {
-    /// One that needs no credentials, or such as nobody knows here.
-    pub(super) fn plain(url: String) -> Self {
-        Self {
-            url,
-            has_own_ca: false,
-            has_token: false,
+    /// moon hashes its workspace.yml, so machines with different roles in that file would never
+    /// get each other's results.
+    fn tool(&self) -> Tool {
+        let is_for_one_machine = self.read_only || self.push || self.auth.is_some();
+        match self.tool {
+            Tool::Moon if is_for_one_machine => Tool::MoonEnv,
+            tool => tool,
         }
     }
 
-    fn has_tls(&self) -> bool {
-        self.url.starts_with("https")
-    }
-
-    /// The section `auth`. With TLS, a token that the client may need is there as a comment.
-    fn auth(&self) -> String {
-        let token = "access-token: ~/.config/weir/token";
-        let hint = "# With a token in a file:";
-        let ca = format!("    auth:\n      server-cert: {OWN_CA}\n");
-        match (self.has_own_ca, self.has_token) {
-            (true, true) => format!("{ca}      {token}\n"),
-            (true, false) => format!("{ca}      {hint}\n      # {token}\n"),
-            (false, true) => format!("    auth:\n      {token}\n"),
-            (false, false) if self.has_tls() => {
-                format!("    {hint}\n    # auth:\n    #   {token}\n")
-            }
-            (false, false) => String::new(),
-        }
-    }
-}
-
-impl Servers {
-    /// Renders the configuration for BuildStream 2.
-    pub(super) fn to_buildstream(&self, instance: &str) -> String {
-        let mut out = String::new();
-        let servers = match self {
-            Self::Whole(server) => vec![(server, None)],
-            Self::Split { index, storage } => {
-                let _ = write!(
-                    out,
-                    "# {} keeps the refs of blobs that {} keeps.\n\
-                     # The cluster of the first has to know that, once:\n\
-                     #   weir settings set refs.index_only='{}'\n",
-                    index.url,
-                    storage.url,
-                    index_setting(instance)
-                );
-                vec![(index, Some("index")), (storage, Some("storage"))]
-            }
-        };
-        let entry = |server: &Server, part: Option<&str>, push: &str| {
-            let mut entry = format!("  - url: {}\n", server.url);
-            if let Some(part) = part {
-                let _ = writeln!(entry, "    type: {part}");
-            }
-            if !instance.is_empty() {
-                let _ = writeln!(entry, "    instance-name: {instance:?}");
-            }
-            entry + push + &server.auth() + CONNECTION
-        };
-        let entries = |push| -> String {
-            let entries = servers.iter().map(|(it, part)| entry(it, *part, push));
-            entries.collect()
-        };
-        // BuildStream probes only the server that keeps the refs.
-        let (index, part) = servers[0];
-        let _ = write!(
-            out,
-            "artifacts:\n  servers:\n{}{PULL_ONLY}{}source-caches:\n  servers:\n{}",
-            entries(PUSH),
-            entry(index, part, ""),
-            entries(PUSH_SOURCES),
-        );
-        out
-    }
-}
-
-/// The node at an admin address, as its clients see it.
-async fn own(admin: &NodeArgs) -> anyhow::Result<Server> {
-    let (status, ca) = admin_client::status_and_ca(admin).await?;
-    let row = status.nodes.iter().find(|row| row.name == status.seen_by);
-    let row = row.with_context(|| format!("{} is no member of its cluster yet", admin.node))?;
-    let scheme = match row.certificate_seconds {
-        Some(_) => "https",
-        None => "http",
-    };
-    Ok(Server {
-        has_own_ca: ca.is_some(),
-        ..Server::plain(format!("{scheme}://{}", row.client))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_section_names_every_server_and_a_split_names_the_setting() {
-        let server = |url: &str| Server::plain(url.into());
-        let one = Servers::Whole(server("http://a:1")).to_buildstream("");
-        let entry = |push| format!("  - url: http://a:1\n{push}{CONNECTION}");
-        let (push, pull, sources) = (entry(PUSH), entry(""), entry(PUSH_SOURCES));
-        assert_eq!(
-            one,
+    fn show_ca(&self) -> anyhow::Result<()> {
+        let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
+        let ca = ca.with_context(|| {
+            let node = &self.node.node;
             format!(
-                "artifacts:\n  servers:\n{push}{PULL_ONLY}{pull}source-caches:\n  servers:\n{sources}"
+                "{node} has no certificate by the cluster's CA: set tls.names, and restart it. \
+                 With tls.certificate, clients need the CA of that file instead, e.g. the ca.pem \
+                 of `weir certs`"
             )
+        })?;
+        match self.json {
+            true => say_json(&serde_json::json!({ "ca": ca })),
+            false => say(ca),
+        }
+        Ok(())
+    }
+
+    async fn ask_cluster(&self) -> anyhow::Result<Cluster> {
+        let (status, ca) = admin_client::status_and_ca(&self.node).await?;
+        let row = status.nodes.iter().find(|row| row.name == status.seen_by);
+        let node = &self.node.node;
+        let row = row.with_context(|| format!("{node} is not a member of its cluster yet"))?;
+        let scheme = match row.certificate_seconds {
+            Some(_) => "https",
+            None => "http",
+        };
+        // Reading the rules takes the admin permission and a quorum. Without them, assume the
+        // usual rules: anyone may pull.
+        let anonymous = self.anonymous_right(&row.client).await;
+        Ok(Cluster {
+            url: format!("{scheme}://{}", row.client),
+            private_ca: ca.is_some(),
+            anonymous: anonymous.unwrap_or(Some(Right::Pull)),
+        })
+    }
+
+    async fn anonymous_right(&self, address: &str) -> anyhow::Result<Option<Right>> {
+        let (_, port) = address.rsplit_once(':').context("an address has a port")?;
+        let mut admin = admin_client::connect(&self.node).await?;
+        let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
+        let instance = self.tool().instance(&self.instance);
+        let access = Access::parse(&rules.text)?;
+        let verdict = access.decide(&Identity::Anonymous, port.parse()?, &instance);
+        Ok(verdict.may)
+    }
+
+    /// Combines the options with what the cluster reports.
+    fn client(&self, cluster: Cluster) -> anyhow::Result<Client> {
+        InstanceScope::new(self.tool().instance(&self.instance)).context("--instance")?;
+        let url = self.url.as_ref().map(client_url).transpose();
+        let mut client = Client {
+            url: url.context("--url")?.unwrap_or(cluster.url),
+            private_ca: false,
+            role: Role::ReadOnly,
+            auth: Auth::None,
+            instance: self.instance.clone(),
+            dir: self.dir()?,
+            other: match (&self.index, &self.storage) {
+                (_, Some(storage)) => Some(OtherServer::Storage(
+                    client_url(storage).context("--storage")?,
+                )),
+                (Some(index), None) => {
+                    Some(OtherServer::Index(client_url(index).context("--index")?))
+                }
+                (None, None) => None,
+            },
+        };
+        client.private_ca = client.has_tls() && (self.private_ca || cluster.private_ca);
+
+        // By default, nodes reject plain-text uploads from other machines.
+        let is_offline = self.index.is_some() && self.storage.is_some();
+        let takes_uploads = client.has_tls() || is_loopback(&client.url) || is_offline;
+        let anyone_may_push = cluster.anonymous >= Some(Right::Push);
+        if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
+            client.role = Role::Push;
+        }
+        let needs_credentials = match client.role {
+            Role::ReadOnly => cluster.anonymous.is_none(),
+            Role::Push => !anyone_may_push,
+        };
+        let sends_token = client.has_tls() || !self.tool().reads_token_file();
+        client.auth = match self.auth {
+            Some(auth) => auth,
+            None if needs_credentials && sends_token => Auth::Token,
+            None => Auth::None,
+        };
+        self.tool().check(&client)?;
+        Ok(client)
+    }
+
+    /// The directory of the credential files, in a form that the tool can resolve.
+    fn dir(&self) -> anyhow::Result<String> {
+        let given = self.credentials_dir.as_deref();
+        let dir = given.unwrap_or(DEFAULT_DIR);
+        ensure!(
+            !dir.is_empty() && !dir.chars().any(is_unprintable),
+            "--credentials-dir is empty or has a control character; expected e.g. /etc/weir"
         );
-        let split = Servers::Split {
-            index: server("http://a:1"),
-            storage: server("http://b:2"),
+        let dir = dir.trim_end_matches('/');
+        let below_home = dir.strip_prefix("~/");
+        let Some(below_home) = below_home.filter(|_| !self.tool().expands_home()) else {
+            return Ok(dir.to_owned());
         };
-        let text = split.to_buildstream("main");
-        let entry = |url, part, push| {
-            format!(
-                "  - url: {url}\n    type: {part}\n    instance-name: \"main\"\n{push}{CONNECTION}"
-            )
-        };
-        let both =
-            |push| entry("http://a:1", "index", push) + &entry("http://b:2", "storage", push);
-        for part in [
-            both(PUSH),
-            entry("http://a:1", "index", ""),
-            both(PUSH_SOURCES),
-        ] {
-            assert_eq!(text.matches(&part).count(), 1, "{text}");
-        }
-        assert!(text.contains("refs.index_only='main'"), "{text}");
-        assert!(split.to_buildstream("").contains("refs.index_only='*'"));
+        // On a node or in a container, this user's home means nothing to the client machines.
+        let here = env::home_dir().unwrap_or_default().join(below_home);
+        Ok(match given.is_some() || here.is_dir() {
+            true => here.display().to_string(),
+            false => WORKSPACE_DIR.to_owned(),
+        })
     }
+}
 
-    #[test]
-    fn a_server_names_the_files_that_a_client_needs() {
-        let server = Server {
-            has_own_ca: true,
-            has_token: true,
-            ..Server::plain("https://a:1".into())
-        };
-        let text = Servers::Whole(server).to_buildstream("");
-        let expected = "    auth:\n      server-cert: ~/.config/weir/ca.pem\n      \
-                        access-token: ~/.config/weir/token\n";
-        assert_eq!(text.matches(expected).count(), 3, "{text}");
+/// The address as `http://HOST:PORT` or `https://HOST:PORT`, without a password.
+fn client_url(address: &Address) -> anyhow::Result<String> {
+    let text = address.to_string();
+    // BuildStream can use a local buildbox-casd.
+    if text.starts_with("unix:") && text.chars().all(|c| c.is_ascii_graphic()) {
+        return Ok(text);
     }
+    let endpoint = address.parse(8980)?;
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+    ensure!(
+        endpoint.host.chars().all(is_plain),
+        "{:?} is not a host name or an IP address",
+        endpoint.host
+    );
+    match endpoint.scheme {
+        Scheme::Plain => Ok(format!("http://{endpoint}")),
+        Scheme::Tls => Ok(format!("https://{endpoint}")),
+        Scheme::Unstated => bail!("the scheme is missing: https://{endpoint} or http://{endpoint}"),
+    }
+}
 
-    #[test]
-    fn a_client_without_a_token_is_shown_where_one_goes() {
-        for (has_own_ca, lines) in [
-            (true, "\n      # access-token: "),
-            (false, "\n    # auth:\n    #   access-token: "),
-        ] {
-            let server = Server {
-                has_own_ca,
-                ..Server::plain("https://a:1".into())
-            };
-            let text = Servers::Whole(server).to_buildstream("");
-            assert_eq!(text.matches(lines).count(), 3, "{text}");
-        }
-    }
+fn is_loopback(url: &str) -> bool {
+    let endpoint = Address::from(url.to_owned()).parse(8980);
+    endpoint.is_ok_and(|endpoint| endpoint.is_loopback())
 }

@@ -1,6 +1,9 @@
 //! `weir serve --create`: creation of a node by a machine that starts by itself, as a
 //! container does.
 
+mod first_rules;
+mod introduction;
+
 use std::{
     fs,
     os::unix::fs::MetadataExt,
@@ -13,29 +16,25 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use weir_cluster::{NodeId, state::Settings};
 
+pub(super) use self::first_rules::{FirstRules, PushToken};
+use self::introduction::{TokenSource, introduction};
 use super::{
-    access::{new_token, token_entry},
     block_on,
-    client_config::{Server, Servers},
     init::{JoinSecretArgs, apply_setting, init},
     join::{self, Patience},
     say,
     terminal::note,
 };
 use crate::{
-    access::Access,
     config::Config,
     data_dir::{DataDir, Founding},
     joining::{Gathering, Invitation},
     listen::{Listener, PortSettings},
-    tls::{ClusterCa, authority::read},
+    tls::ClusterCa,
 };
 
 /// Interval of lines that say what is waited for.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Name of the token with which a new cluster takes pushes.
-const PUSH: &str = "push";
 
 #[derive(Args)]
 #[command(next_help_heading = "Creating the node")]
@@ -44,8 +43,8 @@ pub(super) struct Create {
     /// that start by themselves
     ///
     /// It begins a new cluster, unless --peers or --join-token says otherwise. Everybody may
-    /// pull from that, and push with a token that is printed once; --access replaces these
-    /// rules.
+    /// pull from that, and push with the token that `weir push-token` prints; --access replaces
+    /// these rules.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
 
@@ -86,6 +85,10 @@ pub(super) struct Create {
     /// Access rules of a new cluster, as `weir access` has them
     #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
+
+    /// Print the push token of a new cluster at its first start. It then stays in the log
+    #[arg(long, env = "WEIR_PRINT_TOKEN")]
+    print_token: bool,
 
     /// File outside of the data directory that notes that the node was created
     ///
@@ -171,21 +174,29 @@ impl Create {
         for text in self.settings.iter().filter(|text| !text.is_empty()) {
             apply_setting(&mut settings, text)?;
         }
-        let (access, token) = match &self.access {
-            Some(file) => (read_rules(file)?, None),
-            None => {
-                let token = new_token();
-                (usual_rules(&token), Some(token))
-            }
+        let rules = match &self.access {
+            Some(file) => FirstRules::read(file)?,
+            None => FirstRules::with_new_token(),
         };
         let founding = Founding {
             settings,
-            access,
+            access: rules.text.clone(),
             join_token: self.secret.token()?,
         };
         let ca = ClusterCa::create()?;
         init(config, founding, new_id(), &ca)?;
-        say(introduction(config, ca.public_pem(), token.as_deref()));
+        let token_file = rules.save_token(&config.node.data)?;
+        let token = match (&rules.token, token_file) {
+            (Some(token), _) if self.print_token => Some(TokenSource::Printed(token.clone())),
+            (_, file) => file.map(TokenSource::detect),
+        };
+        let anonymous = rules.anonymous_right(config);
+        say(introduction(
+            config,
+            ca.public_pem(),
+            anonymous,
+            token.as_ref(),
+        ));
         Ok(())
     }
 }
@@ -229,19 +240,6 @@ fn new_id() -> NodeId {
     NodeId::mint(&mut rand::rng())
 }
 
-fn read_rules(file: &Path) -> anyhow::Result<String> {
-    let text = read(file)?;
-    Access::parse(&text).with_context(|| file.display().to_string())?;
-    Ok(text)
-}
-
-/// Whoever has the token may push, and everybody may pull.
-fn usual_rules(token: &str) -> String {
-    let rule = |who: &str, may: &str| format!("[[rule]]\nwho = {who:?}\nmay = {may:?}\n\n");
-    let push = rule(&format!("token:{PUSH}"), "push");
-    push + &rule("anyone", "pull") + token_entry(PUSH, token).trim_start()
-}
-
 /// Notes outside of the data directory that there is a node, and warns if that directory is
 /// on no volume of its own.
 fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
@@ -259,43 +257,4 @@ fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
         ));
     }
     Ok(())
-}
-
-/// Instructions for the first clients. The token is missing if they have it already.
-fn introduction(config: &Config, ca: &str, token: Option<&str>) -> String {
-    let port = config.listen.client.port();
-    let told = config.advertise.client.clone();
-    let address = told.unwrap_or_else(|| format!("localhost:{port}"));
-    let is_issued = config.tls.is_issued();
-    let scheme = match is_issued || config.tls.certificate.is_some() {
-        true => "https",
-        false => "http",
-    };
-    let mut text = String::from("\nThis cache is new.");
-    if token.is_some() {
-        text += " Everybody may pull, and whoever has its token may push.";
-    }
-    if is_issued || token.is_some() {
-        text += " On each machine that builds:\n\nmkdir -p ~/.config/weir\n";
-    }
-    if is_issued {
-        text += &format!("cat > ~/.config/weir/ca.pem <<END\n{ca}\nEND\n");
-    }
-    if let Some(token) = token {
-        text += &format!("echo {token} > ~/.config/weir/token\nchmod 600 ~/.config/weir/token\n");
-    }
-    let server = Server {
-        url: format!("{scheme}://{address}"),
-        has_own_ca: is_issued,
-        has_token: token.is_some(),
-    };
-    text += "\nFor ~/.config/buildstream.conf:\n\n";
-    text += &Servers::Whole(server).to_buildstream("");
-    if config.advertise.client.is_none() {
-        text += &format!(
-            "\nFor other machines, put this one's name in the place of localhost. It has to be \
-             in the certificate: WEIR_ADVERTISE__CLIENT=NAME:{port}\n"
-        );
-    }
-    text
 }

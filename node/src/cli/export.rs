@@ -17,6 +17,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use serde_json::json;
 use tonic::Code;
 use weir_cluster::{
     Digest,
@@ -25,16 +26,16 @@ use weir_cluster::{
     words::hasher::Hasher,
 };
 use weir_proto::{
-    cluster::{ReadBlobsRequest, RefFilter, RefRow},
+    cluster::{ReadBlobsRequest, RefRow},
     reapi,
 };
 
 use super::{
-    NodeArgs,
     admin_client::{self, Client},
     backup::BackupRef,
+    refs::{Empty, Selection},
     say,
-    terminal::{ProgressLine, note},
+    terminal::{ProgressLine, note, say_json},
 };
 use crate::{
     service::{artifact, reapi_digest::to_wire},
@@ -46,20 +47,16 @@ pub(super) const REFS: &str = "refs.jsonl";
 /// Blobs that are asked for at once.
 const BLOBS_AT_ONCE: usize = 1_000;
 
-/// Copies refs that fit into a folder.
+/// Copies the selected refs into a directory.
 pub(super) async fn run(
     dir: &Path,
-    node: &NodeArgs,
-    filter: RefFilter,
+    selection: &Selection,
+    empty: Empty,
 ) -> anyhow::Result<ExitCode> {
+    let mut tally = selection.begin(false)?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let mut admin = admin_client::connect(node).await?;
-    let explain = match filter.stale {
-        true => admin_client::explain,
-        false => super::refs::suggest_stale,
-    };
-    let rows = admin.list_refs(filter).await;
-    let mut rows = rows.map_err(explain)?.into_inner();
+    let mut admin = admin_client::connect(&selection.node).await?;
+    let mut rows = tally.list(&mut admin).await?;
     let list = open_list(dir)?;
     let mut export = Export {
         dir: dir.to_owned(),
@@ -70,25 +67,32 @@ pub(super) async fn run(
         blobs: 0,
         bytes: 0,
     };
-    let (mut progress, mut incomplete) = (ProgressLine::default(), 0);
-    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
-        let uri = row.uri.clone();
+    let (mut progress, mut left_out) = (ProgressLine::default(), Vec::new());
+    while let Some(row) = tally.next(&mut rows).await? {
+        let (instance, uri) = (row.instance.clone(), row.uri.clone());
         match export.take(row).await {
             Ok(found) => export.add(found)?,
             Err(error) => {
-                incomplete += 1;
-                note(&format!("{uri} is left out: {error:#}"));
+                let why = format!("{error:#}");
+                tally.fail(&uri, &format!("is left out: {why}"));
+                left_out.push(json!({"instance": instance, "uri": uri, "why": why}));
             }
         }
         progress.show(&export.text());
     }
     progress.end();
     export.finish()?;
-    say(export.text());
-    Ok(match incomplete {
-        0 => ExitCode::SUCCESS,
-        _ => ExitCode::FAILURE,
-    })
+    match selection.json {
+        true => say_json(&json!({
+            "selected_refs": tally.selected,
+            "new_refs": export.new_refs,
+            "new_blobs": export.blobs,
+            "new_bytes": export.bytes,
+            "left_out": left_out,
+        })),
+        false => say(export.text()),
+    }
+    tally.finish(empty)
 }
 
 /// The refs in an exported folder, by what names them.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use weir_proto::cluster::FinalizeRequest;
 
-use super::{NodeArgs, admin_client, block_on, say};
+use super::{NodeArgs, Output, admin_client, block_on};
 
 /// End an upgrade, after which no node can go back to the version before
 ///
@@ -21,6 +21,8 @@ use super::{NodeArgs, admin_client, block_on, say};
 pub(super) struct Finalize {
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Finalize {
@@ -29,7 +31,7 @@ impl Finalize {
             let mut admin = admin_client::connect(&self.node).await?;
             let answer = admin.finalize(FinalizeRequest {}).await;
             let answer = answer.map_err(admin_client::explain)?;
-            say(answer.into_inner().message);
+            self.output.confirm(&answer.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }

@@ -1,24 +1,39 @@
 //! `weir get`: the credential helper of Bazel and buildbox-casd.
 
 use std::{
+    ffi::OsString,
     io::{self, IsTerminal},
-    path::PathBuf,
+    path::Path,
     process::ExitCode,
 };
 
+use anyhow::Context;
 use clap::Args;
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::say;
-use crate::{status::time_text, tls::authority::read};
+use super::{
+    block_on,
+    connection::clean_token,
+    say,
+    terminal::note,
+    token::github::{Github, GithubArgs},
+};
+use crate::{clock::unix_now, status::time_text, text_file};
+
+/// Seconds for which the caller may reuse a response without a token. By default a Bazel server
+/// would stay anonymous for 30 minutes; with zero it would run the helper for each call.
+const ANONYMOUS_SECONDS: u64 = 1;
+
+/// The same for a token from a variable or a file, which the next build may have changed.
+const TOKEN_SECONDS: u64 = 10;
 
 /// Give a token to Bazel or buildbox-casd
 ///
-/// They run `weir get` when weir is their credential helper. The answer is the token in
-/// WEIR_TOKEN, or else in the file that WEIR_TOKEN_FILE names, and nothing if neither is set:
-/// then they go on as anybody.
+/// They run `weir get` when weir is their credential helper. The response has the token in
+/// WEIR_TOKEN, or else in the file that WEIR_TOKEN_FILE names, or else a new OIDC token of
+/// GitHub Actions if WEIR_GITHUB_AUDIENCE is set. Without any, they go on anonymously.
 ///
 /// Examples:
 ///   bazel build --credential_helper=cache.example=/usr/bin/weir //...
@@ -29,12 +44,9 @@ pub(super) struct Get {
     #[arg(long, env = "WEIR_TOKEN", hide = true, hide_env_values = true)]
     token: Option<String>,
     #[arg(long, env = "WEIR_TOKEN_FILE", hide = true)]
-    token_file: Option<PathBuf>,
-}
-
-#[derive(Deserialize)]
-struct Claims {
-    exp: u64,
+    token_file: Option<OsString>,
+    #[command(flatten)]
+    github: GithubArgs,
 }
 
 impl Get {
@@ -44,31 +56,70 @@ impl Get {
         if !io::stdin().is_terminal() {
             io::copy(&mut io::stdin().lock(), &mut io::sink())?;
         }
-        let token = self.token.filter(|token| !token.trim().is_empty());
-        let token = match (token, self.token_file) {
-            (Some(token), _) => Some(token),
-            (None, Some(file)) => Some(read(&file)?),
-            (None, None) => None,
+        let now = unix_now();
+        let response = if let Some(token) = self.stored_token()? {
+            response(Some(&token), reusable_until(&token, now))
+        } else if let Some(github) = self.github()? {
+            let token = block_on(github.token())??;
+            response(Some(&token.text), now + token.renew_after.as_secs())
+        } else {
+            response(None, now + ANONYMOUS_SECONDS)
         };
-        say(answer(token.as_deref()));
+        say(response);
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// An empty value counts as none: that is what CI makes of a secret that is not set.
+    fn stored_token(&self) -> anyhow::Result<Option<String>> {
+        let is_set = |text: &str| !text.trim().is_empty();
+        if let Some(token) = self.token.as_deref().filter(|token| is_set(token)) {
+            return clean_token(token)
+                .context("cannot use WEIR_TOKEN")
+                .map(Some);
+        }
+        let Some(file) = self.token_file.as_deref().filter(|file| !file.is_empty()) else {
+            return Ok(None);
+        };
+        let name = file.display();
+        let text =
+            text_file::read(Path::new(file)).with_context(|| format!("cannot read {name}"))?;
+        let token = is_set(&text).then(|| clean_token(&text)).transpose();
+        token.with_context(|| format!("cannot use {name}"))
+    }
+
+    /// A job that may not request tokens, as for a pull request from a fork, goes on without.
+    fn github(&self) -> anyhow::Result<Option<Github>> {
+        let Some(audience) = self.github.audience() else {
+            return Ok(None);
+        };
+        let github = Github::of_job(audience)?;
+        if github.is_none() {
+            note(&format!("weir: warning: {}", Github::UNAVAILABLE));
+        }
+        Ok(github)
     }
 }
 
-/// The answer of a [credential helper], with the end of a token that another service has
-/// signed.
+/// The response of a [credential helper], which may be reused until a Unix second.
 ///
 /// [credential helper]: https://github.com/EngFlow/credential-helper-spec
-fn answer(token: Option<&str>) -> Value {
-    let Some(token) = token.map(str::trim).filter(|token| !token.is_empty()) else {
-        return json!({"headers": {}});
+fn response(token: Option<&str>, expires: u64) -> Value {
+    let headers = match token {
+        Some(token) => json!({"authorization": [format!("Bearer {token}")]}),
+        None => json!({}),
     };
-    let mut answer = json!({"headers": {"authorization": [format!("Bearer {token}")]}});
-    // Whether it is good is for the node to say.
-    if let Ok(Claims { exp }) = insecure_decode_claims(token) {
-        answer["expires"] = time_text(exp).into();
+    json!({"headers": headers, "expires": time_text(expires)})
+}
+
+/// No later than the end of a token that another service has signed. Whether it is good is for the
+/// node to say.
+fn reusable_until(token: &str, now: u64) -> u64 {
+    #[derive(Deserialize)]
+    struct Claims {
+        exp: u64,
     }
-    answer
+    let end = insecure_decode_claims(token).map_or(u64::MAX, |claims: Claims| claims.exp);
+    end.clamp(now + ANONYMOUS_SECONDS, now + TOKEN_SECONDS)
 }
 
 #[cfg(test)]
@@ -76,19 +127,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_has_the_token_and_its_end() {
-        assert_eq!(answer(None), json!({"headers": {}}));
-        let plain = json!({"headers": {"authorization": ["Bearer secret"]}});
-        assert_eq!(answer(Some("secret\n")), plain);
+    fn every_response_says_when_to_ask_again() {
+        let end = 1_793_606_400;
+        let expires = "2026-11-02T08:00:00Z";
+        assert_eq!(
+            response(None, end),
+            json!({"headers": {}, "expires": expires})
+        );
+        let headers = json!({"authorization": ["Bearer secret"]});
+        assert_eq!(
+            response(Some("secret"), end),
+            json!({"headers": headers, "expires": expires})
+        );
         // {"alg":"none"} and {"exp":1793606400}
         let signed = "eyJhbGciOiJub25lIn0.eyJleHAiOjE3OTM2MDY0MDB9.";
-        assert_eq!(answer(Some(signed))["expires"], "2026-11-02T08:00:00Z");
-    }
-
-    #[test]
-    fn a_job_whose_secret_is_empty_goes_on_as_anybody() {
-        for empty in ["", "\n"] {
-            assert_eq!(answer(Some(empty)), answer(None));
+        for (token, now, expected) in [
+            ("secret", end, end + 10),
+            (signed, end - 60, end - 50),
+            (signed, end - 3, end),
+            (signed, end + 60, end + 61),
+        ] {
+            assert_eq!(reusable_until(token, now), expected, "{token} at {now}");
         }
     }
 }

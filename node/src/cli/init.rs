@@ -10,7 +10,8 @@ use weir_cluster::{
 };
 
 use super::{
-    ConfigArgs, backup::Restorable, create_files_for_owner_alone, duration, join::read_secret, say,
+    ConfigArgs, Output, backup::Restorable, create::FirstRules, create_files_for_owner_alone,
+    duration, join::read_secret, terminal::note,
 };
 use crate::{
     config::Config,
@@ -26,7 +27,7 @@ use crate::{
 /// data directory: start the node with `weir serve`.
 ///
 /// Example:
-///   weir init --config /etc/weir/weir.toml
+///   weir init --config /etc/weir/weir.toml --secure
 ///   weir serve --config /etc/weir/weir.toml
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
@@ -41,6 +42,17 @@ pub(super) struct Init {
 
     #[command(flatten)]
     secret: JoinSecretArgs,
+
+    /// Begin with access rules: anyone may pull, and push with the token that `weir push-token`
+    /// prints
+    ///
+    /// Without this or --access, a cluster has no rules, and anyone may do everything.
+    #[arg(long, conflicts_with_all = ["access", "restore"])]
+    secure: bool,
+
+    /// Begin with these access rules, as `weir access` has them
+    #[arg(long, value_name = "FILE", conflicts_with = "restore")]
+    access: Option<PathBuf>,
 
     /// Keep the blobs in the data directory of a node whose cluster is lost
     ///
@@ -59,6 +71,9 @@ pub(super) struct Init {
     /// directory. Clients that trust it go on
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
+
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Arguments for a secret with which the other nodes of a new cluster join.
@@ -66,7 +81,12 @@ pub(super) struct Init {
 pub(super) struct JoinSecretArgs {
     /// File with a secret with which other nodes may join, where machines start by
     /// themselves: at least 32 characters, as `openssl rand -hex 32` prints
-    #[arg(long, value_name = "FILE", env = "WEIR_JOIN_SECRET")]
+    #[arg(
+        long,
+        visible_alias = "secret",
+        value_name = "FILE",
+        env = "WEIR_JOIN_SECRET"
+    )]
     join_secret: Option<PathBuf>,
 
     /// Number of nodes that may join with it
@@ -111,10 +131,14 @@ impl Init {
         }
         check(&settings)?;
         let nodes = settings.initial_nodes;
+        let rules = match &self.access {
+            Some(file) => Some(FirstRules::read(file)?),
+            None => self.secure.then(FirstRules::with_new_token),
+        };
         let founding = Founding {
             settings,
+            access: rules.as_ref().map(|it| it.text.clone()).unwrap_or_default(),
             join_token: self.secret.token()?,
-            ..Founding::default()
         };
         // First: it may be the one that is put aside.
         let ca = match &self.ca {
@@ -128,19 +152,33 @@ impl Init {
             None => init(&config, founding, node, &ca)?,
         };
         let (data, file) = (config.node.data.display(), self.config.config.display());
-        say(format_args!(
-            "{data} is the first node of cluster {cluster}."
-        ));
+        let mut lines = vec![format!("{data} is the first node of cluster {cluster}.")];
+        if let Some(rules) = &rules {
+            if rules.save_token(&config.node.data)?.is_some() {
+                lines.push(format!(
+                    "Anyone may pull. The token for pushes: weir push-token --config {file}"
+                ));
+            }
+        } else if summary.is_none() {
+            note(
+                "warning: the cluster has no access rules, so anyone who reaches it by TLS may \
+                 push. Set some with `weir access set`, or create it with --secure",
+            );
+        }
         if let Some(summary) = summary {
-            say(summary);
+            lines.push(summary);
             if nodes > 1 {
-                say(format_args!(
+                lines.push(format!(
                     "It serves blobs once it has {nodes} nodes; let those that have their volumes \
                      join with --keep-blobs. For fewer: weir settings set initial_nodes=NUMBER"
                 ));
             }
         }
-        say(format_args!("Start it: weir serve --config {file}"));
+        lines.push(format!("Start it: weir serve --config {file}"));
+        let document = serde_json::json!({
+            "cluster": cluster.to_string(), "node": node.to_string(), "data": data.to_string(),
+        });
+        self.output.report(lines.join("\n"), &document);
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -155,7 +193,7 @@ pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeI
     if blobs.exists() {
         // A full disk must not keep a cluster from coming back.
         if let Err(error) = end_marks(config.store.clone(), &blobs) {
-            say(format_args!(
+            note(&format!(
                 "What the old cluster kept may stay on this node for long: {error:#}"
             ));
         }

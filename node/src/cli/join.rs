@@ -1,7 +1,6 @@
 //! `weir join`: adds this machine to an existing cluster.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, Instant},
@@ -14,7 +13,7 @@ use weir_cluster::NodeId;
 use weir_proto::cluster::JoinRequest;
 
 use super::{
-    ConfigArgs, NodeArgs, block_on, create_files_for_owner_alone, init::id_for, say,
+    ConfigArgs, NodeArgs, Output, block_on, create_files_for_owner_alone, init::id_for,
     terminal::ProgressLine, token,
 };
 use crate::{
@@ -25,6 +24,7 @@ use crate::{
         client::{self, JoinError, Joined},
     },
     listen::{Listener, PortSettings},
+    text_file,
 };
 
 /// Longest wait for a cluster that is being founded or elects a leader.
@@ -77,6 +77,7 @@ pub(super) struct Join {
     /// File with the secret that `weir init --join-secret` has read
     #[arg(
         long,
+        visible_alias = "join-secret",
         value_name = "FILE",
         requires = "peer",
         conflicts_with = "invitation"
@@ -84,7 +85,13 @@ pub(super) struct Join {
     secret: Option<PathBuf>,
 
     /// Peer address of a node, for --secret (may be repeated)
-    #[arg(long, value_name = "HOST:PORT", requires = "secret")]
+    #[arg(
+        long,
+        visible_alias = "peers",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        requires = "secret"
+    )]
     peer: Vec<String>,
 
     /// Keep the blobs in the data directory of a node whose cluster is lost
@@ -96,6 +103,9 @@ pub(super) struct Join {
 
     #[command(flatten)]
     node: NodeArgs,
+
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Join {
@@ -119,11 +129,13 @@ impl Join {
             None => block_on(invite(&self.node))??,
         };
         let node = block_on(join(&config, &invitation, id, Patience::Short))??;
-        say(format_args!(
-            "{} is node {node} of the cluster.\nStart it: weir serve --config {}",
-            config.node.data.display(),
+        let data = config.node.data.display().to_string();
+        let text = format!(
+            "{data} is node {node} of the cluster.\nStart it: weir serve --config {}",
             self.config.config.display()
-        ));
+        );
+        let document = serde_json::json!({ "node": node.to_string(), "data": data });
+        self.output.report(text, &document);
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -135,7 +147,7 @@ pub(super) fn parse_token(text: &str) -> anyhow::Result<Invitation> {
 
 /// Reads the secret of a join token from a file.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<JoinSecret> {
-    let text = fs::read_to_string(file);
+    let text = text_file::read(file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
     JoinSecret::parse(&text).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))
 }

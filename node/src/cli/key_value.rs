@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, process::ExitCode};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 use weir_proto::cluster::{ResultFilter, ResultRow};
 
 use super::{
     NodeArgs,
     action_cache::{each_result, purge},
     admin_client::{self, Client},
-    block_on, say,
+    block_on, say, say_json,
 };
 use crate::{
     access::SPACES,
@@ -32,7 +32,9 @@ pub(super) struct KeyValue {
 
 #[derive(Subcommand)]
 enum KvCommand {
+    #[command(aliases = ["ls", "show"])]
     List(List),
+    #[command(aliases = ["purge", "rm", "remove"])]
     Clear(Clear),
 }
 
@@ -47,7 +49,7 @@ struct List {
     json: bool,
 }
 
-/// Clear a space: its clients begin anew, on all nodes at once
+/// Clear a space: its clients start over, on all nodes at once
 ///
 /// Nothing comes back, not even with a node that was away. The disk space is used for what is
 /// stored next.
@@ -57,6 +59,15 @@ struct Clear {
     /// Name of the space, as in http://NODE/kv/SPACE
     #[arg(value_parser = space)]
     space: String,
+    /// Only count the values that would be removed
+    #[arg(long)]
+    dry_run: bool,
+    /// Accepted as by `weir ac purge`; this command does not need it
+    #[arg(long, hide = true, conflicts_with = "dry_run")]
+    yes: bool,
+    /// Print the outcome as JSON
+    #[arg(long)]
+    json: bool,
 }
 
 /// Values and bytes in a space.
@@ -84,22 +95,44 @@ impl KeyValue {
         let mut admin = admin_client::connect(&self.node).await?;
         match self.command {
             KvCommand::List(List { json }) => {
-                let spaces = usage(&mut admin).await?;
+                let spaces = usage(&mut admin, SPACES.into()).await?;
                 if json {
                     let documents = spaces.iter().map(|(space, usage)| usage.document(space));
-                    documents.for_each(say);
+                    documents.for_each(|document| say_json(&document));
                 } else {
                     let rows = spaces.iter().map(|(space, usage)| usage.row(space));
                     let head = ["SPACE", "VALUES", "SIZE", "LAST WRITTEN"].map(String::from);
                     say(table(head, rows.collect()).trim_end());
                 }
             }
-            KvCommand::Clear(Clear { space }) => {
-                purge(&mut admin, within(format!("{SPACES}/{space}"))).await?;
-                say(format_args!("{space} is empty: its clients begin anew"));
-            }
+            KvCommand::Clear(clear) => clear.call(&mut admin).await?,
         }
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl Clear {
+    async fn call(self, admin: &mut Client) -> anyhow::Result<()> {
+        let space = &self.space;
+        let instance = format!("{SPACES}/{space}");
+        let mut document = json!({ "space": space, "cleared": !self.dry_run });
+        // Counting reads every record of the cluster, which clearing does not need.
+        let text = if self.dry_run {
+            let found = usage(admin, instance).await?.remove(space);
+            let Usage { values, bytes, .. } = found.unwrap_or_default();
+            document["values"] = values.into();
+            document["bytes"] = bytes.into();
+            let size = bytes_text(bytes);
+            format!("{values} values ({size}) would be removed from {space}; nothing was changed")
+        } else {
+            purge(admin, within(instance)).await?;
+            format!("{space} is empty: its clients start over")
+        };
+        match self.json {
+            true => say_json(&document),
+            false => say(text),
+        }
+        Ok(())
     }
 }
 
@@ -110,9 +143,10 @@ fn within(instance: String) -> ResultFilter {
     }
 }
 
-async fn usage(admin: &mut Client) -> anyhow::Result<BTreeMap<String, Usage>> {
+/// The usage of the spaces within an instance.
+async fn usage(admin: &mut Client, instance: String) -> anyhow::Result<BTreeMap<String, Usage>> {
     let mut spaces: BTreeMap<String, Usage> = BTreeMap::new();
-    each_result(admin, within(SPACES.into()), |row: ResultRow| {
+    each_result(admin, within(instance), |row: ResultRow| {
         let space = row.instance.strip_prefix(SPACES);
         let space = space.and_then(|space| space.strip_prefix('/'));
         if let (Some(space), Some(bytes)) = (space, row.value_bytes) {
@@ -136,13 +170,12 @@ impl Usage {
         ]
     }
 
-    fn document(&self, space: &str) -> String {
+    fn document(&self, space: &str) -> Value {
         json!({
             "space": space,
             "values": self.values,
             "bytes": self.bytes,
             "last_written": time_text(self.last_written),
         })
-        .to_string()
     }
 }

@@ -11,10 +11,11 @@ mod backup;
 mod blob;
 mod certs;
 mod check_config;
-mod client;
 mod client_config;
+mod connection;
 mod create;
 mod dev;
+mod doctor;
 mod export;
 mod finalize;
 mod fsck;
@@ -40,13 +41,20 @@ mod tail;
 mod terminal;
 mod times;
 mod token;
+mod variables;
 mod whoami;
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Parser, Subcommand};
 use rustix::fs::Mode;
 
+use weir_cluster::words::units::parse_duration as duration;
+
+use self::{
+    connection::NodeArgs,
+    terminal::{Output, print_error, say, say_json},
+};
 use crate::config::{Config, ConfigError};
 
 /// A replicated cache cluster for BuildStream, Bazel, Buck2, recc and Pants.
@@ -69,6 +77,7 @@ enum Command {
     Init(init::Init),
     Join(join::Join),
     Token(token::Token),
+    PushToken(create::PushToken),
     Status(status::Status),
     Tail(tail::Tail),
     Ready(ready::Ready),
@@ -88,6 +97,7 @@ enum Command {
     Recover(recover::Recover),
     Import(import::Import),
     ClientConfig(client_config::ClientConfig),
+    Doctor(doctor::Doctor),
     Whoami(whoami::Whoami),
     Get(get::Get),
     CheckConfig(check_config::CheckConfig),
@@ -116,37 +126,17 @@ struct ConfigArgs {
     overrides: Vec<String>,
 }
 
-/// Arguments of commands that call a cluster.
-#[derive(Args, Clone)]
-struct NodeArgs {
-    /// Admin address of any node of the cluster
-    #[arg(
-        long,
-        global = true,
-        value_name = "URL",
-        env = "WEIR_NODE",
-        default_value = "http://127.0.0.1:8982"
-    )]
-    node: String,
-
-    /// PEM file with the CA of that node's certificate, if it is none that this machine
-    /// trusts anyway
-    #[arg(long, global = true, value_name = "FILE", env = "WEIR_CA")]
-    ca: Option<PathBuf>,
-
-    /// Token of the access rules, for a node on another machine
-    #[arg(
-        long,
-        global = true,
-        value_name = "TOKEN",
-        env = "WEIR_TOKEN",
-        hide_env_values = true
-    )]
-    token: Option<String>,
-}
-
 impl ConfigArgs {
+    /// Loads the configuration, and prints its warnings.
     fn load(&self) -> Result<Config, ConfigError> {
+        let config = self.load_quietly()?;
+        for warning in &config.warnings {
+            terminal::warn_once(&warning.to_string());
+        }
+        Ok(config)
+    }
+
+    fn load_quietly(&self) -> Result<Config, ConfigError> {
         Config::load(&self.config, &self.overrides)
     }
 }
@@ -160,6 +150,7 @@ pub fn main() -> ExitCode {
         Command::Init(command) => command.run(),
         Command::Join(command) => command.run(),
         Command::Token(command) => command.run(),
+        Command::PushToken(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Tail(command) => command.run(),
         Command::Ready(command) => command.run(),
@@ -179,6 +170,7 @@ pub fn main() -> ExitCode {
         Command::Recover(command) => command.run(),
         Command::Import(command) => command.run(),
         Command::ClientConfig(command) => command.run(),
+        Command::Doctor(command) => command.run(),
         Command::Whoami(command) => command.run(),
         Command::Get(command) => command.run(),
         Command::CheckConfig(command) => command.run(),
@@ -203,43 +195,63 @@ fn create_files_for_owner_alone() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Prints an error and its causes to standard error.
-#[allow(clippy::print_stderr, reason = "the command line's own output")]
-fn print_error(error: &anyhow::Error) {
-    eprintln!("weir: {error:#}");
-}
-
-/// Prints a line to standard output.
-#[allow(clippy::print_stdout, reason = "the command line's own output")]
-fn say(text: impl std::fmt::Display) {
-    use std::io::Write;
-    // A closed pipe (`weir status | head`) is no error.
-    let _ = writeln!(std::io::stdout(), "{text}");
-}
-
-/// Parses a duration: a number with `s`, `m`, `h` or `d`.
-fn duration(text: &str) -> Result<Duration, String> {
-    let refuse = || format!("{text:?}: expected a number with s, m, h or d, e.g. 30m");
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .ok_or_else(refuse)?;
-    let (number, unit) = text.split_at(digits);
-    let unit_seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return Err(refuse()),
-    };
-    let number: u64 = number.parse().map_err(|_| refuse())?;
-    let seconds = number.checked_mul(unit_seconds).ok_or_else(refuse)?;
-    Ok(Duration::from_secs(seconds))
-}
-
 /// Runs a future on a runtime of one thread, for commands that make a few calls.
 fn block_on<F: Future>(future: F) -> anyhow::Result<F::Output> {
     Ok(tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
         .block_on(future))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    /// Every command without subcommands, with the long names of its options.
+    fn commands() -> Vec<(String, Vec<String>)> {
+        fn walk(path: &str, command: &clap::Command, found: &mut Vec<(String, Vec<String>)>) {
+            if !command.has_subcommands() {
+                let options = command.get_arguments().filter_map(|arg| arg.get_long());
+                found.push((path.trim().into(), options.map(str::to_owned).collect()));
+            }
+            for sub in command
+                .get_subcommands()
+                .filter(|sub| sub.get_name() != "help")
+            {
+                walk(&format!("{path} {}", sub.get_name()), sub, found);
+            }
+        }
+        let (mut root, mut found) = (Cli::command(), Vec::new());
+        root.build();
+        walk("", &root, &mut found);
+        found
+    }
+
+    #[test]
+    fn every_command_that_reports_something_has_json() {
+        let without = commands().into_iter();
+        let without = without.filter(|(_, options)| !options.contains(&"json".into()));
+        let without: Vec<_> = without.map(|(path, _)| path).collect();
+        // They run nodes, respond with an exit code, or have a format of their own.
+        assert_eq!(
+            without,
+            ["dev", "serve", "ready", "get", "completions", "man"]
+        );
+    }
+
+    #[test]
+    fn every_command_that_calls_a_node_has_all_credential_options() {
+        let mut calling = commands();
+        calling.retain(|(path, options)| {
+            options.contains(&"node".into()) || ["doctor", "whoami", "import"].contains(&&**path)
+        });
+        assert!(calling.len() > 40, "{calling:?}");
+        for (path, options) in calling {
+            for option in ["ca", "token", "token-file", "cert", "key"] {
+                assert!(options.contains(&option.into()), "{path} lacks --{option}");
+            }
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use weir_proto::cluster::PlanRequest;
 
-use super::{NodeArgs, admin_client, block_on, node::Labels, say};
+use super::{NodeArgs, admin_client, block_on, node::Labels, say, settings::assignments};
 use crate::status;
 
 /// Show the effects of a change without making it
@@ -94,7 +94,7 @@ fn request(change: Option<Change>) -> PlanRequest {
         Some(Change::Drain { member }) => request.drain = member,
         Some(Change::Remove { member }) => request.remove = member,
         Some(Change::Set(labels)) => request.relabel = Some(labels.into_request()),
-        Some(Change::Settings { settings }) => request.settings = settings,
+        Some(Change::Settings { settings }) => request.settings = assignments(&settings),
     }
     request
 }

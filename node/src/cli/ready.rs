@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
-use super::{NodeArgs, admin_client, block_on, duration};
+use super::{NodeArgs, block_on, duration};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -31,7 +31,7 @@ pub(super) struct Ready {
     #[command(flatten)]
     node: NodeArgs,
     /// Time in which it may become ready
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "0s")]
+    #[arg(long, visible_alias = "timeout", value_name = "TIME", value_parser = duration, default_value = "0s")]
     wait: Duration,
     /// Also require contact with a quorum, without which the node takes no pushes
     #[arg(long)]
@@ -62,9 +62,14 @@ impl Ready {
 
 /// Asks the same page as load balancers do.
 async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
-    let mut channel = admin_client::channel(node).await?;
+    let node = NodeArgs {
+        credentials: node.credentials.without_token(),
+        ..node.clone()
+    };
+    let mut channel = node.connect().await?;
     let request = Request::get(path).body(Body::empty())?;
-    let answer = channel.ready().await?.call(request).await?;
+    let channel = ServiceExt::<Request<Body>>::ready(&mut channel).await?;
+    let answer = channel.call(request).await?;
     let status = answer.status();
     let text = answer.into_body().collect().await?.to_bytes();
     let text = String::from_utf8_lossy(&text);

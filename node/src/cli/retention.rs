@@ -3,13 +3,15 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
+use serde_json::json;
+use weir_cluster::retention::rules;
 use weir_proto::cluster::{GetRetentionRequest, PlanRetentionRequest, Rules};
 
 use super::{
-    NodeArgs, admin_client, block_on, rules_file, say,
-    terminal::{ProgressLine, note},
+    NodeArgs, admin_client, block_on, rules_file, say, say_json,
+    terminal::{ProgressLine, note, warn_once},
 };
-use crate::status::{RetentionPlan, evicted_text, usage_text};
+use crate::status::{RetentionPlan, evicted_text, time_text, usage_text};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/retention.toml");
@@ -31,14 +33,26 @@ pub(super) struct Retention {
     #[command(subcommand)]
     command: Option<RetentionCommand>,
     #[command(flatten)]
-    node: NodeArgs,
+    show: Show,
 }
 
 #[derive(Subcommand)]
 enum RetentionCommand {
+    /// Print the retention rules, as `weir retention` alone does
+    #[command(aliases = ["list", "ls", "get"])]
+    Show(Show),
     Set(Set),
     Plan(Plan),
     Usage(Usage),
+}
+
+#[derive(Args)]
+struct Show {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Print one JSON document, with the text of the rules and their revision
+    #[arg(long)]
+    json: bool,
 }
 
 /// Replace the retention rules
@@ -55,6 +69,9 @@ struct Set {
     node: NodeArgs,
     /// The new document; - for standard input
     file: PathBuf,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
 }
 
 /// Try out retention rules: how much each would keep, and how long the disks suffice
@@ -89,7 +106,8 @@ impl Retention {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         block_on(async {
             match self.command {
-                None => show(&self.node).await?,
+                None => self.show.run().await?,
+                Some(RetentionCommand::Show(show)) => show.run().await?,
                 Some(RetentionCommand::Set(set)) => set.run().await?,
                 Some(RetentionCommand::Plan(plan)) => plan.run().await?,
                 Some(RetentionCommand::Usage(usage)) => usage.run().await?,
@@ -105,13 +123,27 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
     Ok(rules.map_err(admin_client::explain)?.into_inner())
 }
 
-async fn show(node: &NodeArgs) -> anyhow::Result<()> {
-    rules_file::print(
-        &get(node).await?,
-        "everything lives by its last use",
-        SAMPLE,
-    );
-    Ok(())
+/// Prints the warnings about a document, and returns them. Errors are for the node to report.
+fn warn(text: &str) -> Vec<String> {
+    let rules = rules::Rules::parse(text).unwrap_or_default();
+    for warning in rules.warnings() {
+        warn_once(warning);
+    }
+    rules.warnings().to_vec()
+}
+
+impl Show {
+    async fn run(self) -> anyhow::Result<()> {
+        let rules = get(&self.node).await?;
+        let warnings = warn(&rules.text);
+        match self.json {
+            true => say_json(
+                &json!({"revision": rules.revision, "text": rules.text, "warnings": warnings}),
+            ),
+            false => rules_file::print(&rules, "everything lives by its last use", SAMPLE),
+        }
+        Ok(())
+    }
 }
 
 impl Set {
@@ -122,8 +154,13 @@ impl Set {
             None => get(&self.node).await?.revision,
         };
         let mut admin = admin_client::connect(&self.node).await?;
+        let warnings = warn(&text);
         let changed = admin.set_retention(Rules { text, revision }).await;
-        say(changed.map_err(admin_client::explain)?.into_inner().message);
+        let message = changed.map_err(admin_client::explain)?.into_inner().message;
+        match self.json {
+            true => say_json(&json!({"message": message, "warnings": warnings})),
+            false => say(message),
+        }
         Ok(())
     }
 }
@@ -134,6 +171,7 @@ impl Plan {
             Some(file) => rules_file::read_text(file)?,
             None => get(&self.node).await?.text,
         };
+        warn(&rules);
         let mut admin = admin_client::connect(&self.node).await?;
         let planned = admin.plan_retention(PlanRetentionRequest { rules }).await;
         let mut planned = planned.map_err(admin_client::explain)?.into_inner();
@@ -144,11 +182,16 @@ impl Plan {
                 continue;
             }
             progress.end();
-            if self.json {
-                say(answer.json);
-            } else {
-                let plan: RetentionPlan = serde_json::from_str(&answer.json)?;
-                say(plan.to_text().trim_end());
+            let plan: RetentionPlan = admin_client::parse(&self.node, &answer.json)?;
+            match self.json {
+                true => say(answer.json),
+                false => say(plan.to_text().trim_end()),
+            }
+            for row in plan.usage.rules.iter().filter(|row| row.refs == 0) {
+                warn_once(&format!(
+                    "rule {:?} keeps nothing: no ref matches it, or all that do are too old",
+                    row.name
+                ));
             }
         }
         Ok(())
@@ -159,13 +202,22 @@ impl Usage {
     async fn run(self) -> anyhow::Result<()> {
         let (_, status) = admin_client::status(&self.node).await?;
         let usage = &status.retention;
+        let is_outdated = status.retention_pass_pending;
         if self.json {
-            say(serde_json::to_string_pretty(usage)?);
+            let mut document = serde_json::to_value(usage)?;
+            document["outdated"] = is_outdated.into();
+            say(serde_json::to_string_pretty(&document)?);
+        } else if usage.at == 0 && is_outdated {
+            note("the cluster is counting for the first time; try again in a moment");
         } else if usage.at == 0 {
             note("the cluster has not looked at all refs yet; it does an hour after its start");
         } else {
             say(usage_text(usage).trim_end());
             say(evicted_text(&status.nodes));
+            say(format_args!("Counted at {}.", time_text(usage.at)));
+            if is_outdated {
+                warn_once("these figures predate the latest change; the cluster is counting again");
+            }
         }
         Ok(())
     }

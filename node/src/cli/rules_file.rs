@@ -1,11 +1,12 @@
 //! Documents of rules, as commands print them and take them back.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use anyhow::Context;
 use weir_proto::cluster::Rules;
 
 use super::{say, terminal::note};
+use crate::text_file;
 
 /// Beginning of the first line that is printed: the revision of the rules.
 const REVISION: &str = "# revision ";
@@ -16,7 +17,8 @@ pub(super) fn print(rules: &Rules, none: &str, sample: &str) {
     if is_empty {
         note(&format!("there are no rules: {none}. This is a sample."));
     }
-    let text = if is_empty { sample } else { &rules.text };
+    // Earlier versions stored the line if it was not the first.
+    let (text, _) = without_revision(if is_empty { sample } else { &rules.text });
     let revision = rules.revision;
     say(format_args!("{REVISION}{revision}\n{}", text.trim_end()));
 }
@@ -24,30 +26,66 @@ pub(super) fn print(rules: &Rules, none: &str, sample: &str) {
 /// Reads rules from a file, or from standard input for `-`. If they were printed once, with
 /// their revision of then.
 pub(super) fn read(file: &Path) -> anyhow::Result<(String, Option<u64>)> {
-    let text = read_text(file)?;
+    split(&read_text(file)?)
+}
+
+/// Splits a document into the rules, and the revision that they were printed with.
+pub(super) fn split(text: &str) -> anyhow::Result<(String, Option<u64>)> {
     // A command that failed leaves this, and without rules all is allowed and nothing is kept.
     anyhow::ensure!(
         !text.trim().is_empty(),
         "the document is empty; to remove all rules, set one with a comment alone: # no rules"
     );
-    Ok(match printed(&text) {
-        Some((rules, revision)) => (rules.to_owned(), Some(revision)),
-        None => (text, None),
-    })
+    Ok(without_revision(text))
 }
 
 /// Reads a file, or standard input for `-`.
 pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     if file.as_os_str() == "-" {
-        return Ok(io::read_to_string(io::stdin())?);
+        let read = text_file::read_from(io::stdin(), text_file::MAX_BYTES);
+        return read.context("cannot read standard input");
     }
-    let read = fs::read_to_string(file);
-    read.with_context(|| format!("cannot read {}", file.display()))
+    text_file::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-fn printed(text: &str) -> Option<(&str, u64)> {
-    let (revision, text) = text.strip_prefix(REVISION)?.split_once('\n')?;
-    Some((text, revision.trim().parse().ok()?))
+/// The line with the revision counts wherever an edit has moved it. Of several, the newest counts.
+fn without_revision(text: &str) -> (String, Option<u64>) {
+    let (mut rules, mut revision) = (String::new(), None);
+    for line in text.split_inclusive('\n') {
+        match revision_in(line) {
+            Some((before, number)) => {
+                revision = revision.max(Some(number));
+                if !before.is_empty() {
+                    rules.extend([before, "\n"]);
+                }
+            }
+            None => rules += line,
+        }
+    }
+    (rules, revision)
+}
+
+/// The revision in a line, and the text before it: `cat` appends it to a line without an end.
+fn revision_in(line: &str) -> Option<(&str, u64)> {
+    let is_blank = |c: char| c.is_whitespace() || c == '\u{feff}';
+    line.match_indices('#').find_map(|(at, _)| {
+        let rest = line[at + 1..]
+            .trim_start()
+            .strip_prefix("revision")?
+            .trim_start();
+        let digits = rest
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(rest.len());
+        let remark = rest[digits..].trim_start();
+        let before = match line[..at].trim_matches(|c| is_blank(c) || c == '#') {
+            "" => "",
+            // Somebody's own comment on a value.
+            _ if line[..at].ends_with(char::is_whitespace) => return None,
+            _ => line[..at].trim_end_matches(is_blank),
+        };
+        let is_whole = remark.is_empty() || remark.starts_with(['#', '(']);
+        is_whole.then_some((before, rest[..digits].parse().ok()?))
+    })
 }
 
 #[cfg(test)]
@@ -55,11 +93,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_says_which_rules_it_was_made_from() {
-        let rules = printed("# revision 12\n[[rule]]\n");
-        assert_eq!(rules, Some(("[[rule]]\n", 12)));
-        for own in ["[[rule]]\n", "# revision of May\n[[rule]]\n", ""] {
-            assert_eq!(printed(own), None, "{own}");
+    fn the_revision_counts_wherever_an_edit_leaves_it() {
+        for (text, rules) in [
+            ("# revision 12\na = 1\n", "a = 1\n"),
+            ("\u{feff}# revision 12\r\na = 1\r\n", "a = 1\r\n"),
+            ("\n# ours\n# revision 12\na = 1\n", "\n# ours\na = 1\n"),
+            ("b = 2\n  #revision  12 \na = 1\n", "b = 2\na = 1\n"),
+            ("b = 2# revision 12\na = 1\n", "b = 2\na = 1\n"),
+            ("a = 1\n# revision 12", "a = 1\n"),
+            ("# # revision 12 (mine)\na = 1\n", "a = 1\n"),
+            ("# revision 12\n# revision 7\na = 1\n", "a = 1\n"),
+        ] {
+            assert_eq!(without_revision(text), (rules.into(), Some(12)), "{text:?}");
+        }
+        for own in [
+            "a = 1\n",
+            "# revision of May\n",
+            "# revision 3 of our policy\n",
+            "# revision 2024-05-01\n",
+            "a = 1 # revision 3\n",
+        ] {
+            assert_eq!(without_revision(own), (own.into(), None));
         }
     }
 
@@ -72,7 +126,7 @@ mod tests {
             ("# no rules\n", true),
             ("# revision 3\n", true),
         ] {
-            fs::write(file.path(), text).unwrap();
+            std::fs::write(file.path(), text).unwrap();
             assert_eq!(read(file.path()).is_ok(), is_meant, "{text:?}");
         }
     }

@@ -3,8 +3,9 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
+use weir_cluster::words::printable::printable;
 
-use super::{ConfigArgs, create::Create, create_files_for_owner_alone};
+use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
 use crate::{
     serve,
     telemetry::{self, Telemetry},
@@ -38,7 +39,7 @@ pub(super) struct Serve {
 
 impl Serve {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let config = self.config.load()?;
+        let config = self.config.load_quietly()?;
         create_files_for_owner_alone();
         self.create.run(&config)?;
         if self.stop_with_parent {
@@ -53,6 +54,10 @@ impl Serve {
             let _inside = runtime.enter();
             Telemetry::start(&config)?
         };
+        let warnings = config.warnings.iter().map(ToString::to_string);
+        for warning in warnings.chain(variables::misspelt()) {
+            tracing::warn!("{}", printable(&warning));
+        }
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();
         runtime.shutdown_timeout(BLOCKING_WORK_LIMIT);

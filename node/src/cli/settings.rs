@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use weir_proto::cluster::SettleRequest;
 
-use super::{NodeArgs, admin_client, block_on, say};
+use super::{NodeArgs, Output, admin_client, block_on, say};
 use crate::status::table;
 
 /// Show or change the cluster settings
@@ -51,6 +51,8 @@ struct Set {
     /// The settings to change
     #[arg(value_name = "NAME=VALUE", required = true)]
     settings: Vec<String>,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Settings {
@@ -76,13 +78,51 @@ impl Settings {
 impl Set {
     fn run(self) -> anyhow::Result<ExitCode> {
         let request = SettleRequest {
-            settings: self.settings,
+            settings: assignments(&self.settings),
         };
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
             let answer = admin.settle(request).await;
-            say(answer.map_err(admin_client::explain)?.into_inner().message);
+            let answer = answer.map_err(admin_client::explain)?;
+            self.output.confirm(&answer.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
+    }
+}
+
+/// Joins `lease=6 hours` and `lease = 6h`, which a shell has split into words.
+pub(super) fn assignments(words: &[String]) -> Vec<String> {
+    let mut assignments: Vec<String> = Vec::new();
+    for word in words {
+        let continues = |last: &&mut String| word.starts_with('=') || last.contains('=');
+        let is_name = weir_cluster::state::Settings::NAMES.contains(&word.as_str());
+        let starts = is_name || word.find('=').is_some_and(|at| at > 0);
+        match assignments.last_mut().filter(continues) {
+            Some(last) if !starts => *last = format!("{last} {word}"),
+            _ => assignments.push(word.clone()),
+        }
+    }
+    let trimmed = |text: String| match text.split_once('=') {
+        Some((name, value)) => format!("{}={}", name.trim(), value.trim()),
+        None => text,
+    };
+    assignments.into_iter().map(trimmed).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_read_without_quotes() {
+        for (typed, expected) in [
+            ("lease=6h replicas=2", "lease=6h|replicas=2"),
+            ("lease=6 hours replicas=2", "lease=6 hours|replicas=2"),
+            ("lease = 1h 30m replicas =2", "lease=1h 30m|replicas=2"),
+            ("lease 6h", "lease|6h"),
+        ] {
+            let words: Vec<_> = typed.split(' ').map(str::to_owned).collect();
+            assert_eq!(assignments(&words).join("|"), expected);
+        }
     }
 }

@@ -1,18 +1,18 @@
 //! `weir tail`: shows live requests of clients.
 
-use std::{
-    io::{self, Write},
-    process::ExitCode,
-};
+use std::process::ExitCode;
 
 use clap::Args;
 use futures::{StreamExt, future::join_all, stream::SelectAll};
 use serde_json::json;
 use tonic::Streaming;
-use weir_cluster::words::units::parse_duration_ms;
+use weir_cluster::words::{printable::printable, units::parse_duration_ms};
 use weir_proto::cluster::{RequestFilter, RequestRow};
 
-use super::{NodeArgs, admin_client, block_on, terminal::note};
+use super::{
+    NodeArgs, admin_client, block_on,
+    terminal::{note, try_say},
+};
 use crate::status::time_text;
 
 /// Show the requests of clients as they are answered
@@ -45,7 +45,7 @@ pub(super) struct Tail {
     #[arg(long)]
     errors: bool,
     /// Only requests that took at least this long, e.g. 500ms
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     slower: Option<u64>,
     /// End after so many requests
     #[arg(long, short = 'n', value_name = "NUMBER")]
@@ -53,10 +53,6 @@ pub(super) struct Tail {
     /// Print a JSON document a line
     #[arg(long)]
     json: bool,
-}
-
-fn milliseconds(text: &str) -> Result<u64, &'static str> {
-    parse_duration_ms(text).ok_or("expected a number with ms, s or m")
 }
 
 impl Tail {
@@ -95,7 +91,7 @@ impl Tail {
                     ));
                 }
                 // A closed pipe (`weir tail | head`) ends it.
-                Some((name, Ok(row))) => match writeln!(io::stdout(), "{}", self.line(name, row)) {
+                Some((name, Ok(row))) => match try_say(self.line(name, row)) {
                     Ok(()) => shown += 1,
                     Err(_) => break,
                 },
@@ -107,11 +103,6 @@ impl Tail {
     /// Names and addresses of the nodes to follow.
     async fn nodes(&self) -> anyhow::Result<Vec<(String, NodeArgs)>> {
         let (_, status) = admin_client::status(&self.node).await?;
-        let scheme = self
-            .node
-            .node
-            .split_once("://")
-            .map_or("http", |(scheme, _)| scheme);
         let mut nodes = vec![(status.seen_by.clone(), self.node.clone())];
         for other in status
             .nodes
@@ -132,7 +123,7 @@ impl Tail {
                 ));
                 continue;
             }
-            let node = format!("{scheme}://{admin}");
+            let node = self.node.node.with_host(admin);
             nodes.push((
                 name.clone(),
                 NodeArgs {
@@ -176,6 +167,6 @@ impl Tail {
         let instance = instance.unwrap_or_default();
         let line =
             format!("{time} {node} {code:9} {ms:8.1} ms  {method}  {client}/{instance}  {detail}");
-        line.trim_end().to_owned()
+        printable(line.trim_end()).into_owned()
     }
 }

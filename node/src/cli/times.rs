@@ -1,80 +1,143 @@
-//! Times as people write and read them.
+//! Dates and times as people write them. A time without a zone is UTC.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use time::{
-    Date, OffsetDateTime, format_description::well_known::Rfc3339, macros::format_description,
-};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use weir_cluster::words::units::parse_duration;
 
-use super::duration;
+const EXPECTED: &str = "expected a date such as 2026-11-02, a time such as \"2026-11-02 08:00\" \
+                        (UTC) or 2026-11-02T08:00:00+01:00, or a duration such as 30d";
 
-/// The Unix second of a time, or of one so long ago.
+/// The Unix second of a date or time, or of a duration before now.
 pub(super) fn moment(text: &str) -> Result<u64, String> {
-    match duration(text) {
-        Ok(ago) => from_now(text, ago, OffsetDateTime::checked_sub),
-        Err(_) => time(text, "one ago as 2d or 30m"),
-    }
+    let span = text.trim_end().strip_suffix("ago").unwrap_or(text);
+    parse(text, span, OffsetDateTime::checked_sub)
 }
 
-/// The Unix second of a time or day, or of one in so much time.
+/// The Unix second of a date or time, or of a duration after now. A date means its start.
 pub(super) fn end(text: &str) -> Result<u64, String> {
-    match duration(text) {
-        Ok(wait) => from_now(text, wait, OffsetDateTime::checked_add),
-        Err(_) => time(text, "one to come as 90d or 12h"),
-    }
+    let span = text.trim_start().strip_prefix("in ").unwrap_or(text);
+    parse(text, span, OffsetDateTime::checked_add)
 }
 
-fn from_now(
+fn parse(
     text: &str,
-    span: Duration,
+    span: &str,
     step: fn(OffsetDateTime, time::Duration) -> Option<OffsetDateTime>,
 ) -> Result<u64, String> {
-    let span = time::Duration::try_from(span).ok();
-    let then = span.and_then(|span| step(SystemTime::now().into(), span));
-    unix(then.ok_or_else(|| format!("{text:?} is too far from now"))?)
-}
-
-fn time(text: &str, or: &str) -> Result<u64, String> {
-    let day = Date::parse(text, format_description!("[year]-[month]-[day]"));
-    let time = match day {
-        Ok(day) => day.midnight().assume_utc(),
-        Err(_) => OffsetDateTime::parse(text, &Rfc3339).map_err(|_| {
-            format!("{text:?}: expected a time as 2026-11-02 or 2026-11-02T08:00:00Z, or {or}")
-        })?,
+    let time = if is_calendar_time(text.trim()) {
+        calendar_time(text.trim()).map_err(|cause| format!("{text:?}: {cause}; {EXPECTED}"))?
+    } else {
+        let span = parse_duration(span);
+        let span = span.map_err(|error| format!("{error}, or a date such as 2026-11-02"))?;
+        let span = time::Duration::try_from(span).ok();
+        let then = span.and_then(|span| step(SystemTime::now().into(), span));
+        then.ok_or_else(|| format!("{text:?} is too far from now"))?
     };
-    unix(time)
+    Ok(time.unix_timestamp().try_into().unwrap_or(0))
 }
 
-fn unix(time: OffsetDateTime) -> Result<u64, String> {
-    Ok(time.unix_timestamp().try_into().unwrap_or(0))
+/// `true` if a text starts like a date, in any order of its parts.
+fn is_calendar_time(text: &str) -> bool {
+    let first = text.split([' ', 'T', 't']).next().unwrap_or_default();
+    let parts: Vec<_> = first.split(['-', '/', '.']).collect();
+    parts.len() == 3 && parts.iter().all(|part| part.parse::<u16>().is_ok())
+}
+
+/// Fills in what people leave out of RFC 3339, and parses that.
+fn calendar_time(text: &str) -> Result<OffsetDateTime, String> {
+    let (date, rest) = text.split_once([' ', 'T', 't']).unwrap_or((text, ""));
+    let parts: Vec<_> = date.split(['-', '/', '.']).collect();
+    let [year, month, day] = parts[..] else {
+        return Err("this is not a date".into());
+    };
+    if year.len() != 4 {
+        return Err("the order of day and month is ambiguous; write the year first".into());
+    }
+    let rest = rest.trim_start();
+    let zone_at = rest.find(|c: char| !c.is_ascii_digit() && !":.".contains(c));
+    let (clock, zone) = rest.split_at(zone_at.unwrap_or(rest.len()));
+    let mut clock = clock.split(':').filter(|part| !part.is_empty());
+    let [hour, minute, second] = [(); 3].map(|()| clock.next().unwrap_or("0"));
+    let zone = offset(zone.trim())?;
+    let full = format!("{year}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}:{second:0>2}{zone}");
+    OffsetDateTime::parse(&full, &Rfc3339).map_err(|error| error.to_string())
+}
+
+fn offset(zone: &str) -> Result<String, String> {
+    let is_numeric = zone.is_ascii() && zone.starts_with(['+', '-']);
+    match (zone.to_uppercase().as_str(), zone.len()) {
+        ("" | "Z" | "UTC" | "GMT", _) => Ok("Z".into()),
+        (_, 3) if is_numeric => Ok(format!("{zone}:00")),
+        (_, 5) if is_numeric => Ok(format!("{}:{}", &zone[..3], &zone[3..])),
+        _ if is_numeric => Ok(zone.into()),
+        _ => Err(format!("{zone:?} is not UTC or an offset such as +01:00")),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::time_text;
+
+    const EIGHT: u64 = 1_793_606_400;
 
     #[test]
     fn times_are_read_as_people_write_them() {
-        assert_eq!(moment("2026-11-02T08:00:00Z"), Ok(1_793_606_400));
-        assert_eq!(moment("2026-11-02T10:00:00+02:00"), Ok(1_793_606_400));
-        assert_eq!(end("2026-11-02"), Ok(1_793_577_600));
-        assert_eq!(time_text(1_793_606_400), "2026-11-02T08:00:00Z");
-        let now = crate::clock::unix_now();
-        let ago = moment("2d").unwrap();
-        assert!((now - 172_801..=now - 172_799).contains(&ago), "{ago}");
-        let to_come = end("2d").unwrap();
-        assert!(
-            (now + 172_799..=now + 172_801).contains(&to_come),
-            "{to_come}"
-        );
-        assert!(moment("yesterday").is_err());
+        for (text, second) in [
+            ("2026-11-02T08:00:00Z", EIGHT),
+            ("2026-11-02t08:00:00.250z", EIGHT),
+            ("2026-11-02T10:00:00+02:00", EIGHT),
+            ("2026-11-02 10:00:00 +0200", EIGHT),
+            ("2026-11-02 03:00-05", EIGHT),
+            ("2026-11-02T08:00", EIGHT),
+            ("2026-11-02T08:00:00", EIGHT),
+            ("2026-11-02 8:00 UTC", EIGHT),
+            (" 2026/11/2 08:00 ", EIGHT),
+            ("2026-11-02", EIGHT - 8 * 3_600),
+        ] {
+            assert_eq!(moment(text), Ok(second), "{text}");
+            assert_eq!(end(text), Ok(second), "{text}");
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        })]
+
+        #[test]
+        fn printed_times_are_read_back(second in 0..253_402_300_800u64) {
+            assert_eq!(end(&crate::status::time_text(second)), Ok(second));
+        }
     }
 
     #[test]
-    fn a_time_beyond_the_calendar_is_refused() {
-        for text in ["9999999d", "18446744073709551615s"] {
-            assert!(end(text).is_err() && moment(text).is_err(), "{text}");
+    fn a_duration_counts_from_now() {
+        let before = crate::clock::unix_now();
+        let past = ["2d", "2 days ago", "48h"].map(|text| moment(text).unwrap() + 172_800);
+        let future = ["2d", "in 2 days", "1.5d 12h"].map(|text| end(text).unwrap() - 172_800);
+        let now = before..=crate::clock::unix_now();
+        assert!(past.iter().chain(&future).all(|time| now.contains(time)));
+    }
+
+    #[test]
+    fn a_wrong_time_is_rejected_with_its_cause() {
+        for (text, cause) in [
+            ("02/11/2026", "write the year first"),
+            ("2.11.26", "write the year first"),
+            ("2026-02-30", "day"),
+            ("2026-11-02 25:00", "hour"),
+            ("2026-11-02 08:00 CET", "offset such as +01:00"),
+            ("2026-11-02 8:00 pm", "offset such as +01:00"),
+            ("yesterday", "or a date such as 2026-11-02"),
+            ("6M", "months (mo)"),
+            ("9999999d", "too far"),
+            ("18446744073709551615s", "too far"),
+        ] {
+            for error in [end(text), moment(text)].map(Result::unwrap_err) {
+                assert!(error.contains(cause), "{error}");
+            }
         }
     }
 }

@@ -1,20 +1,36 @@
 //! `weir token`: creates and revokes join tokens, and writes a client's token to a file.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+pub(super) mod github;
+mod write;
 
-use anyhow::Context;
+use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
+
+use anyhow::bail;
 use clap::{Args, Subcommand};
+use serde_json::json;
 use weir_proto::cluster::{CreateJoinTokenRequest, RevokeJoinTokensRequest};
 
-use super::{NodeArgs, admin_client, block_on, duration, say};
-use crate::tls::authority::{self, PRIVATE};
+use self::github::GithubArgs;
+use super::{NodeArgs, admin_client, block_on, duration, say, say_json};
 
-/// Create tokens with which machines join the cluster, or write a client's token to a file
+/// Create and revoke join tokens for machines, or write a client's token to a file
 ///
 /// A join token is a secret: whoever has it can add a node, and a node can read and change
-/// everything. (Clients have other tokens; see `weir access token`.)
+/// everything. Build tools and CI use client tokens instead: see `weir access token`.
+///
+/// --write is for BuildStream, which reads its token from a file. In GitHub Actions it
+/// requests an OIDC token, and renews it for as long as the command after -- runs.
+///
+/// Examples:
+///   weir token create --uses 2
+///   weir token --write ~/.config/weir/token
+///   weir token --write ~/.config/weir/token --github-audience weir -- bst build app.bst
 #[derive(Args)]
-#[command(arg_required_else_help = true)]
+#[command(
+    verbatim_doc_comment,
+    arg_required_else_help = true,
+    visible_alias = "join-token"
+)]
 pub(super) struct Token {
     #[command(subcommand)]
     command: Option<TokenCommand>,
@@ -22,6 +38,14 @@ pub(super) struct Token {
     /// access-token
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
+    #[command(flatten)]
+    github: GithubArgs,
+    /// Program to run once the file is written, with its arguments; weir exits with its code
+    #[arg(last = true, value_name = "PROGRAM", requires = "write")]
+    program: Vec<OsString>,
+    /// Print the result of create or revoke as JSON
+    #[arg(long, global = true)]
+    json: bool,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -33,7 +57,14 @@ enum TokenCommand {
     /// Revoke all join tokens, and the secret of `weir init --join-secret`
     ///
     /// Nodes that have joined stay. Tokens that are created afterwards work.
-    Revoke,
+    Revoke {
+        /// Only to tell those who mean a client token.
+        #[arg(hide = true)]
+        name: Option<String>,
+    },
+    /// Only to tell those who mean client tokens.
+    #[command(hide = true)]
+    List,
 }
 
 #[derive(Args)]
@@ -44,21 +75,49 @@ struct Create {
     /// Time for which they may, e.g. 30m
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "1h")]
     valid: Duration,
+    /// Only to tell those who mean a client token.
+    #[arg(hide = true)]
+    name: Option<String>,
 }
 
 impl Token {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        match (self.command, self.write) {
-            (Some(TokenCommand::Create(Create { uses, valid })), None) => {
-                say(block_on(create(&self.node, uses, valid))??);
+        let for_clients = |command: &str| {
+            format!(
+                "join tokens have no names; for client tokens use `weir access token {command}`"
+            )
+        };
+        let (key, text) = match (self.command, self.write) {
+            (Some(TokenCommand::Create(Create { name: Some(_), .. })), None) => {
+                bail!(for_clients("create NAME"))
             }
-            (Some(TokenCommand::Revoke), None) => say(block_on(revoke(&self.node))??),
+            (Some(TokenCommand::Revoke { name: Some(_) }), None) => {
+                bail!(for_clients("revoke NAME"))
+            }
+            (Some(TokenCommand::List), None) => bail!(for_clients("list")),
+            (Some(TokenCommand::Create(Create { uses, valid, .. })), None) => {
+                ("token", block_on(create(&self.node, uses, valid))??)
+            }
+            (Some(TokenCommand::Revoke { .. }), None) => {
+                ("message", block_on(revoke(&self.node))??)
+            }
             (None, Some(file)) => {
-                let token = self.node.token.filter(|token| !token.trim().is_empty());
-                let token = token.context("there is no token to write: set WEIR_TOKEN")?;
-                authority::write(&file, token.trim(), PRIVATE)?;
+                // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
+                let credentials = self.node.credentials;
+                let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
+                let has_variable =
+                    env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
+                let token = match is_own && !has_variable && self.github.audience().is_some() {
+                    true => None,
+                    false => credentials.token()?,
+                };
+                return block_on(write::run(&file, token, &self.github, &self.program))?;
             }
-            _ => anyhow::bail!("expected one of `create`, `revoke` and `--write FILE`"),
+            _ => bail!("expected one of `create`, `revoke` and `--write FILE`"),
+        };
+        match self.json {
+            true => say_json(&json!({ key: text })),
+            false => say(text),
         }
         Ok(ExitCode::SUCCESS)
     }

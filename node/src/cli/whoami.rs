@@ -4,18 +4,26 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use weir_proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
+use serde_json::json;
+use weir_proto::reapi::{
+    CacheCapabilities, FindMissingBlobsRequest, GetCapabilitiesRequest,
+    capabilities_client::CapabilitiesClient,
+    content_addressable_storage_client::ContentAddressableStorageClient,
+};
 
 use super::{
-    block_on,
-    client::{ClientArgs, explain},
-    say,
+    Output, block_on,
+    connection::{Address, ClientArgs, Connection, explain},
 };
-use crate::grpc::capabilities::{CALLER_KEY, MAY_KEY};
+use crate::{
+    access::Identity,
+    grpc::capabilities::{CALLER_KEY, MAY_KEY},
+};
 
 /// Ask a node who you are to it, and what you may do
 ///
-/// Connects as a client does, with the same files.
+/// Connects as a client does, with the same files. Exits with 1 if the node rejects the
+/// credentials. `weir doctor` checks more.
 ///
 /// Examples:
 ///   weir whoami https://cache.example:8980 --token-file /run/secrets/weir
@@ -25,32 +33,88 @@ use crate::grpc::capabilities::{CALLER_KEY, MAY_KEY};
 pub(super) struct Whoami {
     /// Client address of the node
     #[arg(value_name = "URL", default_value = "http://127.0.0.1:8980")]
-    url: String,
+    url: Address,
     #[command(flatten)]
     client: ClientArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// What a node tells a client about itself and about the client.
+pub(super) struct Introduction {
+    pub(super) identity: String,
+    /// The highest permission, or `nothing`.
+    pub(super) may: String,
+    /// Why the node does not accept the credentials.
+    pub(super) rejection: Option<String>,
+    pub(super) capabilities: CacheCapabilities,
 }
 
 impl Whoami {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let (caller, may) = block_on(self.ask())??;
-        say(format_args!("{caller} may {may} at {}", self.url));
-        Ok(ExitCode::SUCCESS)
-    }
-
-    /// Identity and right, as the node sees them.
-    async fn ask(&self) -> anyhow::Result<(String, String)> {
         let url = &self.url;
-        let mut client = CapabilitiesClient::new(self.client.connect(url).await?);
-        let request = GetCapabilitiesRequest {
-            instance_name: self.client.instance.clone(),
-        };
-        let answer = client.get_capabilities(request).await;
-        let answer = answer.map_err(|status| explain(url, status))?;
-        let header = |key| {
-            let value = answer.metadata().get(key)?;
-            Some(value.to_str().ok()?.to_owned())
-        };
-        let both = header(CALLER_KEY).zip(header(MAY_KEY));
-        both.with_context(|| format!("{url} is no node of a Weir cluster"))
+        let introduction = block_on(async {
+            let connection = self.client.connect(url).await?;
+            introduce(&connection, url, &self.client.instance).await
+        })??;
+        let Introduction {
+            identity,
+            may,
+            rejection,
+            ..
+        } = introduction;
+        let document = json!({
+            "identity": identity, "may": may, "url": url.to_string(), "rejection": rejection,
+        });
+        let text = format_args!("{identity} may {may} at {url}");
+        self.output.report(text, &document);
+        match rejection {
+            Some(why) => anyhow::bail!("the node rejects the token: {why}"),
+            None => Ok(ExitCode::SUCCESS),
+        }
+    }
+}
+
+pub(super) async fn introduce(
+    connection: &Connection,
+    url: &Address,
+    instance: &str,
+) -> anyhow::Result<Introduction> {
+    let request = GetCapabilitiesRequest {
+        instance_name: instance.into(),
+    };
+    let mut client = CapabilitiesClient::new(connection.clone());
+    let response = client.get_capabilities(request).await;
+    let response = response.map_err(|status| explain(url, status))?;
+    let header = |key| {
+        let value = response.metadata().get(key)?;
+        Some(value.to_str().ok()?.to_owned())
+    };
+    let both = header(CALLER_KEY).zip(header(MAY_KEY));
+    let (identity, may) = both.with_context(|| format!("{url} is not a Weir node"))?;
+    let rejection = if identity == Identity::Rejected("").to_string() {
+        Some(denial(connection, instance).await)
+    } else {
+        (identity == Identity::Expired.to_string()).then(|| "the token has expired".into())
+    };
+    Ok(Introduction {
+        identity,
+        may,
+        rejection,
+        capabilities: response.into_inner().cache_capabilities.unwrap_or_default(),
+    })
+}
+
+/// The node's reason for letting a client do nothing. Capabilities are for everybody, so it takes
+/// another call to hear it.
+pub(super) async fn denial(connection: &Connection, instance: &str) -> String {
+    let request = FindMissingBlobsRequest {
+        instance_name: instance.into(),
+        ..FindMissingBlobsRequest::default()
+    };
+    let mut client = ContentAddressableStorageClient::new(connection.clone());
+    match client.find_missing_blobs(request).await {
+        Err(status) => status.message().into(),
+        Ok(_) => "the access rules have just changed; try again".into(),
     }
 }

@@ -6,8 +6,9 @@ mod cgroup;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weir_cluster::words::units::deserialize::{bytes, seconds};
 
-use crate::{grpc::capabilities::BATCH_BYTES, service::closure_builder::CLOSURE_DIGESTS, size};
+use crate::{grpc::capabilities::BATCH_BYTES, service::closure_builder::CLOSURE_DIGESTS};
 
 /// The `[api]` section of `weir.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -16,48 +17,57 @@ pub struct ApiConfig {
     /// Size of the largest accepted blob, which is announced to clients. A larger
     /// upload is refused at its first message. A node announces no more than its own
     /// store can hold.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub max_blob_bytes: u64,
     /// Most bytes of blobs in one BatchUpdateBlobs. More than the announced 3 MiB, since
     /// some clients do not ask for the limit.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub max_batch_bytes: u64,
+    /// Size of the largest action result that is stored, and of the largest Directory that
+    /// GetTree sends. Each is one message, and many clients receive at most 4 MiB unless they are
+    /// configured for more. By default 16 MiB, some 100,000 output files, or down to 4 MiB in a
+    /// cgroup with a low memory limit.
+    #[serde(deserialize_with = "bytes")]
+    pub max_result_bytes: u64,
     /// Memory budget for the requests of all clients, in bytes, and as much again for
     /// answers. A byte of a request counts eight times, since it is also sent to other
     /// nodes, and theirs are received here. Calls beyond the budget wait for up to
     /// `overload_patience_seconds`, each with at most `upload_window_bytes` that its client has
     /// sent already. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
     /// cgroup with a low memory limit.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub memory_bytes: u64,
     /// Bytes that the client of an upload may send ahead: the flow control window of a stream.
     /// One upload carries at most as many in each round trip: 80 MiB/s with 2 MiB at 25 ms. Between
     /// nodes the window is half as wide, but at least 1 MiB. At most 32 MiB.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub upload_window_bytes: u64,
     /// Longest wait of a call for its part of `memory_bytes`; then the answer is
     /// RESOURCE_EXHAUSTED. Keep it as long as clients wait, which is mostly 60 s:
     /// BuildStream takes that code for a full cache and skips the artifact.
+    #[serde(deserialize_with = "seconds")]
     pub overload_patience_seconds: u64,
     /// Stall timeout: a call ends if its client sends nothing for so long in the middle of
     /// a request. Its total time is not limited: slow links may take hours.
+    #[serde(deserialize_with = "seconds")]
     pub stall_seconds: u64,
     /// Limit of the calls under way of one identity, or without credentials of one address.
     /// Each takes some memory while it waits. Raise it for a large farm with a single token.
     pub calls_per_caller: usize,
     /// Time in which an interrupted upload can be resumed under the same resource name.
     /// Afterwards it is dropped.
+    #[serde(deserialize_with = "seconds")]
     pub resume_seconds: u64,
     /// Limit of interrupted uploads; beyond it the oldest is dropped.
     pub resume_uploads: usize,
     /// Limit of the bytes of all interrupted uploads; beyond it the oldest is dropped.
     /// They take disk space on the owners.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub resume_bytes: u64,
     /// Bytes to read and discard from the upload of a blob that is already present,
     /// before the answer. 0 answers at once. Some proxies (HAProxy, old Envoys) turn an
     /// early answer into an error; set this to the size of the largest usual blob then.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub drain_bytes: u64,
     /// Compression by zstd on the way to clients and from them: `true` announces it, and some
     /// clients use it as soon as it is. It pays off on slow links, and costs processor time
@@ -67,13 +77,15 @@ pub struct ApiConfig {
     /// Limit of blobs in the closure of one ref, 1,500,000 at most; a push with more is
     /// refused. A fetch that checks the closure reads 40 bytes for each.
     pub closure_digests: usize,
-    /// Limit of the bytes of Directory and Tree messages in one closure.
-    #[serde(deserialize_with = "size::read")]
+    /// Limit of the bytes of Directory and Tree messages in one closure or action result, and of
+    /// those that all pushes together hold in memory.
+    #[serde(deserialize_with = "bytes")]
     pub closure_directory_bytes: u64,
     /// Limit of the nesting of directories. Each level is a round trip to the owners.
     pub closure_depth: usize,
     /// Time for which a complete closure is not checked again; never more than a quarter
     /// of the lease that the check renewed. 0 checks at every fetch.
+    #[serde(deserialize_with = "seconds")]
     pub closure_trust_seconds: u64,
     /// Limit of closures that are built at once; other pushes wait. Each may take some
     /// 100 bytes of memory for each of `closure_digests`.
@@ -82,10 +94,13 @@ pub struct ApiConfig {
 
 impl Default for ApiConfig {
     fn default() -> Self {
+        let memory_bytes = default_memory_bytes(cgroup::memory_limit());
         Self {
             max_blob_bytes: 64 << 30,
             max_batch_bytes: 64 << 20,
-            memory_bytes: default_memory_bytes(cgroup::memory_limit()),
+            // A byte of an update counts 32 times in the budget, since it is decoded into lists.
+            max_result_bytes: (memory_bytes / 32).max(4 << 20),
+            memory_bytes,
             upload_window_bytes: 2 << 20,
             overload_patience_seconds: 60,
             stall_seconds: 60,
@@ -127,6 +142,13 @@ impl ApiConfig {
                 self.max_batch_bytes,
                 BATCH_BYTES,
                 1 << 30,
+            ),
+            // A page of GetTree has up to 3 MiB.
+            (
+                "api.max_result_bytes",
+                self.max_result_bytes,
+                3 << 20,
+                256 << 20,
             ),
             // From a few messages of 4 MiB on; permits are counted in 32 bits.
             ("api.memory_bytes", self.memory_bytes, 16 << 20, 4 << 30),
@@ -227,6 +249,7 @@ mod tests {
         for key in [
             "max_blob_bytes",
             "max_batch_bytes",
+            "max_result_bytes",
             "memory_bytes",
             "upload_window_bytes",
             "overload_patience_seconds",

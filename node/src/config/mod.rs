@@ -10,11 +10,12 @@
 mod advertise;
 mod api;
 mod capacity;
+mod correct;
+mod listen;
 mod read;
 
 use std::{
-    env, fs,
-    net::SocketAddr,
+    env,
     path::{Path, PathBuf},
 };
 
@@ -24,10 +25,12 @@ use weir_cluster::{raft::RaftConfig, ring::WEIGHT_LIMIT};
 
 pub use advertise::{Addresses, AdvertiseConfig};
 pub use api::ApiConfig;
+pub(crate) use correct::log_filter;
+pub use listen::ListenConfig;
 use read::Override;
 pub use read::{ConfigError, Fault};
 
-use crate::{listen::CONNECTIONS, store::StoreConfig, telemetry::TraceConfig, tls::TlsConfig};
+use crate::{store::StoreConfig, telemetry::TraceConfig, text_file, tls::TlsConfig};
 
 /// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
 const MAX_SEEDS: usize = 128;
@@ -45,6 +48,9 @@ pub struct Config {
     pub api: ApiConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
+    /// Values that were corrected, or that will not do what their author meant.
+    #[serde(skip)]
+    pub warnings: Vec<Fault>,
 }
 
 /// `[node]`: identity and labels of this node.
@@ -69,25 +75,6 @@ pub struct NodeConfig {
     /// Peer addresses (`host:port`) of other nodes, to start from when none of them is where
     /// this node last knew it. One that works is enough, and its own may be among them.
     pub seeds: Vec<String>,
-}
-
-/// `[listen]`: the addresses on which this node listens.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ListenConfig {
-    /// For clients (bst, bazel, …).
-    pub client: SocketAddr,
-    /// More addresses for clients. Access rules tell them apart by their port: one that
-    /// only CI reaches may allow more.
-    pub client_extra: Vec<SocketAddr>,
-    /// For the other nodes. Never expose it to clients.
-    pub peer: SocketAddr,
-    /// For health checks, metrics and the `weir` commands. On loopback by default, since
-    /// without access rules whoever reaches it by TLS may change the cluster.
-    pub admin: SocketAddr,
-    /// Limit of the open connections of each of these, of which one address or certificate may
-    /// have half: each takes memory and a file. Those beyond are closed at once.
-    pub connections: usize,
 }
 
 /// `[log]`: the log on standard error.
@@ -127,18 +114,6 @@ impl Default for NodeConfig {
     }
 }
 
-impl Default for ListenConfig {
-    fn default() -> Self {
-        Self {
-            client: ([0, 0, 0, 0], 8980).into(),
-            client_extra: Vec::new(),
-            peer: ([0, 0, 0, 0], 8981).into(),
-            admin: ([127, 0, 0, 1], 8982).into(),
-            connections: CONNECTIONS,
-        }
-    }
-}
-
 impl Default for LogConfig {
     fn default() -> Self {
         Self {
@@ -152,8 +127,7 @@ impl Config {
     /// Reads a file; environment variables of the form `WEIR_SECTION__KEY` count more, and
     /// overrides of the form `section.key=value` still more.
     pub fn load(path: &Path, overrides: &[String]) -> Result<Self, ConfigError> {
-        let text =
-            fs::read_to_string(path).map_err(|error| ConfigError::unreadable(path, &error))?;
+        let text = text_file::read(path).map_err(|error| ConfigError::unreadable(path, &error))?;
         let variables = env::vars_os().filter_map(Override::variable);
         let overrides = variables.chain(overrides.iter().map(Override::argument));
         Self::read(&path.display().to_string(), &text, overrides)
@@ -170,8 +144,11 @@ impl Config {
         overrides: impl Iterator<Item = Override>,
     ) -> Result<Self, ConfigError> {
         let (config, mut faults) = read::parse(place, text);
-        let (config, refused) = read::apply_overrides(config, overrides);
+        let (mut config, refused) = read::apply_overrides(config, overrides);
         faults.extend(refused);
+        let warnings = correct::correct(&mut config, env::home_dir().as_deref()).into_iter();
+        let warnings = warnings.map(|(key, message)| Fault::new(place, key, message));
+        config.warnings = warnings.collect();
         faults.extend(config.check(place));
         if faults.is_empty() {
             Ok(config)
@@ -186,16 +163,24 @@ impl Config {
         toml::to_string_pretty(self).expect("plain values always have a TOML form")
     }
 
+    /// Every key, as `section.key`.
+    pub(crate) fn keys() -> Vec<String> {
+        // Unlike TOML, JSON also has the keys without a value.
+        let sections = serde_json::json!(Self::default());
+        let sections = sections.as_object().into_iter().flatten();
+        let keys = sections.flat_map(|(section, keys)| {
+            let keys = keys.as_object().into_iter().flatten();
+            keys.map(move |(key, _)| format!("{section}.{key}"))
+        });
+        keys.collect()
+    }
+
     /// Checks the ranges and relations that the types do not express.
     fn check(&self, place: &str) -> Vec<Fault> {
         let mut faults = Vec::new();
         let mut expect = |holds: bool, key: &str, message: String| {
             if !holds {
-                faults.push(Fault {
-                    place: place.into(),
-                    key: key.into(),
-                    message,
-                });
+                faults.push(Fault::new(place, key, message));
             }
         };
         for (key, text) in [
@@ -210,7 +195,7 @@ impl Config {
         if let Err(message) = check_weight(self.node.weight) {
             expect(false, "node.weight", message);
         }
-        let message = "empty: expected the path of a folder".into();
+        let message = "empty: expected the path of a directory".into();
         expect(!self.node.data.as_os_str().is_empty(), "node.data", message);
         for (key, address) in [
             ("advertise.client", &self.advertise.client),
@@ -228,24 +213,6 @@ impl Config {
         }
         let message = format!("expected at most {MAX_SEEDS} addresses");
         expect(self.node.seeds.len() <= MAX_SEEDS, "node.seeds", message);
-        let listen = &self.listen;
-        let extra = listen.client_extra.iter();
-        let ports: Vec<_> = [
-            (listen.client, "listen.client"),
-            (listen.peer, "listen.peer"),
-            (listen.admin, "listen.admin"),
-        ]
-        .into_iter()
-        .chain(extra.map(|address| (*address, "listen.client_extra")))
-        .collect();
-        for (index, (address, key)) in ports.iter().enumerate() {
-            let mut before = ports[..index].iter();
-            if let Some((_, taken)) = before.find(|(other, _)| other == address && other.port() > 0)
-            {
-                let message = format!("{address}: expected another port than that of {taken}");
-                expect(false, key, message);
-            }
-        }
         if let Err(error) = tracing_subscriber::EnvFilter::try_new(&self.log.filter) {
             expect(
                 false,
@@ -256,7 +223,8 @@ impl Config {
         if let Err(error) = self.store.check() {
             expect(false, "store", error.to_string());
         }
-        let others = self.raft.faults().into_iter().chain(self.api.faults());
+        let others = self.listen.faults().into_iter();
+        let others = others.chain(self.raft.faults()).chain(self.api.faults());
         let others = others.chain(self.trace.faults()).chain(self.tls.faults());
         for (key, message) in others {
             expect(false, key, message);

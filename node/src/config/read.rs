@@ -2,6 +2,8 @@
 
 use std::{ffi::OsString, fmt, io, path::Path};
 
+use weir_cluster::words::toml_error::hidden_cause;
+
 use super::Config;
 
 /// Former keys, and their current names within the same section. Each is also a serde alias, which
@@ -24,6 +26,16 @@ pub struct Fault {
     pub message: String,
 }
 
+impl Fault {
+    pub(crate) fn new(place: &str, key: &str, message: String) -> Self {
+        Self {
+            place: place.into(),
+            key: key.into(),
+            message,
+        }
+    }
+}
+
 /// Parses a file, and returns its faults in order of lines: each faulty line is blanked
 /// out, and the rest is parsed again.
 pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
@@ -43,12 +55,13 @@ pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
         let faulty = text[start..end].to_owned();
         let key = match (section_above(&text[..start]), faulty.split_once('=')) {
             (Some(section), Some((key, _))) => format!("{section}.{}", key.trim()),
+            (None, Some((key, _))) if !key.trim().is_empty() => key.trim().to_owned(),
             _ => faulty.trim().trim_matches(['[', ']']).to_owned(),
         };
         let fault = Fault {
             place: format!("{place}:{line}"),
             key,
-            message: one_line(&error),
+            message: one_line(&error) + &hidden_cause(&error, &text),
         };
         faults.push((line, fault));
         if faulty.trim().is_empty() {
@@ -151,12 +164,21 @@ fn one_line(error: &toml::de::Error) -> String {
 }
 
 impl ConfigError {
+    /// The number of faults, and then a line for each.
+    pub(crate) fn summary(faults: &[impl fmt::Display]) -> String {
+        let count = faults.len();
+        let s = if count == 1 { "" } else { "s" };
+        let lines: String = faults.iter().map(|fault| format!("\n  {fault}")).collect();
+        format!("{count} fault{s} in the configuration{lines}")
+    }
+
     pub(super) fn unreadable(path: &Path, error: &io::Error) -> Self {
-        let fault = Fault {
-            place: path.display().to_string(),
-            key: String::new(),
-            message: format!("cannot be read: {error}; name the file with --config"),
+        let advice = match error.kind() {
+            io::ErrorKind::NotFound => "; name the file with --config",
+            _ => "",
         };
+        let message = format!("cannot be read: {error}{advice}");
+        let fault = Fault::new(&path.display().to_string(), "", message);
         Self {
             faults: vec![fault],
         }
@@ -167,13 +189,7 @@ impl std::error::Error for ConfigError {}
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.faults.len();
-        let s = if count == 1 { "" } else { "s" };
-        write!(f, "{count} fault{s} in the configuration")?;
-        for fault in &self.faults {
-            write!(f, "\n  {fault}")?;
-        }
-        Ok(())
+        f.write_str(&Self::summary(&self.faults))
     }
 }
 

@@ -66,6 +66,7 @@ fn the_sample_names_every_key_with_its_default() {
     assert_eq!(read.to_toml(), Config::default().to_toml());
     let uncommented = sample
         .replace("# client =", "client =")
+        .replace("# max_result_bytes =", "max_result_bytes =")
         .replace("# memory_bytes =", "memory_bytes =")
         .replace("# peer =", "peer =");
     let sample: toml::Table = uncommented.parse().unwrap();

@@ -28,10 +28,10 @@ pub enum DataDirError {
         cluster: ClusterId,
     },
     #[error(
-        "{path} is not empty but holds no node; choose an empty folder as node.data, \
-         so that no file of yours is touched"
+        "{path} is not empty but holds no node: it has {entry:?}. Choose an empty directory as \
+         node.data, so that no file of yours is touched"
     )]
-    Foreign { path: PathBuf },
+    Foreign { path: PathBuf, entry: String },
     #[error(
         "{path} is in use by another process; stop that one first. \
          A second node needs another directory as node.data"

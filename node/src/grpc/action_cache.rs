@@ -33,8 +33,16 @@ use crate::{
     },
 };
 
-/// Largest request: a result with some room.
+/// Largest lookup.
 pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
+
+/// Room in an update for all but the result.
+const UPDATE_OVERHEAD_BYTES: u64 = 4 << 10;
+
+/// Largest update, where results may have so many bytes.
+pub(super) fn update_bytes(max_result_bytes: u64) -> usize {
+    usize::try_from(max_result_bytes + UPDATE_OVERHEAD_BYTES).unwrap_or(usize::MAX)
+}
 
 /// Paths of output files that a client may want inside an answer.
 const INLINE_FILES: usize = 1_000;
@@ -128,7 +136,10 @@ async fn update(
         return Err(Status::invalid_argument("action_result is not set"));
     };
     let stored = results.update(&caller, action.into(), result, tool);
-    Ok(tonic::Response::new(Encoded(stored.await?)))
+    Ok(match stored.await? {
+        (result, Some(permit)) => with_permit(Encoded(result), permit),
+        (result, None) => tonic::Response::new(Encoded(result)),
+    })
 }
 
 /// Name and version of the client's program; empty if it does not tell.
@@ -168,9 +179,12 @@ impl Service<Request<Body>> for ActionCacheService {
             "UpdateActionResult" => {
                 let tool = tool_of(request.headers());
                 let codec = ProstCodec::<Encoded, Update>::default();
-                method::unary(codec, MESSAGE_BYTES, request, move |connection, message| {
-                    update(results, connection, message, tool)
-                })
+                method::unary(
+                    codec,
+                    update_bytes(results.max_bytes()),
+                    request,
+                    move |connection, message| update(results, connection, message, tool),
+                )
             }
             _ => method::unknown(&request),
         }

@@ -12,24 +12,33 @@ use std::{
 };
 
 use futures::future::Either;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt;
-use tonic::{Status, body::Body, server::NamedService, service::Routes};
+use tonic::{Status, body::Body, metadata::MetadataValue, server::NamedService, service::Routes};
 use tower::{Service, ServiceExt};
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 
-use super::{framing::GrpcFraming, method::method_name};
+use super::{action_cache::update_bytes, framing::GrpcFraming, method::method_name};
 use crate::{
     config::ApiConfig,
     listen::admission::{
-        LIST_WEIGHT, Limits, call_memory::CallMemory, calls::counted, contention::ResponseWatch,
-        memory_budget::MemoryPermit, request::AdmittedBody, response::attach_permit,
+        LIST_WEIGHT, Limits,
+        call_memory::CallMemory,
+        calls::counted,
+        contention::ResponseWatch,
+        memory_budget::MemoryPermit,
+        request::{AdmittedBody, RequestError},
+        response::attach_permit,
     },
+    service::Error,
     telemetry::requests::is_grpc,
 };
 
 /// The methods whose request has lists of names, which are checked after they are decoded.
-const LIST_METHODS: [&str; 7] = [
+const LIST_METHODS: [&str; 10] = [
+    "AddPin",
+    "RemovePins",
+    "ListPins",
     "FetchBlob",
     "FetchDirectory",
     "PushBlob",
@@ -40,7 +49,13 @@ const LIST_METHODS: [&str; 7] = [
 ];
 
 /// The methods whose response holds memory until the client has read it.
-const READ_METHODS: [&str; 4] = ["Read", "BatchReadBlobs", "GetTree", "GetActionResult"];
+const READ_METHODS: [&str; 5] = [
+    "Read",
+    "BatchReadBlobs",
+    "GetTree",
+    "GetActionResult",
+    "UpdateActionResult",
+];
 
 /// Part of `api.memory_bytes` that requests on the admin port may take beside it: a quarter.
 const ADMIN_SHARE: u64 = 4;
@@ -82,13 +97,21 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(status) = unsupported_encoding(request.headers()) {
+            return Box::pin(async { Ok(status.into_http()) });
+        }
         let call = match self.limits.calls.admit(request.extensions()) {
             Ok(call) => call,
             Err(error) => return Box::pin(async { Ok(Status::from(error).into_http()) }),
         };
         let memory = Arc::new(CallMemory::default());
         request.extensions_mut().insert(memory.clone());
-        let limit = self.message_bytes;
+        let is_update = method_name(&request) == "UpdateActionResult";
+        let result_bytes = self.limits.max_result_bytes;
+        let limit = match is_update {
+            true => update_bytes(result_bytes),
+            false => self.message_bytes,
+        };
         let (framing, first_bytes) = match method_name(&request) {
             "Write" => (GrpcFraming::new(limit), SMALL_BLOB_BYTES),
             "ServerReflectionInfo" => (GrpcFraming::new(limit), 0),
@@ -106,7 +129,12 @@ where
         let (head, body) = request.into_parts();
         let (sender, limits) = (&head.extensions, &self.limits);
         let body = AdmittedBody::new(body, sender, framing, limits, first_bytes, memory.clone());
-        let body = Body::new(body.map_err(Status::from));
+        let body = Body::new(body.map_err(move |error| match error {
+            RequestError::TooLong(long) if is_update && long.limit_bytes > 0 => {
+                Status::from(Error::ResultTooLarge(result_bytes))
+            }
+            error => Status::from(error),
+        }));
         let answer = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
             let answer = answer.await;
@@ -115,6 +143,21 @@ where
             Ok(answer.map(|body| Body::new(counted(watch.body(body), call))))
         })
     }
+}
+
+/// The status that gRPC prescribes for compressed messages, which no method accepts.
+fn unsupported_encoding(headers: &HeaderMap) -> Option<Status> {
+    headers
+        .get("grpc-encoding")
+        .filter(|it| *it != "identity")?;
+    let mut status = Status::unimplemented(
+        "grpc-encoding is not supported; turn off gRPC message compression in the client",
+    );
+    let accepted = MetadataValue::from_static("identity");
+    status
+        .metadata_mut()
+        .insert("grpc-accept-encoding", accepted);
+    Some(status)
 }
 
 /// Puts the routes of the admin port under admission control, with a budget of their own: clients

@@ -125,12 +125,16 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
 /// Converts a timestamp to Unix seconds, rounded up: content that expires within a
 /// second is there until its end.
 fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
+    Ok(whole_seconds(timestamp, field)? + u64::from(timestamp.nanos > 0))
+}
+
+/// Converts a timestamp to Unix seconds, rounded down as the time of a push is.
+fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
     let refuse = || Status::invalid_argument(format!("{field} is no time since 1970"));
     if !(0..1_000_000_000).contains(&timestamp.nanos) {
         return Err(refuse());
     }
-    let seconds = u64::try_from(timestamp.seconds).map_err(|_| refuse())?;
-    Ok(seconds + u64::from(timestamp.nanos > 0))
+    u64::try_from(timestamp.seconds).map_err(|_| refuse())
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ pub(crate) const MAY_KEY: &str = "weir-may";
 
 /// Announced limit of bytes in one batch, for uploads and reads. A gRPC client takes
 /// messages up to 4 MiB, and each blob costs some 90 bytes beside its own. This leaves
-/// 1 MiB for them: a full batch can be read back if its blobs have 300 bytes or more on
-/// average. A lower limit would cost calls, a higher one would exclude smaller blobs.
+/// 1 MiB for them: the response to a full batch is within that if its blobs have 300 bytes or more
+/// on average. A lower limit would cost calls, a higher one would exclude smaller blobs.
 pub(crate) const BATCH_BYTES: u64 = 3 << 20;
 
 /// The Capabilities service.
@@ -80,13 +80,28 @@ impl capabilities_server::Capabilities for Capabilities {
             high_api_version: version(3),
         });
         let may = caller.may().map_or("nothing", Right::name);
-        for (key, value) in [(CALLER_KEY, caller.identity()), (MAY_KEY, may.into())] {
+        for (key, value) in [
+            (CALLER_KEY, ascii(&caller.identity())),
+            (MAY_KEY, may.into()),
+        ] {
             if let Ok(value) = value.parse() {
                 response.metadata_mut().insert(key, value);
             }
         }
         Ok(response)
     }
+}
+
+/// Metadata is ASCII without a space at its end. Other characters are escaped as in TOML, so that
+/// the name can be copied into an access rule.
+fn ascii(name: &str) -> String {
+    let escape = |(at, c): (usize, char)| match u32::from(c) {
+        0x21..=0x7e => c.to_string(),
+        0x20 if at + 1 < name.len() => c.to_string(),
+        code @ ..=0xffff => format!("\\u{code:04x}"),
+        code => format!("\\U{code:08x}"),
+    };
+    name.char_indices().map(escape).collect()
 }
 
 /// The numbers of all digest functions, that of the instance first.

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::Request;
+use http_body::Frame;
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Status, body::Body, server::Grpc};
 use tonic_prost::ProstCodec;
@@ -16,7 +19,10 @@ use super::{
     method::ResponseFuture,
 };
 use crate::{
-    listen::{admission::Limits, caller::Caller},
+    listen::{
+        admission::{Limits, memory_budget::MemoryPermit, response::hold_permit},
+        caller::Caller,
+    },
     service::{
         blobs::Blobs,
         reapi_digest,
@@ -24,7 +30,7 @@ use crate::{
     },
 };
 
-/// Largest page in bytes; clients take messages up to 4 MiB.
+/// Largest page in bytes, unless it has only one directory; clients take messages up to 4 MiB.
 const PAGE_BYTES: usize = 3 << 20;
 
 /// Limit of directories on a page; a client may ask for fewer.
@@ -43,14 +49,9 @@ pub(crate) struct Page {
     next_page_token: String,
 }
 
-impl From<TreePage> for Page {
-    fn from(page: TreePage) -> Self {
-        Self {
-            directories: page.directories,
-            next_page_token: page.next.map_or_else(String::new, |next| next.to_string()),
-        }
-    }
-}
+/// The permit of the page that is being encoded, if it has one, on its way to the encoded bytes.
+/// A blocking mutex: held to put it in or take it out.
+type PagePermit = Arc<Mutex<Option<MemoryPermit>>>;
 
 /// Answers a GetTree call.
 pub(crate) fn serve(
@@ -60,19 +61,37 @@ pub(crate) fn serve(
     request: Request<Body>,
 ) -> ResponseFuture {
     Box::pin(async move {
+        let page_permit = PagePermit::default();
+        let of_pages = page_permit.clone();
         let service = tower::service_fn(move |request: tonic::Request<GetTreeRequest>| {
-            let (blobs, limits) = (blobs.clone(), limits.clone());
+            let (blobs, limits, of_pages) = (blobs.clone(), limits.clone(), of_pages.clone());
             async move {
                 let caller = caller(&request, &request.get_ref().instance_name)?;
                 let permit = limits.answers.share_of(&caller).acquire(TREE_BYTES).await?;
                 let tree = walk(&blobs, caller, request.get_ref())?;
-                Ok(with_permit(pages(tree).await?, permit))
+                let pages = pages(tree).await?;
+                let pages = pages.map_ok(move |page| to_message(page, &of_pages));
+                Ok(with_permit(pages, permit))
             }
         });
         let codec = ProstCodec::<Page, GetTreeRequest>::default();
         let mut grpc = Grpc::new(codec).max_decoding_message_size(limit);
-        Ok(grpc.server_streaming(service, request).await)
+        let response = grpc.server_streaming(service, request).await;
+        // tonic sends so large a message at once, in one frame.
+        let hold = move |frame: Frame<Bytes>| match page_permit.lock().take() {
+            Some(permit) => frame.map_data(|data| hold_permit(data, Arc::new(permit))),
+            None => frame,
+        };
+        Ok(response.map(|body| Body::new(body.map_frame(hold))))
     })
+}
+
+fn to_message(page: TreePage, permit: &PagePermit) -> Page {
+    *permit.lock() = page.permit;
+    Page {
+        directories: page.directories,
+        next_page_token: page.next.map_or_else(String::new, |next| next.to_string()),
+    }
 }
 
 fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeWalk, Status> {
@@ -101,16 +120,15 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
 /// The pages of a tree. Reads the first one, so that its error is that of the call.
 async fn pages(
     mut tree: TreeWalk,
-) -> Result<impl Stream<Item = Result<Page, Status>> + use<>, Status> {
+) -> Result<impl Stream<Item = Result<TreePage, Status>> + use<>, Status> {
     let first = tree.next_page().await?;
     let rest = stream::unfold(Some(tree), |tree| async {
         let mut tree = tree?;
         match tree.next_page().await {
-            Ok(Some(page)) => Some((Ok(page.into()), Some(tree))),
+            Ok(Some(page)) => Some((Ok(page), Some(tree))),
             Ok(None) => None,
             Err(error) => Some((Err(error.into()), None)),
         }
     });
-    let first = first.map(|page| Ok(page.into()));
-    Ok(stream::iter(first).chain(rest))
+    Ok(stream::iter(first.map(Ok)).chain(rest))
 }

@@ -15,11 +15,12 @@
 //! Every service is behind `admission`. `status` turns errors into gRPC codes, and nothing
 //! else does.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
-use axum::body::Body;
-use http::Response;
+use axum::{body::Body, response::IntoResponse};
+use http::{Request, Response};
 use tonic::{Status, server::NamedService, service::Routes};
+use tower::{Service, ServiceExt};
 use weir_proto::{
     asset::{fetch_server::FetchServer, push_server::PushServer},
     buildstream::v2::reference_storage_server::ReferenceStorageServer,
@@ -112,6 +113,23 @@ pub(crate) async fn routes(
         .add_service(Admission::new(references, limits, REQUEST_BYTES))
         .add_service(Admission::new(health_server, limits, REQUEST_BYTES));
     Ok((reflection::add(routes, limits, &names)?, health))
+}
+
+/// Adds a service to the routes of the client port, under its admission control.
+pub(crate) fn add_admitted<S>(routes: Routes, service: S, limits: &Arc<Limits>) -> Routes
+where
+    S: Service<Request<tonic::body::Body>, Error = Infallible> + NamedService,
+    S: Clone + Send + Sync + 'static,
+    S::Future: Send + 'static,
+    S::Response: IntoResponse,
+{
+    let service = service
+        .map_response(|response: S::Response| response.into_response().map(tonic::body::Body::new));
+    let admitted = Admission::new(service, limits, REQUEST_BYTES);
+    let admitted =
+        admitted.map_request(|request: Request<Body>| request.map(tonic::body::Body::new));
+    let path = format!("/{}/{{*method}}", S::NAME);
+    Routes::from(routes.into_axum_router().route_service(&path, admitted)).prepare()
 }
 
 /// The answer to a call of a service that is not here.

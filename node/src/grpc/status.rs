@@ -23,19 +23,21 @@ use crate::{
 
 /// A push whose target is absent is NOT_FOUND: clients know this code for an absent blob,
 /// do not retry without an upload, and learn that nothing happened. The tempting
-/// alternatives have other meanings: FAILED_PRECONDITION belongs to Execute in this
-/// protocol, and INVALID_ARGUMENT answers probes for the service.
+/// alternatives have other meanings: FAILED_PRECONDITION belongs to Execute and
+/// UpdateActionResult, and INVALID_ARGUMENT answers probes for the service.
 impl From<service::Error> for Status {
     fn from(error: service::Error) -> Self {
         use service::Error::{
-            Cluster, Denied, NotResumable, Overloaded, RootAbsent, TargetAbsent, TooLarge,
+            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ResultTooLarge, RootAbsent,
+            TargetAbsent, TooLarge,
         };
         match &error {
             Cluster(error) => from_error(error),
             Denied(error) => error.clone().into(),
             Overloaded(error) => (*error).into(),
             TargetAbsent { .. } | RootAbsent(_) => Self::not_found(error.to_string()),
-            TooLarge(_) => Self::invalid_argument(error.to_string()),
+            OutputAbsent(_) => Self::failed_precondition(error.to_string()),
+            TooLarge(_) | ResultTooLarge(_) => Self::invalid_argument(error.to_string()),
             // After this code clients ask QueryWriteStatus.
             NotResumable(_) => Self::aborted(error.to_string()),
         }

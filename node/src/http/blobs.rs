@@ -7,22 +7,21 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::{StreamExt, stream};
-use headers::{
-    AcceptRanges, ContentLength, ContentRange, ETag, HeaderMapExt, IfNoneMatch, IfRange,
-};
+use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, IfNoneMatch};
 use http::{
     HeaderMap, HeaderValue, Response, StatusCode,
     header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, RANGE, VARY},
 };
-use http_range_header::{RangeUnsatisfiableError, parse_range_header};
 use weir_cluster::{
-    BlobHash, Digest,
-    blob::{BlobStream, ByteRange, CHUNK_BYTES, SMALL_BLOB_BYTES},
+    BlobHash, Digest, DigestFunction, Error,
+    blob::{BlobStream, CHUNK_BYTES, SMALL_BLOB_BYTES},
+    words::error::Mismatch,
 };
 
 use super::{
     HttpCache,
     coding::{ZSTD, accepts_zstd, uncompressed_size},
+    range::Selection,
     refusal::Refusal,
     upload_body::UploadBody,
     whole,
@@ -33,12 +32,13 @@ use crate::{
         admission::{Limits, response::hold_permit},
         caller::Caller,
     },
-    service::{compression::upload_bytes, reapi_digest},
+    service::{self, compression::upload_bytes, reapi_digest},
 };
 
 /// Advice for those whose uploads are refused.
 pub(super) const READ_ONLY: &str = "To use the cache for reading alone, switch uploads off: \
-     --noremote_upload_local_results for Bazel, `push = false` for others";
+     --noremote_upload_local_results for Bazel, TURBO_CACHE=local:rw,remote:r for Turborepo, \
+     `push = false` for others";
 
 impl HttpCache {
     /// Answers GET: the blob, or the part of it that is asked for.
@@ -66,16 +66,10 @@ impl HttpCache {
         if self.compresses && accepts_zstd(headers) && !headers.contains_key(RANGE) {
             return self.compressed(caller, digest, response).await;
         }
-        let part = part_of(digest.size, tag.as_ref(), headers)?;
-        let range = part.as_ref().map_or(ByteRange::ALL, |(range, _)| *range);
-        if let Some((_, told)) = part {
-            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-            response.headers_mut().typed_insert(told);
-        }
-        let length = range.length.min(digest.size);
-        response.headers_mut().typed_insert(ContentLength(length));
-        let stream = self.blobs.read(caller, digest, range).await?;
-        Ok(response.map(|_| send(caller, stream, length, &self.limits)))
+        let selection = Selection::of(digest.size, tag.as_ref(), headers)?;
+        selection.describe(&mut response);
+        let stream = self.blobs.read(caller, digest, selection.range).await?;
+        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
     }
 
     /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
@@ -141,13 +135,13 @@ impl HttpCache {
         };
         if let Some(mut upload) = upload {
             while let Some(data) = next {
-                upload.write(data).await?;
+                upload.write(data).await.map_err(upload_refusal)?;
                 if !upload.is_buffered() {
                     body.release();
                 }
                 next = body.next().await?;
             }
-            upload.commit().await?;
+            upload.commit().await.map_err(upload_refusal)?;
         }
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
@@ -156,6 +150,27 @@ impl HttpCache {
         let found = self.blobs.find(caller, blob).await?;
         found.ok_or_else(|| absent(blob))
     }
+}
+
+/// A path does not name its digest function, so a wrong hash often means another function.
+fn upload_refusal(error: service::Error) -> Refusal {
+    let service::Error::Cluster(Error::Mismatch {
+        digest,
+        mismatch: Mismatch::Hash { .. },
+    }) = &error
+    else {
+        return error.into();
+    };
+    let advice = match digest.space.function {
+        DigestFunction::Sha256 => {
+            "This instance expects SHA-256. A client that hashes with BLAKE3 needs gRPC, or an \
+             [[instance]] with digest_function = \"blake3\" in the access rules"
+        }
+        DigestFunction::Blake3 => {
+            "This instance expects BLAKE3, as its digest_function in the access rules says"
+        }
+    };
+    Refusal::from(error).advising(advice)
 }
 
 fn absent(blob: BlobHash) -> Refusal {
@@ -176,41 +191,9 @@ fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<
     Ok(())
 }
 
-fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Refusal> {
+pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Refusal> {
     let internal = |_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "a hash is no ETag");
     format!("{weak}\"{blob}\"").parse().map_err(internal)
-}
-
-/// The part of a blob that `Range` asks for, also as the answer names it; none for the whole.
-/// Several parts are answered with the whole, as is what cannot be read (RFC 9110, section 14.2).
-fn part_of(
-    size: u64,
-    tag: Option<&ETag>,
-    headers: &HeaderMap,
-) -> Result<Option<(ByteRange, ContentRange)>, Refusal> {
-    let condition: Option<IfRange> = headers.typed_get();
-    if condition.is_some_and(|it| it.is_modified(tag, None)) {
-        return Ok(None);
-    }
-    let range = headers.get(RANGE).and_then(|range| range.to_str().ok());
-    let ranges = match range.map(|range| parse_range_header(range)?.validate(size)) {
-        Some(Err(RangeUnsatisfiableError::Unsatisfiable)) => {
-            let text = format!("the blob has {size} bytes, and none of them in this range");
-            let refusal = Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
-            return Err(refusal.with_header(ContentRange::unsatisfied_bytes(size)));
-        }
-        Some(Ok(ranges)) => ranges,
-        Some(Err(_)) | None => return Ok(None),
-    };
-    let [only] = &ranges[..] else {
-        return Ok(None);
-    };
-    let range = ByteRange {
-        offset: *only.start(),
-        length: only.end() - only.start() + 1,
-    };
-    let told = ContentRange::bytes(only.clone(), size);
-    Ok(told.ok().map(|told| (range, told)))
 }
 
 /// Sends a blob as the store gives it. Each piece has its place in the memory budget until the

@@ -4,6 +4,7 @@
 //! GET, HEAD, PUT /[INSTANCE/]cas/HASH   a blob by its SHA-256           blobs ──► service::blobs
 //! GET, HEAD, PUT /[INSTANCE/]ac/HASH    the result of an action         results ► service::action_results
 //! GET, PUT, …    /kv/SPACE/KEY          the value of a key              values ──► service::values
+//! GET, PUT, …    /kv/SPACE/v8/…         the API of Turborepo            turborepo ► values
 //! GET, HEAD      /status, /             figures of the node, and help   pages
 //! ```
 //!
@@ -22,9 +23,11 @@
 mod blobs;
 mod coding;
 mod pages;
+mod range;
 pub(crate) mod refusal;
 mod results;
 mod target;
+mod turborepo;
 mod upload_body;
 mod values;
 mod webdav;
@@ -44,6 +47,7 @@ use self::{
     refusal::Refusal,
     target::{Door, Target},
     upload_body::UploadBody,
+    values::Entry,
 };
 use crate::{
     listen::{
@@ -80,9 +84,17 @@ impl HttpCache {
             Err(error) => return Refusal::from(error).into_response(),
         };
         let mut body = UploadBody::new(&head, body, &self.limits);
-        let outcome = self.serve(&head, &mut body).await;
+        let target = target::parse(head.uri.path());
+        let refuse = match &target {
+            Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => turborepo::refuse,
+            _ => Refusal::into_response,
+        };
+        let outcome = match target {
+            Ok(target) => self.serve(target, &head, &mut body).await,
+            Err(refusal) => Err(refusal),
+        };
         body.finish(outcome.is_ok()).await;
-        let answer = outcome.unwrap_or_else(Refusal::into_response);
+        let answer = outcome.unwrap_or_else(refuse);
         match head.method {
             Method::HEAD => answer.map(|_| Body::empty()),
             Method::GET => {
@@ -93,19 +105,29 @@ impl HttpCache {
         }
     }
 
-    async fn serve(&self, head: &Parts, body: &mut UploadBody) -> Result<Response<Body>, Refusal> {
+    async fn serve(
+        &self,
+        target: Target<'_>,
+        head: &Parts,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Refusal> {
         let connection = head
             .extensions
             .get::<Connection>()
             .ok_or_else(no_listener)?;
         let method = &head.method;
-        let (door, instance, hash) = match target::parse(head.uri.path())? {
+        let (door, instance, hash) = match target {
             Target::Welcome if is_read(method) => return Ok(pages::welcome(head, connection)),
             Target::Status if is_read(method) => return Ok(pages::status(&(self.usage)())),
             Target::Welcome | Target::Status => return Err(Refusal::method("GET, HEAD")),
-            Target::Value(instance, key) => {
+            Target::Value(instance, path) if turborepo::is_api(path.key()) => {
+                let caller = turborepo::caller(connection, instance, &head.headers)?;
+                return self.answer_turborepo(&caller, &path, head, body).await;
+            }
+            Target::Value(instance, path) => {
                 let caller = connection.caller(instance)?;
-                return self.answer_value(&caller, &key, head, body).await;
+                let entry = Entry::at(&path);
+                return self.answer_value(&caller, entry, head, body).await;
             }
             Target::Cache(door, instance, hash) => (door, instance, hash),
         };

@@ -1,7 +1,7 @@
 //! Conversion of errors to HTTP statuses, here and nowhere else.
 //!
 //! 200 means done and durable. 503 means that it may have happened, and that trying again is
-//! safe. Every other status means that it did not happen.
+//! safe. Every other status means that it did not happen. `values` has the one exception.
 
 use axum::body::Body;
 use headers::{Header, HeaderMapExt};
@@ -78,13 +78,31 @@ impl Refusal {
         Self { status, ..self }
     }
 
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
     pub(super) fn text(&self) -> &str {
         &self.text
     }
 
     pub(crate) fn into_response(self) -> Response<Body> {
+        let content_type = match self.status {
+            // Nx shows the text of a 401 only for exactly this type.
+            StatusCode::UNAUTHORIZED => "text/plain",
+            _ => "text/plain; charset=utf-8",
+        };
         let text = format!("{}\n", self.text);
-        let mut response = whole(self.status, "text/plain; charset=utf-8", text);
+        self.into_response_with(content_type, text)
+    }
+
+    /// The response with another body than the plain text.
+    pub(super) fn into_response_with(
+        self,
+        content_type: &'static str,
+        body: String,
+    ) -> Response<Body> {
+        let mut response = whole(self.status, content_type, body);
         for (name, value) in self.headers {
             response.headers_mut().append(name, value);
         }
@@ -95,15 +113,18 @@ impl Refusal {
 impl From<service::Error> for Refusal {
     fn from(error: service::Error) -> Self {
         use service::Error::{
-            Cluster, Denied, NotResumable, Overloaded, RootAbsent, TargetAbsent, TooLarge,
+            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ResultTooLarge, RootAbsent,
+            TargetAbsent, TooLarge,
         };
         let status = match error {
             Cluster(error) => return error.into(),
             Denied(error) => return error.into(),
             Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
-            TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            TooLarge(_) | ResultTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             // The upload is good, and so may be the next try, after that of the blob.
-            TargetAbsent { .. } | RootAbsent(_) | NotResumable(_) => StatusCode::CONFLICT,
+            TargetAbsent { .. } | OutputAbsent(_) | RootAbsent(_) | NotResumable(_) => {
+                StatusCode::CONFLICT
+            }
         };
         Self::new(status, error.to_string())
     }

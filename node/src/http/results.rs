@@ -21,11 +21,14 @@ use crate::{
         admission::{LIST_WEIGHT, response::hold_permit},
         caller::Caller,
     },
-    service::action_results::{Inline, check_entries},
+    service::{
+        Error,
+        action_results::{Inline, check_entries},
+    },
 };
 
-/// Largest upload: a result with some room.
-const BODY_BYTES: u64 = 4 << 20;
+/// Largest result that is converted from or to JSON, which takes many times its size in memory.
+const JSON_BYTES: u64 = 4 << 20;
 
 const JSON: &str = "application/json";
 
@@ -64,10 +67,15 @@ impl HttpCache {
     ) -> Result<Response<Body>, Refusal> {
         let checked = self.results.check_update(caller, action);
         checked.map_err(|denied| Refusal::from(denied).advising(READ_ONLY))?;
-        let content = read(body).await?;
         let result = match names_json(headers, &CONTENT_TYPE) {
-            true => self.json.read(&content)?,
-            false => content,
+            true => {
+                let too_large = || Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
+                self.json.read(&read(body, JSON_BYTES, too_large).await?)?
+            }
+            false => {
+                let limit = self.results.max_bytes();
+                read(body, limit, || Error::ResultTooLarge(limit).into()).await?
+            }
         };
         check_entries(&result)?;
         ActionResult::decode(result.clone()).map_err(no_result)?;
@@ -77,25 +85,29 @@ impl HttpCache {
     }
 }
 
-/// Reads an upload that fits into memory.
-async fn read(body: &mut UploadBody) -> Result<Bytes, Refusal> {
-    let length = body.length().unwrap_or(BODY_BYTES);
-    let too_large = || {
-        let text = format!("an action result may have {BODY_BYTES} bytes");
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text)
-    };
-    if length > BODY_BYTES {
+/// Reads an upload of at most `limit` bytes into memory.
+async fn read(
+    body: &mut UploadBody,
+    limit: u64,
+    too_large: impl Fn() -> Refusal,
+) -> Result<Bytes, Refusal> {
+    let length = body.length().unwrap_or(limit);
+    if length > limit {
         return Err(too_large());
     }
     body.reserve(length * LIST_WEIGHT);
     let mut content = BytesMut::new();
     while let Some(data) = body.next().await? {
-        if (content.len() + data.len()) as u64 > BODY_BYTES {
+        if (content.len() + data.len()) as u64 > limit {
             return Err(too_large());
         }
         content.extend_from_slice(&data);
     }
     Ok(content.freeze())
+}
+
+fn no_json() -> String {
+    format!("an action result in JSON may have {JSON_BYTES} bytes; use Protobuf")
 }
 
 fn no_result(error: impl std::fmt::Display) -> Refusal {
@@ -143,6 +155,9 @@ impl JsonMapping {
 
     /// A result in JSON.
     fn write(&self, result: Bytes) -> Result<Vec<u8>, Refusal> {
+        if result.len() as u64 > JSON_BYTES {
+            return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, no_json()));
+        }
         let unsaid = |error: String| {
             let text = format!("this result cannot be said in JSON: {error}; ask for Protobuf");
             Refusal::new(StatusCode::NOT_ACCEPTABLE, text)

@@ -18,9 +18,23 @@ pub(super) enum Target<'a> {
     Status,
     /// `/[INSTANCE/]cas/HASH` or `/[INSTANCE/]ac/HASH`
     Cache(Door, Cow<'a, str>, BlobHash),
-    /// `/kv/SPACE/KEY`, with the instance `kv/SPACE`. A key that ends in a slash, or is empty, is a
-    /// folder.
-    Value(String, Cow<'a, [u8]>),
+    /// `/kv/SPACE/KEY`, with the instance `kv/SPACE`.
+    Value(String, KeyPath<'a>),
+}
+
+/// All that follows `/kv/SPACE/` in a path, decoded.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct KeyPath<'a> {
+    pub(super) whole: Cow<'a, [u8]>,
+    /// Number of repeated slashes at its start.
+    slashes: usize,
+}
+
+impl KeyPath<'_> {
+    /// The key. One that ends in a slash, or is empty, is a folder.
+    pub(super) fn key(&self) -> &[u8] {
+        &self.whole[self.slashes..]
+    }
 }
 
 /// A kind of cache entries.
@@ -31,9 +45,10 @@ pub(super) enum Door {
 }
 
 /// Reads the path of a request. Instance names and keys may be percent-encoded; whether the names
-/// are good is checked where a caller is made of them.
+/// are good is checked where a caller is made of them. Repeated slashes count as one, except inside
+/// a key: clients append their paths to a URL that may already end in a slash.
 pub(super) fn parse(path: &str) -> Result<Target<'_>, Refusal> {
-    let path = path.strip_prefix('/').unwrap_or(path);
+    let path = path.trim_start_matches('/');
     match path {
         "" => return Ok(Target::Welcome),
         "status" => return Ok(Target::Status),
@@ -44,26 +59,42 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Refusal> {
         .strip_prefix(SPACES)
         .and_then(|it| it.strip_prefix('/'))
     {
+        let path = path.trim_start_matches('/');
         let (space, key) = path.split_once('/').unwrap_or((path, ""));
         let space = decode(space)?;
         if space.contains('/') {
             let text = "the name of a space has no slash";
             return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
         }
-        let key = percent_decode_str(key).into();
+        let key = KeyPath {
+            whole: percent_decode_str(key).into(),
+            slashes: key.len() - key.trim_start_matches('/').len(),
+        };
         return Ok(Target::Value(format!("{SPACES}/{space}"), key));
     }
-    let mut segments = path.rsplitn(3, '/');
-    let (hash, door) = (segments.next(), segments.next());
+    let (rest, hash) = split_last(path);
+    let (instance, door) = split_last(rest);
     let door = match door {
-        Some("cas") => Door::Blobs,
-        Some("ac") => Door::Results,
+        "cas" => Door::Blobs,
+        "ac" => Door::Results,
         _ => return Err(unknown()),
     };
-    let hash = BlobHash::parse(hash.unwrap_or_default())
+    let hash = BlobHash::parse(hash)
         .map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, format!("the path: {error}")))?;
-    let instance = decode(segments.next().unwrap_or_default())?;
+    let instance = match instance.contains("//") {
+        false => decode(instance)?,
+        true => {
+            let segments: Vec<_> = instance.split('/').filter(|it| !it.is_empty()).collect();
+            decode(&segments.join("/"))?.into_owned().into()
+        }
+    };
     Ok(Target::Cache(door, instance, hash))
+}
+
+/// Splits a path before its last segment.
+fn split_last(path: &str) -> (&str, &str) {
+    let (rest, last) = path.rsplit_once('/').unwrap_or(("", path));
+    (rest.trim_end_matches('/'), last)
 }
 
 fn decode(instance: &str) -> Result<Cow<'_, str>, Refusal> {
@@ -91,14 +122,20 @@ mod tests {
 
     use super::*;
 
+    fn value(path: &str) -> Option<(String, Vec<u8>)> {
+        match parse(path) {
+            Ok(Target::Value(instance, path)) => Some((instance, path.key().into())),
+            _ => None,
+        }
+    }
+
     proptest! {
         /// Whatever a key is made of, and however much of it a client encodes.
         #[test]
         fn keys_are_read_as_they_were_meant(key: Vec<u8>, space in "[a-z%ü]{1,9}") {
             let encoded = percent_encode(&key, NON_ALPHANUMERIC);
             let path = format!("/kv/{}/{encoded}", percent_encode(space.as_bytes(), NON_ALPHANUMERIC));
-            let expected = Target::Value(format!("kv/{space}"), key.clone().into());
-            prop_assert_eq!(parse(&path).ok(), Some(expected));
+            prop_assert_eq!(value(&path), Some((format!("kv/{space}"), key.clone())));
         }
     }
 
@@ -117,9 +154,10 @@ mod tests {
             ("/kv/sccache/", "kv/sccache", ""),
             ("/kv/sccache", "kv/sccache", ""),
             ("/kv/", "kv/", ""),
+            ("//kv//nx///v1/cache/1", "kv/nx", "v1/cache/1"),
+            ("/kv/a//%2Fb", "kv/a", "/b"),
         ] {
-            let expected = Target::Value(instance.into(), key.as_bytes().into());
-            assert_eq!(parse(path).ok(), Some(expected), "{path}");
+            assert_eq!(value(path), Some((instance.into(), key.into())), "{path}");
         }
         for path in ["/kv", "/kva/b", "/kv%2Fa/b", "/kv/a%2Fb/c"] {
             assert!(parse(path).is_err(), "{path}");
@@ -134,6 +172,8 @@ mod tests {
             ("/cas/", Door::Blobs, ""),
             // moon, without an instance.
             ("//ac/", Door::Results, ""),
+            ("//moon-outputs/cas/", Door::Blobs, "moon-outputs"),
+            ("/a//b///cas//", Door::Blobs, "a/b"),
             ("/main/ac/", Door::Results, "main"),
             ("/a/b/cas/", Door::Blobs, "a/b"),
             ("/ac/cas/", Door::Blobs, "ac"),

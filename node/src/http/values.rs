@@ -3,23 +3,28 @@
 //!
 //! These clients may miss at any time, and go on without a server that fails: Gradle for a whole
 //! build, after one answer. So where the cluster is at fault, a read is a miss (404), and an upload
-//! is answered and not kept (202).
+//! is answered and not kept (202). Nx fails its build on 202, so it gets 200; the header
+//! `weir-not-stored` marks both.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::Body;
-use headers::{ContentLength, HeaderMapExt, LastModified};
+use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, LastModified};
 use http::{
-    HeaderMap, HeaderValue, Response, StatusCode,
+    HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
     header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE},
     request::Parts,
 };
+use weir_cluster::blob::ByteRange;
+use weir_proto::cluster::StoredHeader;
 
 use super::{
     HttpCache,
-    blobs::{READ_ONLY, send},
+    blobs::{READ_ONLY, send, tag},
     program,
+    range::Selection,
     refusal::Refusal,
+    target::KeyPath,
     upload_body::UploadBody,
     webdav::{self, Resource},
     whole,
@@ -30,21 +35,59 @@ use crate::{
     service::values::{FoundValue, PIECE_BYTES, ValueKey},
 };
 
+/// Response header of an upload that is reported as a success and was not stored.
+const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
+
+/// Start of the keys of Nx.
+const NX_KEYS: &[u8] = b"v1/cache/";
+
+/// The value that a request is about.
+pub(super) struct Entry {
+    /// None for a folder.
+    pub(super) key: Option<ValueKey>,
+    /// Request headers that an upload stores with the value.
+    pub(super) headers: Vec<StoredHeader>,
+    /// Status of an upload that the cluster cannot take.
+    not_stored: StatusCode,
+}
+
+impl Entry {
+    pub(super) fn at(path: &KeyPath<'_>) -> Self {
+        let name = path.key();
+        let is_folder = name.is_empty() || name.ends_with(b"/");
+        let key = (!is_folder).then(|| match name == &*path.whole {
+            true => ValueKey::new(name),
+            // Earlier releases stored it with the repeated slashes.
+            false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
+        });
+        Self {
+            key,
+            headers: Vec::new(),
+            not_stored: match name.starts_with(NX_KEYS) {
+                true => StatusCode::OK,
+                false => StatusCode::ACCEPTED,
+            },
+        }
+    }
+}
+
 impl HttpCache {
     /// Answers a request for the value of a key, or for a folder of keys.
     pub(super) async fn answer_value(
         &self,
         caller: &Caller,
-        key: &[u8],
+        entry: Entry,
         head: &Parts,
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Refusal> {
-        if key.is_empty() || key.ends_with(b"/") {
+        let Some(key) = entry.key else {
             return answer_folder(caller, head);
-        }
-        let key = ValueKey::new(key);
+        };
         match head.method.as_str() {
-            "GET" => self.get_value(caller, key).await.map_err(miss),
+            "GET" => self
+                .get_value(caller, key, &head.headers)
+                .await
+                .map_err(miss),
             "HEAD" => self.head_value(caller, key).await.map_err(miss),
             "PROPFIND" => {
                 let found = self.find_value(caller, key).await.map_err(miss)?;
@@ -55,8 +98,9 @@ impl HttpCache {
                 Ok(webdav::describe(head.uri.path(), &resource))
             }
             "PUT" => {
-                let stored = self.put_value(caller, key, &head.headers, body).await;
-                stored.or_else(|refusal| self.skip(refusal))
+                let stored = self.put_value(caller, key, entry.headers, &head.headers, body);
+                let skip = |refusal| self.skip(refusal, entry.not_stored);
+                stored.await.or_else(skip)
             }
             "DELETE" => self.delete_value(caller, key).await,
             "MKCOL" => make_folder(caller),
@@ -64,10 +108,28 @@ impl HttpCache {
         }
     }
 
-    async fn get_value(&self, caller: &Caller, key: ValueKey) -> Result<Response<Body>, Refusal> {
-        let found = self.values.get(caller, key).await?;
+    async fn get_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Refusal> {
+        let select = |found: &FoundValue| Selection::of(found.size, etag(found).as_ref(), headers);
+        let nothing = ByteRange {
+            offset: 0,
+            length: 0,
+        };
+        let mut selection = Err(no_value());
+        let range = |found: &FoundValue| {
+            selection = select(found);
+            selection.as_ref().map_or(nothing, |it| it.range)
+        };
+        let found = self.values.get(caller, key, range).await?;
         let (found, stream) = found.ok_or_else(no_value)?;
-        Ok(describe(&found).map(|_| send(caller, stream, found.size, &self.limits)))
+        let selection = selection?;
+        let mut response = describe(&found);
+        selection.describe(&mut response);
+        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
     }
 
     async fn head_value(&self, caller: &Caller, key: ValueKey) -> Result<Response<Body>, Refusal> {
@@ -82,6 +144,7 @@ impl HttpCache {
         &self,
         caller: &Caller,
         key: ValueKey,
+        stored_headers: Vec<StoredHeader>,
         headers: &HeaderMap,
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Refusal> {
@@ -100,7 +163,7 @@ impl HttpCache {
                 upload.write(data).await?;
                 next = body.next().await?;
             }
-            upload.commit().await?;
+            upload.commit(stored_headers).await?;
         }
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
@@ -118,13 +181,14 @@ impl HttpCache {
     }
 
     /// An upload that the cluster could not take is no error for its client.
-    fn skip(&self, refusal: Refusal) -> Result<Response<Body>, Refusal> {
+    fn skip(&self, refusal: Refusal, status: StatusCode) -> Result<Response<Body>, Refusal> {
         if !refusal.is_of_cluster() {
             return Err(refusal);
         }
         self.unkept.fetch_add(1, Relaxed);
         tracing::warn!(reason = refusal.text(), "a value was answered and not kept");
-        Ok(refusal.with_status(StatusCode::ACCEPTED).into_response())
+        let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
+        Ok(refusal.with_status(status).into_response())
     }
 }
 
@@ -176,5 +240,20 @@ fn describe(found: &FoundValue) -> Response<Body> {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     let kind = HeaderValue::from_static("application/octet-stream");
     headers.insert(CONTENT_TYPE, kind);
+    headers.typed_insert(AcceptRanges::bytes());
+    if let Some(tag) = etag(found) {
+        headers.typed_insert(tag);
+    }
+    for StoredHeader { name, value } in &found.headers {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
+            headers.insert(name, value);
+        }
+    }
     response
+}
+
+/// The validator with which a client resumes a download: `Last-Modified` does not tell two writes
+/// of one second apart.
+fn etag(found: &FoundValue) -> Option<ETag> {
+    tag(found.fingerprint()?, "").ok()
 }

@@ -84,7 +84,7 @@ impl Connection {
         let rules = self.access.as_ref().map(|access| &access.rules);
         let may = rules.and_then(|rules| rules.highest_right(&self.identity, self.local_port));
         match self.identity {
-            Identity::Rejected(_) => true,
+            Identity::Rejected(_) | Identity::Expired => true,
             Identity::Anonymous => may < Some(Right::Store) || !self.is_secure,
             Identity::Certificate(_) | Identity::Token(_) | Identity::Node(_) => may.is_none(),
         }

@@ -42,36 +42,55 @@ where
             extensions.insert(connection);
             extensions.insert(hangup);
         }
-        if let Some(access) = self.access.now() {
-            identify(&mut request, access);
-            return Either::Left(self.inner.call(request));
-        }
-        let (inner, access) = (self.inner.clone(), self.access.clone());
+        let waiting = match self.access.now() {
+            Some(access) => match identify(&mut request, access, true) {
+                None => return Either::Left(self.inner.call(request)),
+                waiting => waiting,
+            },
+            None => None,
+        };
+        let (inner, source) = (self.inner.clone(), self.access.clone());
         Either::Right(Box::pin(async move {
-            if let Some(access) = access.soon().await {
-                identify(&mut request, access);
+            let waiting = match waiting {
+                None => source
+                    .soon()
+                    .await
+                    .and_then(|access| identify(&mut request, access, true)),
+                waiting => waiting,
+            };
+            if let Some((key, access)) = waiting {
+                key.await;
+                identify(&mut request, access, false);
             }
             inner.oneshot(request).await
         }))
     }
 }
 
-fn identify<B>(request: &mut Request<B>, access: AppliedAccess) {
-    let Some(connection) = request.extensions().get::<Connection>() else {
-        return;
-    };
-    let known = &connection.identity;
+/// Gives the request its identity. If it `may_wait` and its token names a key that can still be
+/// fetched, leaves it as it is, and returns what to wait for before the next attempt.
+fn identify<B>(
+    request: &mut Request<B>,
+    access: AppliedAccess,
+    may_wait: bool,
+) -> Option<(BoxFuture<'static, ()>, AppliedAccess)> {
+    let known = &request.extensions().get::<Connection>()?.identity;
+    let (headers, uri) = (request.headers(), request.uri());
     // Any page would act with the address and the credentials of its browser (cross-site request
     // forgery). Browsers name the origin in all requests that may change something.
-    let is_of_page = !request.method().is_safe() && request.headers().contains_key(ORIGIN);
+    let is_of_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
     let identity = match is_of_page {
         true => Identity::Rejected("the request has the header Origin: web pages may only GET"),
-        false => access
-            .rules
-            .identify(known, request.headers(), request.uri()),
+        false => access.rules.identify(known, headers, uri),
     };
-    if let Some(connection) = request.extensions_mut().get_mut::<Connection>() {
-        connection.identity = identity;
-        connection.access = Some(access);
+    if may_wait
+        && matches!(identity, Identity::Rejected(_))
+        && let Some(key) = access.rules.missing_key(headers, uri)
+    {
+        return Some((key, access));
     }
+    let connection = request.extensions_mut().get_mut::<Connection>()?;
+    connection.identity = identity;
+    connection.access = Some(access);
+    None
 }

@@ -41,7 +41,10 @@ impl Holder {
 
     /// By an identity; none if anybody could claim it.
     pub(super) fn proven(identity: &Identity) -> Option<Self> {
-        let is_proven = !matches!(identity, Identity::Anonymous | Identity::Rejected(_));
+        let is_proven = !matches!(
+            identity,
+            Identity::Anonymous | Identity::Expired | Identity::Rejected(_)
+        );
         is_proven.then(|| Self::Proven(identity.clone()))
     }
 }

@@ -55,7 +55,8 @@ impl Scene {
         let dir = tempfile::tempdir().unwrap();
         let ca = Authority::open(&dir.path().join("ca")).unwrap();
         let nobody = issue(&ca, Purpose::Client, "nobody");
-        ca.revoke(&nobody.certificate).unwrap();
+        ca.revoke(&[CertificateDer::from_pem_slice(nobody.certificate.as_bytes()).unwrap()])
+            .unwrap();
         let server = issue(&ca, Purpose::Server, "localhost");
         let file = dir.path().join("server.pem");
         write(&file, &(server.certificate + &server.key), PRIVATE).unwrap();
@@ -194,7 +195,10 @@ async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
     }
     // Idle meanwhile, and told nevertheless.
     let following = tokio::spawn(scene.tls.clone().follow());
-    scene.ca.revoke(&first.certificate).unwrap();
+    scene
+        .ca
+        .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])
+        .unwrap();
     let ended = timeout(LIMIT, one.read(&mut [0; 64])).await.unwrap();
     assert!(!ended.is_ok_and(|length| length > 0));
     assert!(ask(&mut two).await.unwrap().contains("200 OK"));

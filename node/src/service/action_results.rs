@@ -5,46 +5,35 @@
 //! some clients fail a build, and others go on with empty files, when one is missing. Whatever
 //! is in doubt is a miss, after which clients run the action.
 
-use std::collections::HashMap;
+mod update;
+
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message;
 use tracing::instrument;
-use weir_cluster::{
-    BlobHash, Keyspace,
-    action_cache::MAX_RECORD_BYTES,
-    blob::{Verified, put_blob},
-    results::ResultEvent,
-    words::{digest, key::ActionKey},
-};
+use weir_cluster::{BlobHash, Keyspace};
 use weir_proto::reapi::{self, ActionResult};
 
+pub(crate) use self::update::check_entries;
 use super::{
     Error,
-    closure_builder::{ClosureBuilder, ClosureError},
-    publish::refuse,
+    blobs::Blobs,
+    closure_builder::ClosureBuilder,
     reapi_digest,
     record_reads::{RECORD_BYTES, RecordReads},
     result_bytes,
-    result_finder::{Finding, ResultFinder, memory_bytes, outputs},
+    result_finder::{Finding, ResultFinder, memory_bytes},
 };
 use crate::{
-    access::{Denied, Permit, Right},
-    clock::unix_now,
+    access::Denied,
+    config::ApiConfig,
     listen::{admission::memory_budget::MemoryPermit, caller::Caller},
     telemetry::metrics::{Cache, Lookup},
 };
 
 /// Largest answer with contents inside; clients take messages up to 4 MiB.
 const ANSWER_BYTES: usize = 3 << 20;
-/// Largest result that is stored: an answer without contents has to fit into a message.
-const RESULT_BYTES: usize = ANSWER_BYTES;
-/// Room in a record for all but the result.
-const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
-
-/// Limit of the files, directories and symlinks of a result. Decoded, each takes some 200 bytes,
-/// even if it has two on the wire. [`RESULT_BYTES`] hold fewer than half as many real files.
-const RESULT_ENTRIES: usize = 100_000;
 
 /// Longest name of a program that is kept.
 const TOOL_BYTES: usize = 256;
@@ -53,8 +42,10 @@ const TOOL_BYTES: usize = 256;
 #[derive(Clone)]
 pub(crate) struct ActionResults {
     finder: ResultFinder,
+    blobs: Arc<Blobs>,
     closures: ClosureBuilder,
     reads: RecordReads,
+    max_bytes: u64,
 }
 
 /// Contents that a client wants inside the answer, to spare a call for each.
@@ -73,11 +64,19 @@ impl Inline {
 }
 
 impl ActionResults {
-    pub(super) fn new(finder: ResultFinder, closures: ClosureBuilder, reads: RecordReads) -> Self {
+    pub(super) fn new(
+        finder: ResultFinder,
+        blobs: Arc<Blobs>,
+        closures: ClosureBuilder,
+        reads: RecordReads,
+        config: &ApiConfig,
+    ) -> Self {
         Self {
             finder,
+            blobs,
             closures,
             reads,
+            max_bytes: config.max_result_bytes,
         }
     }
 
@@ -164,7 +163,7 @@ impl ActionResults {
         space: Keyspace,
         inline: &Inline,
     ) -> Result<Bytes, prost::DecodeError> {
-        if inline.is_empty() {
+        if inline.is_empty() || result.len() >= ANSWER_BYTES {
             return result_bytes::with_metadata(result);
         }
         let message = ActionResult::decode(result.clone())?;
@@ -213,78 +212,6 @@ impl ActionResults {
         }
         result_bytes::with_metadata(answer)
     }
-
-    /// Stores the result of an action in the place of the one before it. Returns it with the
-    /// metadata that clients expect.
-    ///
-    /// The directories in it must be present. Whether files are is found out by whoever asks
-    /// for the result. It is not stored if one of the directories is purged.
-    #[instrument(level = "debug", skip_all, fields(%caller, %action, bytes = result.len()))]
-    pub(crate) async fn update(
-        &self,
-        caller: &Caller,
-        action: BlobHash,
-        result: Bytes,
-        tool: String,
-    ) -> Result<Bytes, Error> {
-        check_entries(&result)?;
-        let answer = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
-        let permit = caller.permit(Right::Push);
-        let permit = permit.inspect_err(|_| self.note_refusal(caller, action))?;
-        if permit == Permit::Skip {
-            self.note_refusal(caller, action);
-            return Ok(answer);
-        }
-        if result.len() > RESULT_BYTES {
-            return Err(Error::invalid(format!(
-                "the result has {} bytes, the limit is {RESULT_BYTES}; put files into \
-                 directories (output_directories)",
-                result.len()
-            )));
-        }
-        let space = caller.keyspace();
-        let action = action.within(space);
-        let outputs = outputs(&result, space)?.into_iter();
-        let directories = outputs.filter(|output| output.is_directory);
-        let directories: Vec<_> = directories.map(|output| output.digest).collect();
-        let manifest = match directories.is_empty() {
-            true => None,
-            false => match self.closures.list(space, directories).await {
-                Err(ClosureError::Purged(_)) => return Ok(answer),
-                listed => Some(listed.map_err(|error| refuse(error, caller))?),
-            },
-        };
-        let mut record = self.finder.new_record(caller, action, tool);
-        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
-        if result.len() + RECORD_OVERHEAD_BYTES <= MAX_RECORD_BYTES {
-            record.result = result;
-        } else {
-            let blob = put_blob(&*self.finder.store, Verified::of_within(result, space)).await?;
-            record.result_blob = digest::pack(&[blob]).into();
-        }
-        let key = ActionKey::of(caller.instance(), action);
-        let record = self.finder.encode(&record);
-        // An update first reads the record that it replaces.
-        let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
-        self.finder.cache.put(space, key, record).await?;
-        Ok(answer)
-    }
-
-    /// Checks that the caller may store results, before it sends one.
-    pub(crate) fn check_update(&self, caller: &Caller, action: BlobHash) -> Result<(), Denied> {
-        let checked = caller.check(Right::Push).map(drop);
-        checked.inspect_err(|_| self.note_refusal(caller, action))
-    }
-
-    /// Remembers who could not store a result, to say so to whoever misses it.
-    fn note_refusal(&self, caller: &Caller, action: BlobHash) {
-        let action = ActionKey::of(caller.instance(), action.within(caller.keyspace()));
-        let event = ResultEvent {
-            at: unix_now(),
-            refused: Some(caller.identity()),
-        };
-        self.finder.cache.note(action, event);
-    }
 }
 
 /// Name of a client's program as records keep it: what can be printed of it.
@@ -292,18 +219,6 @@ pub(crate) fn tool_name(name: &str) -> String {
     let printable = name.chars().filter(|character| !character.is_control());
     let name: String = printable.take(TOOL_BYTES / 4).collect();
     name.trim().to_owned()
-}
-
-/// Rejects an encoded result that would take too much memory to decode.
-pub(crate) fn check_entries(result: &Bytes) -> Result<(), Error> {
-    let entries = result_bytes::count_fields(result);
-    if entries > RESULT_ENTRIES {
-        return Err(Error::invalid(format!(
-            "the result has {entries} entries, the limit is {RESULT_ENTRIES}; put files into \
-             directories (output_directories)"
-        )));
-    }
-    Ok(())
 }
 
 fn malformed(error: prost::DecodeError) -> Error {

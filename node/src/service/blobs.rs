@@ -26,6 +26,8 @@ pub(crate) struct Blobs {
     settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     max_blob_bytes: u64,
+    /// Largest Directory that is sent as part of a tree.
+    pub(super) max_directory_bytes: u64,
 }
 
 /// The blobs of a caller with these names.
@@ -52,6 +54,7 @@ impl Blobs {
             settings,
             limits,
             max_blob_bytes: config.max_blob_bytes,
+            max_directory_bytes: config.max_result_bytes,
         }
     }
 

@@ -3,7 +3,8 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use tokio::sync::Semaphore;
+use bytes::Bytes;
+use tokio::{sync::Semaphore, task::spawn_blocking};
 use weir_cluster::{
     Digest, Error, Keyspace,
     blob::{BlobStore, Lease, SMALL_BLOB_BYTES, Verified, put_blob},
@@ -107,6 +108,9 @@ pub(crate) struct ClosureBuilder {
     /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
     /// would make BuildStream skip the artifact.
     turns: Arc<Semaphore>,
+    /// Memory for messages that are larger than a batch, in KiB: as much for all walks together
+    /// as one may read.
+    large_kib: Arc<Semaphore>,
 }
 
 impl ClosureBuilder {
@@ -124,6 +128,7 @@ impl ClosureBuilder {
                 depth: config.closure_depth,
             },
             turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
+            large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
         }
     }
 
@@ -262,6 +267,13 @@ impl ClosureBuilder {
             while !rest.is_empty() {
                 let batch = directories::next_batch(rest);
                 rest = &rest[batch.len()..];
+                // The walk has checked the size against the same limit, so this wait ends.
+                let _memory = match batch {
+                    [one] if one.size > directories::READ_BATCH_BYTES => {
+                        Some(self.large_kib.acquire_many(kib(one.size)).await)
+                    }
+                    _ => None,
+                };
                 let found = directories::read_batch(&*self.store, batch).await;
                 for (digest, read) in batch.iter().zip(found) {
                     let bytes = match read {
@@ -284,7 +296,8 @@ impl ClosureBuilder {
                         }
                         Err(error) => return Err(error.into()),
                     };
-                    let taken = walk.take(*digest, &bytes)?;
+                    let taken;
+                    (walk, taken) = take(walk, *digest, bytes).await?;
                     let must_be_read =
                         target == Target::Directory(*digest) || absent == Absent::Refused;
                     if taken == Taken::Opaque && must_be_read {
@@ -322,6 +335,27 @@ impl ClosureBuilder {
             });
         purged.map_or(Ok(()), |digest| Err(ClosureError::Purged(*digest)))
     }
+}
+
+/// Gives a message to a walk; a large one on a blocking thread, since that can take seconds.
+async fn take(
+    mut walk: ClosureWalk,
+    digest: Digest,
+    bytes: Bytes,
+) -> Result<(ClosureWalk, Taken), Error> {
+    let take = move || {
+        let taken = walk.take(digest, &bytes)?;
+        Ok((walk, taken))
+    };
+    if digest.size <= directories::READ_BATCH_BYTES {
+        return take();
+    }
+    let panicked = |_| Error::Internal("the thread that parsed a directory panicked".into());
+    spawn_blocking(take).await.map_err(panicked)?
+}
+
+fn kib(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
 /// `true` if a read failed only because too few nodes answered.

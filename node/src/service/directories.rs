@@ -1,14 +1,13 @@
 //! Reads Directory and Tree messages from a store, in bounded batches.
 
+use std::future::ready;
+
 use bytes::Bytes;
+use futures::TryStreamExt;
 use weir_cluster::{
     Digest, Error,
     blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, collect},
 };
-
-/// Largest Directory or Tree message. A directory of 100,000
-/// files takes some 10 MiB.
-pub(crate) const DIRECTORY_BYTES: u64 = 32 << 20;
 
 /// Limits of one batch that is read from the store.
 pub(super) const READ_BATCH_BYTES: u64 = 4 << 20;
@@ -26,7 +25,8 @@ pub(crate) fn next_batch(wanted: &[Digest]) -> &[Digest] {
 }
 
 /// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other
-/// error is the result of that digest alone, and does not mean absence.
+/// error is the result of that digest alone, and does not mean absence. The caller has checked
+/// their sizes.
 pub(crate) async fn read_batch(
     store: &dyn BlobStore,
     batch: &[Digest],
@@ -34,7 +34,7 @@ pub(crate) async fn read_batch(
     if let [digest] = batch
         && digest.size > SMALL_BLOB_BYTES
     {
-        return vec![read_one(store, *digest).await];
+        return vec![read_whole(store, *digest).await];
     }
     let (small, large): (Vec<_>, Vec<_>) = batch
         .iter()
@@ -48,19 +48,9 @@ pub(crate) async fn read_batch(
         }
     }
     for (index, digest) in large {
-        found[index] = read_one(store, *digest).await;
+        found[index] = read_whole(store, *digest).await;
     }
     found
-}
-
-/// Reads one message of up to [`DIRECTORY_BYTES`].
-async fn read_one(store: &dyn BlobStore, digest: Digest) -> Result<Option<Bytes>, Error> {
-    if digest.size > DIRECTORY_BYTES {
-        return Err(Error::Invalid(format!(
-            "{digest} is no Directory that is read: it is over {DIRECTORY_BYTES} bytes"
-        )));
-    }
-    read_whole(store, digest).await
 }
 
 /// Reads a whole blob into memory; the caller has checked its size.
@@ -69,7 +59,16 @@ pub(crate) async fn read_whole(
     digest: Digest,
 ) -> Result<Option<Bytes>, Error> {
     match store.get(digest, ByteRange::ALL).await {
-        Ok(stream) => present(collect(stream).await),
+        Ok(stream) if digest.size <= READ_BATCH_BYTES => present(collect(stream).await),
+        Ok(stream) => {
+            // A buffer that grows would take up to twice the size.
+            let whole = Vec::with_capacity(digest.size as usize);
+            let whole = stream.try_fold(whole, |mut whole, chunk| {
+                whole.extend_from_slice(&chunk);
+                ready(Ok(whole))
+            });
+            present(whole.await.map(Bytes::from))
+        }
         Err(error) => present(Err(error)),
     }
 }
@@ -121,7 +120,5 @@ mod tests {
             .map(|bytes| bytes.unwrap().as_ref().map(Bytes::len))
             .collect();
         assert_eq!(sizes, [Some(2 << 20), None, Some(100), Some(2 << 20)]);
-        let too_large = read_batch(&store, &[sized(DIRECTORY_BYTES + 1)]).await;
-        assert!(too_large[0].is_err());
     }
 }

@@ -34,6 +34,17 @@ pub(crate) enum Error {
     )]
     TargetAbsent { digest: Digest, instance: String },
 
+    /// An action result is larger than this node stores.
+    #[error(
+        "the action result is over the limit of {0} bytes; raise api.max_result_bytes, or declare \
+         the outputs as a directory"
+    )]
+    ResultTooLarge(u64),
+
+    /// An action result names a Tree or Directory that is not in the store.
+    #[error("output directory {0} is not here; upload it before the result that names it")]
+    OutputAbsent(Digest),
+
     /// The root of a tree that is to be read is not in the store.
     #[error("tree root {0} not found")]
     RootAbsent(Digest),

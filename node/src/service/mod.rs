@@ -50,6 +50,7 @@ mod record_reads;
 pub(crate) mod refs;
 mod result_bytes;
 pub(crate) mod result_finder;
+mod result_outputs;
 mod resumable_uploads;
 pub(crate) mod settings;
 pub(crate) mod tree;
@@ -97,13 +98,13 @@ impl Services {
         });
         let readable = ReadCheck::new(store.clone());
         let leaderless = Leaderless::new(consensus.clone());
-        let blobs = Blobs::new(
+        let blobs = Arc::new(Blobs::new(
             store.clone(),
             readable.clone(),
             settings.clone(),
             limits.clone(),
             config,
-        );
+        ));
         let completeness = CompletenessChecker::new(
             store.clone(),
             readable.clone(),
@@ -131,10 +132,10 @@ impl Services {
             settings,
         };
         let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
-        let results = ActionResults::new(results, closures.clone(), reads);
+        let results = ActionResults::new(results, blobs.clone(), closures.clone(), reads, config);
         let publisher = Publisher::new(closures, consensus, store, refusals);
         Self {
-            blobs: Arc::new(blobs),
+            blobs,
             finder,
             publisher,
             results,

@@ -7,19 +7,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use weir_cluster::{
-    BlobHash, Digest, Error, Keyspace,
+    BlobHash, Digest, Error,
     action_cache::ActionCache,
     blob::BlobStore,
     results::written,
     state::refs::manifest::{self, ArtifactParts},
     words::{digest, key::ActionKey},
 };
-use weir_proto::{
-    cluster::{ActionRecord, Value},
-    reapi::ActionResult,
-};
+use weir_proto::cluster::{ActionRecord, Value};
 
-use super::{directories, readable::ReadCheck, reapi_digest, settings::ClusterSettings};
+use super::{directories, readable::ReadCheck, result_outputs::outputs, settings::ClusterSettings};
 use crate::{clock::unix_now, listen::caller::Caller};
 
 /// Finds results. Cheap to clone.
@@ -41,14 +38,6 @@ pub(crate) enum Finding {
     Removed { record: ActionRecord },
     /// It lacks a blob.
     Incomplete { record: ActionRecord, blob: Digest },
-}
-
-/// A blob that a result names.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Output {
-    pub(super) digest: Digest,
-    /// The output directory whose Tree it is, or whose root.
-    pub(super) is_directory: bool,
 }
 
 impl ResultFinder {
@@ -159,53 +148,15 @@ impl ResultFinder {
     }
 }
 
-/// Memory that it takes to check and send the result of a record: the result and its copy in the
-/// response, and the manifest as bytes, as digests and in calls to owners.
+/// Memory that it takes to check and send the result of a record: the result, its digests and its
+/// copy in the response, and the manifest as bytes, as digests and in calls to owners.
 pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
     let size = |digest| packed(digest).ok().flatten().map_or(0, |blob| blob.size);
     let result_bytes = record.result.len() as u64 + size(&record.result_blob);
-    2 * result_bytes + 3 * size(&record.manifest)
+    3 * result_bytes + 3 * size(&record.manifest)
 }
 
 fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {
     let malformed = |error| Error::Internal(format!("a digest in a record: {error}"));
     Ok(digest::unpack(digest).map_err(malformed)?.pop())
-}
-
-/// The blobs that a result names and does not have inside.
-pub(super) fn outputs(result: &Bytes, space: Keyspace) -> Result<Vec<Output>, Error> {
-    let invalid = |error: String| Error::Invalid(format!("the result cannot be read: {error}"));
-    let result =
-        ActionResult::decode(result.clone()).map_err(|error| invalid(error.to_string()))?;
-    let files = result.output_files.iter();
-    let files = files.filter(|file| file.contents.is_empty());
-    let files = files.map(|file| (file.digest.as_ref(), false));
-    let directories = result.output_directories.iter();
-    let directories = directories.flat_map(|directory| {
-        let both = [&directory.tree_digest, &directory.root_directory_digest];
-        both.map(|digest| (digest.as_ref(), true))
-    });
-    let stdout = result
-        .stdout_digest
-        .as_ref()
-        .filter(|_| result.stdout_raw.is_empty());
-    let stderr = result
-        .stderr_digest
-        .as_ref()
-        .filter(|_| result.stderr_raw.is_empty());
-    let named = files
-        .chain(directories)
-        .chain([(stdout, false), (stderr, false)]);
-    let mut outputs = Vec::new();
-    for (digest, is_directory) in named {
-        if let Some(digest) = digest {
-            let digest = reapi_digest::parse(digest).map_err(|error| invalid(error.to_string()))?;
-            outputs.push(Output {
-                digest: digest.within(space),
-                is_directory,
-            });
-        }
-    }
-    outputs.retain(|output| !output.digest.is_empty_blob());
-    Ok(outputs)
 }

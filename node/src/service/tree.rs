@@ -18,7 +18,10 @@ use bytes::Bytes;
 use weir_cluster::{Digest, blob::BlobStore};
 
 use super::{Error, blobs::Blobs, closure, directories};
-use crate::listen::caller::Caller;
+use crate::listen::{
+    admission::memory_budget::{MemoryPermit, Share},
+    caller::Caller,
+};
 
 /// Limit of directories in one tree. Their digests are in memory while it is sent.
 pub(crate) const TREE_DIRECTORIES: usize = 200_000;
@@ -30,6 +33,8 @@ pub(crate) struct TreePage {
     pub(crate) directories: Vec<Bytes>,
     /// Number of directories before the next page, if there is one.
     pub(crate) next: Option<usize>,
+    /// Memory for a directory that is larger than a page.
+    pub(crate) permit: Option<MemoryPermit>,
 }
 
 /// Limits of a page. It holds one directory at least.
@@ -53,6 +58,8 @@ impl Blobs {
         tracing::debug!(%caller, %root, skip, "tree");
         Ok(TreeWalk {
             store: self.store.clone(),
+            share: self.limits.answers.share_of(caller),
+            max_directory_bytes: self.max_directory_bytes,
             page,
             skip,
             passed: 0,
@@ -69,6 +76,8 @@ impl Blobs {
 /// The state of a walk through a tree.
 pub(crate) struct TreeWalk {
     store: Arc<dyn BlobStore>,
+    share: Share,
+    max_directory_bytes: u64,
     page: PageLimits,
     /// Directories still to skip, as they were on earlier pages.
     skip: usize,
@@ -76,7 +85,7 @@ pub(crate) struct TreeWalk {
     passed: usize,
     seen: HashSet<Digest>,
     /// Read, in order, not sent yet.
-    ready: VecDeque<Bytes>,
+    ready: VecDeque<(Bytes, Option<MemoryPermit>)>,
     /// To be read, in order: this level and the next.
     level: Vec<Digest>,
     below: Vec<Digest>,
@@ -94,7 +103,7 @@ impl TreeWalk {
             if self.ready.is_empty() && !self.read_more().await? {
                 break;
             }
-            let Some(next) = self.ready.pop_front() else {
+            let Some((next, permit)) = self.ready.pop_front() else {
                 break;
             };
             if self.skip > 0 {
@@ -103,12 +112,13 @@ impl TreeWalk {
                 continue;
             }
             if !page.directories.is_empty() && bytes + next.len() > self.page.bytes {
-                self.ready.push_front(next);
+                self.ready.push_front((next, permit));
                 break;
             }
             self.passed += 1;
             bytes += next.len();
             page.directories.push(next);
+            page.permit = page.permit.or(permit);
         }
         if page.directories.is_empty() && self.started {
             return Ok(None);
@@ -131,16 +141,19 @@ impl TreeWalk {
                 return Ok(false);
             }
             let batch = directories::next_batch(&self.level).to_vec();
-            // Before it is read: the memory of a call is sized for pages.
-            if let Some(large) = batch.iter().find(|it| it.size > self.page.bytes as u64) {
-                let why = "it does not fit into a message; read it by ByteStream";
-                return Err(unsendable(*large, why));
-            }
+            // Two such directories do not fit into one batch.
+            let large = batch.iter().find(|it| it.size > self.page.bytes as u64);
+            let mut permit = large.map(|it| self.reserve(*it)).transpose()?;
+            let large = large.copied();
             let found = directories::read_batch(&*self.store, &batch).await;
             self.level.drain(..batch.len());
             for (digest, bytes) in batch.into_iter().zip(found) {
                 match bytes? {
-                    Some(bytes) => self.take(digest, bytes)?,
+                    Some(bytes) => {
+                        self.visit(digest, &bytes)?;
+                        let permit = permit.take_if(|_| large == Some(digest));
+                        self.ready.push_back((bytes, permit));
+                    }
                     // Absent directories are left out; the root may not be absent.
                     None if digest == self.root => return Err(Error::RootAbsent(digest)),
                     None => {}
@@ -150,8 +163,22 @@ impl TreeWalk {
         Ok(true)
     }
 
-    fn take(&mut self, digest: Digest, bytes: Bytes) -> Result<(), Error> {
-        let children = closure::subdirectories(&bytes);
+    /// Takes memory for a directory and its copy in the response: that of the call is sized for
+    /// pages. It does not wait, because the call holds some of the same budget.
+    fn reserve(&self, directory: Digest) -> Result<MemoryPermit, Error> {
+        let limit = self.max_directory_bytes;
+        if directory.size > limit {
+            let why = format!(
+                "it is over the limit of {limit} bytes (api.max_result_bytes); read it by ByteStream"
+            );
+            return Err(unsendable(directory, &why));
+        }
+        Ok(self.share.acquire_now(2 * directory.size)?)
+    }
+
+    /// Notes the subdirectories of a directory.
+    fn visit(&mut self, digest: Digest, bytes: &[u8]) -> Result<(), Error> {
+        let children = closure::subdirectories(bytes);
         for child in children.ok_or_else(|| unsendable(digest, "it is malformed"))? {
             let child = child.within(digest.space);
             if self.seen.insert(child) {
@@ -163,7 +190,6 @@ impl TreeWalk {
                 "tree has more than {TREE_DIRECTORIES} directories; read it level by level"
             )));
         }
-        self.ready.push_back(bytes);
         Ok(())
     }
 }

@@ -17,22 +17,28 @@
 //!
 //! A value whose pieces are not all readable is a miss.
 
-use std::time::{Duration, SystemTime};
+mod upload;
 
-use bytes::{Bytes, BytesMut};
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tracing::instrument;
 use weir_cluster::{
     BlobHash, Digest,
     action_cache::MAX_RECORD_BYTES,
-    blob::{BlobStream, ByteRange, Verified, put_blob},
+    blob::{BlobStream, ByteRange},
     words::{
         digest::{self, PACKED_BYTES},
         key::ActionKey,
     },
 };
-use weir_proto::cluster::{ActionRecord, Value};
+use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
 
+use self::upload::ValueUpload;
 use super::{
     Error,
     record_reads::{RECORD_BYTES, RecordReads},
@@ -43,10 +49,6 @@ use crate::{
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup},
 };
-
-/// Largest value inside a record. All owners of a record send it to whoever asks for the newest,
-/// while a piece is read from one.
-const INLINE_BYTES: usize = 64 << 10;
 
 /// Length of each piece but the last. A gateway holds one for each upload.
 pub(crate) const PIECE_BYTES: usize = 4 << 20;
@@ -68,13 +70,18 @@ pub(crate) struct Values {
 
 /// Key of a value in its space.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ValueKey(BlobHash);
+pub(crate) struct ValueKey {
+    hash: BlobHash,
+    /// The key that is read if nothing was ever written under `hash`.
+    fallback: Option<BlobHash>,
+}
 
 /// A value that there is, without its bytes.
 #[derive(Debug)]
 pub(crate) struct FoundValue {
     pub(crate) size: u64,
     pub(crate) written_at: SystemTime,
+    pub(crate) headers: Vec<StoredHeader>,
     content: Bytes,
     pieces: Vec<Digest>,
 }
@@ -82,23 +89,38 @@ pub(crate) struct FoundValue {
 /// A value with its bytes, if there is one.
 type Opened = Option<(FoundValue, BlobStream)>;
 
-/// A value that is being received. Nobody sees it before [`Self::commit`].
-pub(crate) struct ValueUpload {
-    values: Values,
-    record: ActionRecord,
-    key: BlobHash,
-    size: u64,
-    pieces: Vec<Digest>,
-    /// The bytes that are in no piece yet.
-    rest: BytesMut,
-}
-
 impl ValueKey {
     /// The key with this name, of any bytes.
     pub(crate) fn new(name: &[u8]) -> Self {
         // No client can have an action with this hash, so no result is taken for a value.
-        let name = [b"weir value\0", name].concat();
-        Self(Digest::of(&name).into())
+        Self::hashing(&[b"weir value\0", name])
+    }
+
+    /// The key with this name that belongs to one team of a space.
+    pub(crate) fn of_team(team: &[u8], name: &[u8]) -> Self {
+        let length = (team.len() as u64).to_be_bytes();
+        Self::hashing(&[b"weir team value\0", &length, team, name])
+    }
+
+    /// The same key, whose lookups read `other` until it has been written or deleted.
+    pub(crate) fn or(self, other: Self) -> Self {
+        let fallback = Some(other.hash);
+        Self { fallback, ..self }
+    }
+
+    fn hashing(parts: &[&[u8]]) -> Self {
+        Self {
+            hash: Digest::of(&parts.concat()).into(),
+            fallback: None,
+        }
+    }
+}
+
+impl FoundValue {
+    /// A hash that changes whenever the bytes do; none for a value inside its record, where it
+    /// would cost a pass over all bytes.
+    pub(crate) fn fingerprint(&self) -> Option<BlobHash> {
+        (!self.pieces.is_empty()).then(|| Digest::of(&digest::pack(&self.pieces)).into())
     }
 }
 
@@ -128,15 +150,17 @@ impl Values {
         self.reads.leaderless.limit_lookup(lookup).await
     }
 
-    /// Reads a value as a stream.
+    /// Reads a value as a stream: the range of it that `select` chooses.
     #[instrument(level = "debug", skip_all, fields(%caller))]
-    pub(crate) async fn get(&self, caller: &Caller, key: ValueKey) -> Result<Opened, Error> {
+    pub(crate) async fn get(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        select: impl FnOnce(&FoundValue) -> ByteRange + Send,
+    ) -> Result<Opened, Error> {
         caller.check_pull()?;
-        let opened = self
-            .reads
-            .leaderless
-            .limit_lookup(self.open(caller, key))
-            .await;
+        let opening = self.open(caller, key, select);
+        let opened = self.reads.leaderless.limit_lookup(opening).await;
         let outcome = opened.as_ref().map_or(Lookup::Unreachable, |it| it.0);
         self.reads.lookups.count(Cache::Values, outcome);
         opened.map(|(_, found)| found)
@@ -152,15 +176,9 @@ impl Values {
         if caller.permit(Right::Push)? == Permit::Skip {
             return Ok(None);
         }
-        let key = key.0.within(caller.keyspace());
-        Ok(Some(ValueUpload {
-            values: self.clone(),
-            record: self.finder.new_record(caller, key, tool),
-            key,
-            size: 0,
-            pieces: Vec::new(),
-            rest: BytesMut::new(),
-        }))
+        let key = key.hash.within(caller.keyspace());
+        let record = self.finder.new_record(caller, key, tool);
+        Ok(Some(ValueUpload::new(self.clone(), key, record)))
     }
 
     /// Removes a value. `false` if there is none.
@@ -171,7 +189,7 @@ impl Values {
         }
         let is_there = self.newest(caller, key).await?.is_some();
         if is_there {
-            let key = key.0.within(caller.keyspace());
+            let key = key.hash.within(caller.keyspace());
             let mut record = self.finder.new_record(caller, key, String::new());
             record.value = Some(Value {
                 removed: true,
@@ -190,7 +208,12 @@ impl Values {
         }
     }
 
-    async fn open(&self, caller: &Caller, key: ValueKey) -> Result<(Lookup, Opened), Error> {
+    async fn open(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        select: impl FnOnce(&FoundValue) -> ByteRange,
+    ) -> Result<(Lookup, Opened), Error> {
         let Some(found) = self.newest(caller, key).await? else {
             return Ok((Lookup::Absent, None));
         };
@@ -198,7 +221,7 @@ impl Values {
         if found.pieces.len() > 1 && !self.is_complete(&found.pieces).await? {
             return Ok((Lookup::Incomplete, None));
         }
-        match self.stream(&found).await {
+        match self.stream(&found, select(&found)).await {
             Ok(stream) => Ok((Lookup::Hit, Some((found, stream)))),
             Err(weir_cluster::Error::NotFound(_)) => Ok((Lookup::Incomplete, None)),
             Err(error) => Err(error.into()),
@@ -208,9 +231,12 @@ impl Values {
     /// The newest value of a key, whether or not its pieces are present.
     async fn newest(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
         caller.check_pull()?;
-        let key = key.0.within(caller.keyspace());
+        let (instance, space) = (caller.instance(), caller.keyspace());
         let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
-        let record = self.finder.newest(caller.instance(), key).await?;
+        let mut record = self.finder.newest(instance, key.hash.within(space)).await?;
+        if let (None, Some(fallback)) = (&record, key.fallback) {
+            record = self.finder.newest(instance, fallback.within(space)).await?;
+        }
         let Some(mut record) = record.filter(|record| !self.finder.is_removed(record)) else {
             return Ok(None);
         };
@@ -230,6 +256,7 @@ impl Values {
         Ok(Some(FoundValue {
             size: value.size,
             written_at,
+            headers: value.headers,
             content: value.content,
             pieces: digest::unpack(&value.pieces).map_err(malformed)?,
         }))
@@ -243,18 +270,25 @@ impl Values {
         Ok(readable.absent().is_none())
     }
 
-    /// The bytes of a value. Fails if its first piece cannot be read.
-    async fn stream(&self, found: &FoundValue) -> Result<BlobStream, weir_cluster::Error> {
-        let mut pieces = found.pieces.clone().into_iter();
-        let Some(first) = pieces.next() else {
-            let content = Some(found.content.clone()).filter(|content| !content.is_empty());
+    /// A range of the bytes of a value. Fails if the first piece in it cannot be read.
+    async fn stream(
+        &self,
+        found: &FoundValue,
+        range: ByteRange,
+    ) -> Result<BlobStream, weir_cluster::Error> {
+        let mut parts = parts_within(&found.pieces, range).into_iter();
+        let Some((first, part)) = parts.next() else {
+            let content = found
+                .content
+                .slice(overlap(range, 0, found.content.len() as u64));
+            let content = Some(content).filter(|content| !content.is_empty());
             return Ok(Box::pin(stream::iter(content.map(Ok))));
         };
         let store = self.finder.store.clone();
-        let first = store.get(first, ByteRange::ALL).await?;
-        let others = stream::iter(pieces).then(move |piece| {
+        let first = store.get(first, part).await?;
+        let others = stream::iter(parts).then(move |(piece, part)| {
             let store = store.clone();
-            async move { store.get(piece, ByteRange::ALL).await }
+            async move { store.get(piece, part).await }
         });
         Ok(Box::pin(first.chain(others.try_flatten())))
     }
@@ -266,43 +300,26 @@ impl Values {
     }
 }
 
-impl ValueUpload {
-    /// Takes the next bytes. Returns when at most one piece of them is in memory.
-    pub(crate) async fn write(&mut self, mut data: Bytes) -> Result<(), Error> {
-        self.size += data.len() as u64;
-        self.values.check_size(self.size)?;
-        while !data.is_empty() {
-            let room = PIECE_BYTES - self.rest.len();
-            self.rest
-                .extend_from_slice(&data.split_to(room.min(data.len())));
-            if self.rest.len() == PIECE_BYTES {
-                self.store_piece().await?;
-            }
-        }
-        Ok(())
-    }
+/// The pieces that a range of a value touches, each with the range to read of it.
+fn parts_within(pieces: &[Digest], range: ByteRange) -> Vec<(Digest, ByteRange)> {
+    let mut start = 0;
+    let parts = pieces.iter().filter_map(|piece| {
+        let bytes = overlap(range, start, piece.size);
+        start += piece.size;
+        let part = match (bytes.start as u64, bytes.len() as u64) {
+            (_, 0) => return None,
+            (_, length) if length == piece.size => ByteRange::ALL,
+            (offset, length) => ByteRange { offset, length },
+        };
+        Some((*piece, part))
+    });
+    parts.collect()
+}
 
-    /// Ends the upload; on OK the value is durable, and the newest.
-    pub(crate) async fn commit(mut self) -> Result<(), Error> {
-        let is_small = self.pieces.is_empty() && self.rest.len() <= INLINE_BYTES;
-        if !is_small && !self.rest.is_empty() {
-            self.store_piece().await?;
-        }
-        self.record.value = Some(Value {
-            size: self.size,
-            content: self.rest.freeze(),
-            pieces: digest::pack(&self.pieces).into(),
-            removed: false,
-        });
-        self.values.write(self.key, &self.record).await
-    }
-
-    async fn store_piece(&mut self) -> Result<(), Error> {
-        let piece = Verified::of_within(self.rest.split().freeze(), self.key.space);
-        let stored = put_blob(&*self.values.finder.store, piece).await?;
-        self.pieces.push(stored);
-        Ok(())
-    }
+/// The bytes of a piece at `start` that lie in a range of its value.
+fn overlap(range: ByteRange, start: u64, size: u64) -> Range<usize> {
+    let within = |offset: u64| offset.saturating_sub(start).min(size) as usize;
+    within(range.offset)..within(range.offset.saturating_add(range.length))
 }
 
 /// `true` for what was written longer ago than `age`.

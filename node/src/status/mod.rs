@@ -85,6 +85,9 @@ pub struct ClusterStatus {
     /// Figures of the last retention pass.
     #[serde(default)]
     pub retention: RetentionUsage,
+    /// `true` if rules or pins have changed since, and the next pass has not ended yet.
+    #[serde(default)]
+    pub retention_pass_pending: bool,
     /// Traffic of the clients of all nodes.
     #[serde(default)]
     pub last_hour: Traffic,

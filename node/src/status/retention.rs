@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use weir_cluster::{
     retention::rules::NO_RULE,
     state::retention::{Retention, Usage, UsageRow},
+    words::printable::printable,
 };
 
 use super::{NodeStatus, bytes_text, duration_text, table};
@@ -68,14 +69,14 @@ const NAMED: usize = 3;
 #[must_use]
 pub fn kept_text(retention: &Retention) -> String {
     let mut rows: Vec<_> = retention.usage.rules.iter().collect();
-    rows.retain(|row| row.name != NO_RULE);
+    rows.retain(|row| row.name != NO_RULE && row.refs > 0);
     if rows.is_empty() && !retention.rules.text.is_empty() {
         return "pushes since the last retention pass".into();
     }
     rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
     let rows = rows.iter().take(NAMED);
     let rows: Vec<_> = rows
-        .map(|row| format!("{} {}", row.name, bytes_text(row.bytes)))
+        .map(|row| format!("{} {}", printable(&row.name), bytes_text(row.bytes)))
         .collect();
     rows.join(", ")
 }
@@ -87,7 +88,7 @@ pub fn usage_text(usage: &Usage) -> String {
         let rows = rows.iter();
         let rows = rows.map(|row| {
             [
-                row.name.clone(),
+                printable(&row.name).into_owned(),
                 row.refs.to_string(),
                 bytes_text(row.bytes),
             ]

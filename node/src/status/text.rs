@@ -3,7 +3,11 @@
 use std::fmt::Write;
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use weir_cluster::{peer::Usage, placement::failure_impact::FailureImpact, words::ids::SLOTS};
+use weir_cluster::{
+    peer::Usage,
+    placement::failure_impact::FailureImpact,
+    words::{ids::SLOTS, printable::printable},
+};
 
 use super::{ClusterStatus, NodeLoss, NodeStatus, RepairStatus, ZoneLoss};
 
@@ -225,10 +229,12 @@ pub fn time_text(unix_second: u64) -> String {
 /// A table with aligned columns.
 #[must_use]
 pub fn table<const N: usize>(head: [String; N], rows: Vec<[String; N]>) -> String {
+    let escaped = |row: [String; N]| row.map(|cell| printable(&cell).into_owned());
+    let rows: Vec<_> = rows.into_iter().map(escaped).collect();
     let mut widths = head.each_ref().map(String::len);
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.len());
+            *width = (*width).max(cell.chars().count());
         }
     }
     let mut out = String::new();
@@ -245,7 +251,35 @@ pub fn table<const N: usize>(head: [String; N], rows: Vec<[String; N]>) -> Strin
 
 #[cfg(test)]
 mod tests {
+    use weir_cluster::words::units::{parse_bytes, parse_seconds};
+
     use super::*;
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        })]
+
+        /// Up to the digits and units that are left out.
+        #[test]
+        fn rounded_values_are_read_back(number: u64, shift in 1..64u32, seconds: u32) {
+            let bytes = number >> shift;
+            let read = parse_bytes(&bytes_text(bytes)).unwrap();
+            assert!(read.abs_diff(bytes) <= bytes / 19, "{bytes}: {read}");
+            let seconds = seconds >> (shift % 32);
+            let text = duration_text(seconds.into());
+            let read = parse_seconds(&text).unwrap();
+            assert!(read <= seconds && duration_text(read.into()) == text, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_cell_cannot_leave_its_column() {
+        let rows = vec![["größe".into(), "a\nb\x1b".into()]];
+        let text = table(["A".into(), "B".into()], rows);
+        assert_eq!(text, "A      B\ngröße  a\\u000ab\\u001b\n");
+    }
 
     #[test]
     fn bytes_and_durations_read_well() {

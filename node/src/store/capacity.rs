@@ -7,7 +7,7 @@ use serde::{
     de::{Deserializer, Error, Visitor},
 };
 
-use crate::size::{self, Size};
+use weir_cluster::words::units::parse_bytes;
 
 /// Largest share. Raft and the applied state are on the volume, too.
 const PERCENT_MAX: u8 = 95;
@@ -34,13 +34,15 @@ impl Capacity {
 
     fn parse(text: &str) -> Result<Self, String> {
         let refuse = || format!("{text:?}: expected {EXPECTED}");
-        match text.strip_suffix('%') {
-            Some(percent) => match percent.parse() {
+        match text.trim().strip_suffix('%') {
+            Some(percent) => match percent.trim().parse() {
                 Ok(percent @ 1..=PERCENT_MAX) => Ok(Self::Percent(percent)),
                 Ok(_) => Err(format!("{text:?}: expected 1% to {PERCENT_MAX}%")),
                 Err(_) => Err(refuse()),
             },
-            None => size::parse(text).map(Self::Bytes).map_err(|_| refuse()),
+            None => parse_bytes(text)
+                .map(Self::Bytes)
+                .map_err(|error| format!("{error}, or a share of the volume such as \"90%\"")),
         }
     }
 }
@@ -85,7 +87,7 @@ impl Visitor<'_> for CapacityVisitor {
     }
 
     fn visit_i64<E: Error>(self, number: i64) -> Result<Capacity, E> {
-        Size.visit_i64(number).map(Capacity::Bytes)
+        self.visit_str(&number.to_string())
     }
 
     fn visit_u64<E: Error>(self, number: u64) -> Result<Capacity, E> {
@@ -106,11 +108,13 @@ mod tests {
         for (text, expected) in [
             ("90%", Capacity::Percent(90)),
             ("500GiB", Capacity::Bytes(500 << 30)),
+            ("80 %", Capacity::Percent(80)),
+            ("500 GB", Capacity::Bytes(500_000_000_000)),
             ("7", Capacity::Bytes(7)),
         ] {
             assert_eq!(Capacity::parse(text), Ok(expected));
         }
-        for wrong in ["", "%", "0%", "96%", "-1%", "1.5%", "500GB", "300%"] {
+        for wrong in ["", "%", "0%", "96%", "-1%", "1.5%", "500Gb", "300%"] {
             let error = Capacity::parse(wrong).unwrap_err();
             assert!(error.contains("expected"), "{error}");
         }

@@ -1,9 +1,9 @@
 //! The `[store]` section of node.toml.
 
 use serde::{Deserialize, Serialize};
+use weir_cluster::words::units::deserialize::bytes;
 
 use super::{Capacity, OpenError};
-use crate::size;
 
 /// Settings of the blob store on this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct StoreConfig {
     /// Default: 64 MiB; at least 4 KiB. Smaller ones free space in smaller
     /// steps. A store has at most 16 million of them. On a volume too small for
     /// eight, they are made smaller.
-    #[serde(deserialize_with = "size::read")]
+    #[serde(deserialize_with = "bytes")]
     pub segment_bytes: u64,
 }
 

@@ -8,7 +8,7 @@
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
-    io, panic,
+    env, io, panic,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
@@ -23,7 +23,7 @@ use tracing_subscriber::{
 };
 
 use super::{BoxedLayer, log_queue::LogQueue};
-use crate::config::{LogConfig, LogFormat};
+use crate::config::{LogConfig, LogFormat, log_filter};
 
 /// `true` once Raft is being stopped.
 static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
@@ -76,9 +76,11 @@ pub(super) fn flush() {
 
 /// The log as configured. The variable `WEIR_LOG` replaces the configured filter.
 pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
-    let filter = EnvFilter::try_from_env("WEIR_LOG")
-        .or_else(|_| EnvFilter::try_new(&config.filter))
-        .unwrap_or_else(|_| EnvFilter::new("info"))
+    let variable = env::var("WEIR_LOG").ok().filter(|text| !text.is_empty());
+    let filter = variable
+        .and_then(|text| EnvFilter::try_new(log_filter(&text).0).ok())
+        .or_else(|| EnvFilter::try_new(&config.filter).ok())
+        .unwrap_or_else(|| EnvFilter::new("info"))
         .and(but_the_end_of_raft(&RAFT_ENDS));
     let layer = fmt::layer().with_writer(|| &QUEUE);
     match config.format {

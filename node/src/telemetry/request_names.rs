@@ -165,6 +165,11 @@ const OTHER_SERVICES: &[Service] = &[
             "Scrub",
         ],
     ),
+    (
+        "weir.cluster.v1",
+        "Pins",
+        &["AddPin", "RemovePins", "ListPins"],
+    ),
     ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
     ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
     ("grpc.health.v1", "Health", &["Check", "Watch"]),
@@ -190,8 +195,8 @@ pub(super) fn of_http(method: &http::Method, path: &str) -> RequestName {
     const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PROPFIND", "MKCOL"];
     let known = METHODS.iter().find(|known| **known == method.as_str());
     RequestName {
-        service: match path.rsplit('/').nth(1) {
-            _ if path.starts_with("/kv/") => "http/kv",
+        service: match path.rsplit('/').skip(1).find(|part| !part.is_empty()) {
+            _ if path.trim_start_matches('/').starts_with("kv/") => "http/kv",
             Some("cas") => "http/cas",
             Some("ac") => "http/ac",
             _ => "http",
@@ -278,6 +283,8 @@ mod tests {
             ("/main/cas/0123", "http/cas"),
             ("/ac/0123", "http/ac"),
             ("/kv/ccache/ac/0123", "http/kv"),
+            ("//kv/ccache/0123", "http/kv"),
+            ("/cas//0123", "http/cas"),
             ("/cas", "http"),
             ("/metrics", "http"),
         ] {

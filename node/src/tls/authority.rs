@@ -25,13 +25,13 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     RevokedCertParams, SerialNumber,
 };
+use rustls::pki_types::CertificateDer;
 use x509_parser::{
-    parse_x509_certificate, parse_x509_crl,
-    pem::{Pem, parse_x509_pem},
+    parse_x509_certificate, parse_x509_crl, pem::parse_x509_pem,
     revocation_list::CertificateRevocationList,
 };
 
-use super::CertificateNames;
+use super::{CertificateNames, read_certificates};
 
 /// Common name of these CAs, before the suffix that makes each unique.
 pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
@@ -45,9 +45,9 @@ const REVOKED: &str = "crl.pem";
 pub(crate) const PUBLIC: u32 = 0o644;
 pub(crate) const PRIVATE: u32 = 0o600;
 
-const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 /// Lifetime of the CA, and of its revocation lists.
-const CA_DAYS: u32 = 3_650;
+pub(crate) const CA_DAYS: u32 = 3_650;
 /// Validity before the time of issue, for machines whose clock is slow.
 const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
@@ -124,14 +124,14 @@ impl Authority {
     }
 
     /// Issues a certificate for these names: of hosts, IP addresses, or people.
-    pub(crate) fn issue(
+    pub(crate) fn issue_for(
         &self,
         purpose: Purpose,
         names: &[String],
-        days: u32,
+        lifetime: Duration,
     ) -> anyhow::Result<Issued> {
         let mut params = CertificateParams::new(names)?;
-        set_validity(&mut params, days);
+        set_validity(&mut params, lifetime);
         let first = names.first().context("a certificate needs a name")?;
         params.distinguished_name.push(DnType::CommonName, first);
         params.extended_key_usages = vec![match purpose {
@@ -153,31 +153,36 @@ impl Authority {
         })
     }
 
+    #[cfg(test)]
+    pub(crate) fn issue(
+        &self,
+        purpose: Purpose,
+        names: &[String],
+        days: u32,
+    ) -> anyhow::Result<Issued> {
+        self.issue_for(purpose, names, days * DAY)
+    }
+
     /// Revokes every certificate that was issued for a name; returns their number.
     pub(crate) fn revoke_name(&self, name: &str) -> anyhow::Result<usize> {
         let issued = self.dir.join(ISSUED);
         let all = match issued.exists() {
-            true => certificates(&read(&issued)?)?,
+            true => read_certificates(&issued)?,
             false => Vec::new(),
         };
-        let is_it = |certificate: &Vec<u8>| {
+        let is_it = |certificate: &CertificateDer<'_>| {
             let known = CertificateNames::of(certificate);
             known.common.as_deref() == Some(name)
         };
         let found: Vec<_> = all.into_iter().filter(is_it).collect();
         if !found.is_empty() {
-            self.add_revoked(&found)?;
+            self.revoke(&found)?;
         }
         Ok(found.len())
     }
 
-    /// Revokes the certificates in a text (PEM).
-    pub(crate) fn revoke(&self, text: &str) -> anyhow::Result<()> {
-        self.add_revoked(&certificates(text)?)
-    }
-
-    /// Adds certificates (DER) to the list of revoked ones.
-    fn add_revoked(&self, certificates: &[Vec<u8>]) -> anyhow::Result<()> {
+    /// Adds certificates to the list of revoked ones.
+    pub(crate) fn revoke(&self, certificates: &[CertificateDer<'_>]) -> anyhow::Result<()> {
         let mut revoked_certs = self.revoked_before()?;
         for certificate in certificates {
             let (_, parsed) = parse_x509_certificate(certificate)?;
@@ -231,22 +236,10 @@ impl Authority {
     }
 }
 
-/// The certificates (DER) in a text (PEM), which may have other things, too.
-fn certificates(text: &str) -> anyhow::Result<Vec<Vec<u8>>> {
-    let mut found = Vec::new();
-    for part in Pem::iter_from_buffer(text.as_bytes()) {
-        let part = part?;
-        if part.label == "CERTIFICATE" {
-            found.push(part.contents);
-        }
-    }
-    Ok(found)
-}
-
 fn create(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut params = ca(CA_NAME);
-    set_validity(&mut params, CA_DAYS);
+    set_validity(&mut params, CA_DAYS * DAY);
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
     write(&dir.join(CA_CERTIFICATE), &certificate.pem(), PUBLIC)?;
@@ -265,10 +258,10 @@ pub(super) fn ca(name: &str) -> CertificateParams {
     params
 }
 
-fn set_validity(params: &mut CertificateParams, days: u32) {
+fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
     let now = SystemTime::now();
     params.not_before = (now - CLOCK_SKEW).into();
-    params.not_after = (now + days * DAY).into();
+    params.not_after = (now + lifetime).into();
 }
 
 /// Reads a file as text.

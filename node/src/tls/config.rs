@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// `[tls]`: encryption for clients and operators. All files are PEM, and are read again
+/// `[tls]`: encryption for clients and operators. All files are PEM or DER, and are read again
 /// when they change. Without `certificate` and `names`, the ports speak plain text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]

@@ -12,10 +12,15 @@
 mod any_time;
 pub(crate) mod authority;
 mod between_nodes;
+mod check;
 pub(crate) mod cluster_ca;
 mod config;
+#[cfg(test)]
+mod file_tests;
+mod identity;
 mod names;
 mod node_ca;
+mod pem;
 mod pem_files;
 mod reload;
 #[cfg(test)]
@@ -43,11 +48,15 @@ use tokio_util::sync::CancellationToken;
 use weir_cluster::peer::CertificateReport;
 
 pub(crate) use between_nodes::NodeTls;
+pub use check::{TlsFindings, check};
 pub use cluster_ca::ClusterCa;
 pub use config::{PeerTlsMode, TlsConfig};
+pub(crate) use identity::certificates_in;
+pub use identity::{read_certificates, read_identity};
 pub(crate) use names::CertificateNames;
 pub(crate) use node_ca::NodeCa;
-pub(crate) use pem_files::{TlsError, certificate_expiry};
+pub use pem_files::TlsError;
+pub(crate) use pem_files::certificate_expiry;
 
 use crate::clock::unix_now;
 use pem_files::PemFiles;

@@ -1,24 +1,16 @@
-//! Certificates, keys, CAs and revocation lists in PEM files.
+//! The files of `[tls]`, and the server configuration that is made of them.
 
-use std::{
-    collections::HashMap,
-    fs, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::HashMap, io, path::PathBuf, sync::Arc};
 
 use rustls::{
-    Error as RustlsError, RootCertStore, ServerConfig,
+    RootCertStore, ServerConfig,
     crypto::{CryptoProvider, aws_lc_rs},
-    pki_types::{
-        CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
-        pem::{self, PemObject},
-    },
+    pki_types::CertificateRevocationListDer,
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::{Loaded, TlsConfig};
+use super::{Loaded, TlsConfig, identity::identity, pem::PemFile};
 
 /// Protocols that are announced in the handshake (ALPN).
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -33,12 +25,6 @@ pub(super) struct PemFiles {
     client_crl: Option<PemFile>,
 }
 
-#[derive(Clone, PartialEq, Eq)]
-struct PemFile {
-    path: PathBuf,
-    bytes: Vec<u8>,
-}
-
 /// A TLS file that cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TlsError {
@@ -48,7 +34,7 @@ pub enum TlsError {
         #[source]
         source: Arc<io::Error>,
     },
-    #[error("{}: expected {expected} in PEM: {cause}", path.display())]
+    #[error("{}: expected {expected}: {cause}", path.display())]
     Malformed {
         path: PathBuf,
         expected: &'static str,
@@ -86,30 +72,22 @@ impl PemFiles {
 
     /// Checks that the files fit together, and makes a configuration of them.
     pub(super) fn load(self) -> Result<Loaded, TlsError> {
-        let chain: Vec<CertificateDer<'static>> = self.certificate.all("a certificate")?;
-        let expires_at =
-            certificate_expiry(&chain[0]).map_err(|cause| self.certificate.malformed(cause))?;
         let key_file = self.key.as_ref().unwrap_or(&self.certificate);
-        let key = PrivateKeyDer::from_pem_slice(&key_file.bytes);
-        let key = key.map_err(|error| key_file.unexpected("a private key", &error))?;
+        let (chain, key) = identity(&self.certificate, key_file)?;
+        let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
+        let expires_at = certificate_expiry(&chain[0]).map_err(invalid)?;
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier = self.verifier(&provider)?;
         let builder = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| self.certificate.malformed(error.to_string()))?;
+            .map_err(|error| invalid(error.to_string()))?;
         let builder = match verifier.clone() {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
         let mut server = builder
             .with_single_cert(chain, key)
-            .map_err(|error| match error {
-                RustlsError::InconsistentKeys(_) => TlsError::OtherKey {
-                    key: key_file.path.clone(),
-                    certificate: self.certificate.path.clone(),
-                },
-                error => key_file.malformed(error.to_string()),
-            })?;
+            .map_err(|error| invalid(error.to_string()))?;
         server.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         let warning = self.ambiguous_ca();
         if let Some(warning) = &warning {
@@ -129,13 +107,13 @@ impl PemFiles {
     /// are rejected. It is no error, since those of the other are served.
     fn ambiguous_ca(&self) -> Option<String> {
         let (cas, lists) = self.client_ca.as_ref().zip(self.client_crl.as_ref())?;
-        let lists = CertificateRevocationListDer::pem_slice_iter(&lists.bytes).flatten();
+        let lists = lists.crls().ok()?.into_iter();
         let issuer = |list: CertificateRevocationListDer<'_>| {
             Some(parse_x509_crl(&list).ok()?.1.issuer().to_string())
         };
         let issuers: Vec<_> = lists.filter_map(issuer).collect();
         let mut keys = HashMap::new();
-        for ca in CertificateDer::pem_slice_iter(&cas.bytes).flatten() {
+        for ca in cas.certificates().ok()? {
             let (_, ca) = parse_x509_certificate(&ca).ok()?;
             let (subject, key) = (ca.subject().to_string(), ca.public_key().raw);
             let other = keys.insert(subject.clone(), key.to_vec());
@@ -161,12 +139,12 @@ impl PemFiles {
             return Ok(None);
         };
         let mut roots = RootCertStore::empty();
-        for root in client_ca.all("the certificate of a CA")? {
+        for root in client_ca.certificates()? {
             let added = roots.add(root);
-            added.map_err(|error| client_ca.malformed(error.to_string()))?;
+            added.map_err(|error| client_ca.malformed("the certificate of a CA", error))?;
         }
-        let crls: Vec<CertificateRevocationListDer<'static>> = match &self.client_crl {
-            Some(file) => file.all("a certificate revocation list")?,
+        let crls = match &self.client_crl {
+            Some(file) => file.crls()?,
             None => Vec::new(),
         };
         let verifier =
@@ -177,7 +155,7 @@ impl PemFiles {
                 .allow_unauthenticated()
                 .build();
         let file = self.client_crl.as_ref().unwrap_or(client_ca);
-        let verifier = verifier.map_err(|error| file.malformed(error.to_string()))?;
+        let verifier = verifier.map_err(|error| file.malformed("a valid file", error))?;
         Ok(Some(verifier))
     }
 }
@@ -187,46 +165,6 @@ impl PemFile {
         Self {
             path: "the certificate for tls.names".into(),
             bytes: text.into(),
-        }
-    }
-
-    fn read(path: &Path) -> Result<Self, TlsError> {
-        let bytes = fs::read(path).map_err(|source| TlsError::Unreadable {
-            path: path.to_owned(),
-            source: Arc::new(source),
-        })?;
-        let path = path.to_owned();
-        Ok(Self { path, bytes })
-    }
-
-    /// All objects of one kind, at least one.
-    fn all<T: PemObject>(&self, expected: &'static str) -> Result<Vec<T>, TlsError> {
-        let found: Result<Vec<T>, pem::Error> = T::pem_slice_iter(&self.bytes).collect();
-        match found {
-            Ok(found) if found.is_empty() => {
-                Err(self.unexpected(expected, &pem::Error::NoItemsFound))
-            }
-            found => found.map_err(|error| self.unexpected(expected, &error)),
-        }
-    }
-
-    fn unexpected(&self, expected: &'static str, error: &pem::Error) -> TlsError {
-        let cause = match error {
-            pem::Error::NoItemsFound => "there is none".into(),
-            error => error.to_string(),
-        };
-        TlsError::Malformed {
-            path: self.path.clone(),
-            expected,
-            cause,
-        }
-    }
-
-    fn malformed(&self, cause: String) -> TlsError {
-        TlsError::Malformed {
-            path: self.path.clone(),
-            expected: "a valid file",
-            cause,
         }
     }
 }

@@ -75,7 +75,7 @@ fn a_refusal_names_the_file_and_what_it_should_hold() {
     files.put("key.pem", "no key\n");
     let none = files.refusal();
     assert!(
-        none.contains("key.pem: expected a private key in PEM: there is none"),
+        none.contains("key.pem: expected a private key: there is none"),
         "{none}"
     );
     files.config.key = None;
@@ -140,7 +140,10 @@ fn a_name_is_revoked_with_all_its_certificates() {
     };
     let (first, _) = (issue("ci"), issue("guest"));
     issue("ci");
-    files.ca.revoke(&first.certificate).unwrap();
+    files
+        .ca
+        .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])
+        .unwrap();
     assert_eq!(files.ca.revoke_name("ci").unwrap(), 2);
     assert_eq!(files.ca.revoke_name("nobody").unwrap(), 0);
     let list = std::fs::read(files.ca.revoked()).unwrap();

@@ -144,7 +144,44 @@ async fn a_result_whose_directory_is_absent_is_refused() {
         ..UpdateActionResultRequest::default()
     };
     let refused = client(&server).update_action_result(request).await;
-    assert_eq!(code(refused), Code::NotFound);
+    assert_eq!(code(refused), Code::FailedPrecondition);
+}
+
+#[tokio::test]
+async fn inline_contents_can_be_read_by_their_digests() {
+    let server = Server::start().await;
+    let action = Digest::of(b"action");
+    let (contents, stdout) = (sample(1, 100), sample(2, 100));
+    let blobs = [Digest::of(&contents), Digest::of(&stdout)];
+    let mut result = ActionResult {
+        output_files: vec![OutputFile {
+            contents,
+            ..file("out", blobs[0])
+        }],
+        stdout_raw: stdout,
+        stdout_digest: Some(wire(blobs[1])),
+        ..ActionResult::default()
+    };
+    for blob in blobs {
+        update(&server, action, &result).await;
+        assert!(
+            client(&server)
+                .get_action_result(asked(action))
+                .await
+                .is_ok()
+        );
+        assert!(server.store.inner.remove(blob), "{blob} was not stored");
+        let missed = client(&server).get_action_result(asked(action)).await;
+        assert_eq!(code(missed), Code::NotFound);
+    }
+    result.output_files[0].contents = sample(3, 100);
+    let mismatch = UpdateActionResultRequest {
+        action_digest: Some(wire(action)),
+        action_result: Some(result),
+        ..UpdateActionResultRequest::default()
+    };
+    let refused = client(&server).update_action_result(mismatch).await;
+    assert_eq!(code(refused), Code::InvalidArgument);
 }
 
 /// Else one blob could be in an answer any number of times.

@@ -286,6 +286,22 @@ async fn expired_and_too_old_refs_are_misses() {
 }
 
 #[tokio::test]
+async fn a_ref_that_is_pushed_just_after_the_oldest_accepted_time_is_a_hit() {
+    let server = Server::start().await;
+    let digest = server.put(sample(1, 10)).await;
+    for name in ["a", "b", "c"] {
+        let request = FetchBlobRequest {
+            uris: uris(&[name]),
+            oldest_content_accepted: Some(std::time::SystemTime::now().into()),
+            ..Default::default()
+        };
+        let pushed = pusher(&server).push_blob(push(&[name], digest)).await;
+        pushed.unwrap();
+        fetcher(&server).fetch_blob(request).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn available_reads_serve_hits_without_a_quorum_and_confirm_misses() {
     let server = Server::start().await;
     let digest = server.put(sample(1, 10)).await;

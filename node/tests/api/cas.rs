@@ -151,7 +151,7 @@ async fn empty_batches_are_how_old_clients_probe() {
 }
 
 #[tokio::test]
-async fn a_batch_of_many_tiny_blobs_never_answers_more_than_clients_take() {
+async fn many_tiny_blobs_fit_into_a_response_of_4_mib() {
     let server = Server::start().await;
     let blob = server.put(sample(1, 60)).await;
     let absent = Digest::of(b"absent");
@@ -171,22 +171,36 @@ async fn a_batch_of_many_tiny_blobs_never_answers_more_than_clients_take() {
     assert_eq!(code(refused), Code::InvalidArgument);
 }
 
-/// Clients that count the bytes of blobs alone fill batches up to what they are told.
-#[tokio::test]
-async fn a_batch_of_the_announced_size_is_answered_as_far_as_it_fits() {
-    let server = Server::start().await;
-    let blob = server.put(sample(1, 200)).await;
+/// The status of each blob when one of `size` bytes is read as often as `total` bytes allow.
+async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
+    let blob = server.put(sample(1, size)).await;
     let request = BatchReadBlobsRequest {
-        digests: vec![wire(blob); (3 << 20) / 200],
+        digests: vec![wire(blob); total / size],
         ..Default::default()
     };
-    let mut plain = Client::new(server.channel.clone());
-    let answer = plain.batch_read_blobs(request).await;
+    let answer = client(server).batch_read_blobs(request).await;
     let responses = answer.unwrap().into_inner().responses;
-    assert_eq!(responses.len(), (3 << 20) / 200);
+    assert_eq!(responses.len(), total / size);
     let codes = responses.into_iter().map(|r| r.status.unwrap().code);
+    codes.collect()
+}
+
+/// Clients that count the bytes of blobs alone fill batches up to what they are told.
+#[tokio::test]
+async fn a_batch_of_the_announced_size_gets_all_its_blobs() {
+    let server = Server::start().await;
+    for size in [100, 200, 310] {
+        let codes = read_codes(&server, size, 3 << 20).await;
+        assert!(codes.iter().all(|code| *code == 0), "{size} bytes");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_over_the_announced_size_is_answered_as_far_as_it_fits() {
+    let server = Server::start().await;
+    let codes = read_codes(&server, 200, 7 << 19).await.into_iter();
     let (read, left_out): (Vec<_>, Vec<_>) = codes.partition(|code| *code == 0);
-    assert!(read.len() > 13_000, "{}", read.len());
+    assert!(read.len() > 12_000, "{}", read.len());
     assert!(!left_out.is_empty());
     let full = Code::ResourceExhausted as i32;
     assert!(left_out.iter().all(|code| *code == full));

@@ -257,7 +257,7 @@ async fn other_requests_are_told_what_there_is() {
         (request(Method::POST, "/"), 405, "GET, HEAD"),
         (request(Method::GET, "/kv/a/b"), 404, ""),
         (request(Method::GET, "/cas/abc"), 400, ""),
-        (request(Method::GET, &format!("/a//b{cas}")), 400, ""),
+        (request(Method::GET, &format!("/a%2F%2Fb{cas}")), 400, ""),
         (request(Method::GET, &format!("/blobs{cas}")), 400, ""),
     ];
     for (request, status, allowed) in refused {
@@ -308,4 +308,36 @@ async fn head_renews_the_lease() {
     assert_eq!(server.store.questions(), before + 1);
     let found = server.store.size_of(digest.into()).await.unwrap();
     assert_eq!(found, Some(100));
+}
+
+/// moon appends its paths to a URL that may end in a slash.
+#[tokio::test]
+async fn repeated_slashes_count_as_one() {
+    let server = Server::start().await;
+    let bytes = sample(1, 100);
+    let hash = Digest::of(&bytes).hash_hex();
+    for prefix in ["//moon-outputs/cas/", "/team//cas/", "/a//b/cas//"] {
+        let path = format!("{prefix}{hash}");
+        let stored = server.http(Request::put(&path), bytes.clone()).await;
+        assert_eq!(stored.status(), 200, "{path}");
+        assert_eq!(*server.http(Request::get(&path), "").await.body(), bytes);
+    }
+}
+
+#[tokio::test]
+async fn a_hash_of_another_function_gets_advice() {
+    let rules = "[[instance]]\nname = 'b3'\ndigest_function = 'blake3'\n";
+    let server = Server::with_rules(ApiConfig::default(), Settings::default(), rules).await;
+    let hash = Digest::of(b"other bytes").hash_hex();
+    for (instance, advice) in [
+        ("a", "digest_function = \"blake3\""),
+        ("b3", "expects BLAKE3"),
+    ] {
+        for length in [100, 2 << 20] {
+            let upload = Request::put(format!("/{instance}/cas/{hash}"));
+            let refused = server.http(upload, sample(1, length)).await;
+            let text = str::from_utf8(refused.body()).unwrap();
+            assert!(refused.status() == 400 && text.contains(advice), "{text}");
+        }
+    }
 }

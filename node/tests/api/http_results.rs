@@ -124,7 +124,8 @@ async fn what_is_no_result_is_refused() {
         ),
         (JSON, Bytes::from_static(b"{} {}"), 400, "/kv/SPACE/"),
         ("", absent.encode_to_vec().into(), 409, "upload it"),
-        ("", vec![0; 5 << 20].into(), 413, "4194304 bytes"),
+        ("", vec![0; 17 << 20].into(), 413, "api.max_result_bytes"),
+        (JSON, vec![0; 5 << 20].into(), 413, "use Protobuf"),
     ] {
         let request = Request::put(&path).header("content-type", kind);
         let refused = server.http(request, body).await;

@@ -231,7 +231,7 @@ async fn other_requests_are_told_what_there_is() {
         (Method::PUT, "/kv/a/b/", 405, "GET, HEAD, PROPFIND, MKCOL"),
         (Method::DELETE, "/kv/a", 405, "GET, HEAD, PROPFIND, MKCOL"),
         (Method::GET, "/kv/a", 404, ""),
-        (Method::GET, "/kv//b", 400, ""),
+        (Method::GET, "/kv//", 400, ""),
         (Method::GET, "/kv/..%2Fa/b", 400, ""),
         (Method::GET, "/kv", 404, ""),
     ] {
@@ -253,4 +253,47 @@ async fn a_part_of_a_value_does_not_replace_the_whole() {
     let part = Request::put(path).header("content-range", "bytes 4-7/8");
     assert_eq!(server.http(part, "4567").await.status(), 400);
     assert_eq!(get(&server, path).await.unwrap(), "01234567");
+}
+
+/// Nx fails its build on 202, and hides the text of a 401 of another type.
+#[tokio::test]
+async fn nx_gets_only_responses_that_it_accepts() {
+    let server = Server::start().await;
+    let path = "/kv/nx/v1/cache/123";
+    let upload = async |seed| server.http(Request::put(path), sample(seed, 1 << 20)).await;
+    let stored = upload(1).await;
+    assert_eq!(stored.status(), 200);
+    assert_eq!(header(&stored, "weir-not-stored"), "");
+
+    server.store.lose_quorum(true);
+    let without_quorum = upload(2).await;
+    server.store.lose_quorum(false);
+    server.store.inner.set_limit(Some(1 << 19));
+    for response in [without_quorum, upload(3).await] {
+        assert_eq!(response.status(), 200);
+        assert_eq!(header(&response, "weir-not-stored"), "true");
+    }
+
+    let rules = "rule = [{ who = 'anyone', may = 'nothing' }]";
+    let closed = Server::with_rules(ApiConfig::default(), Settings::default(), rules).await;
+    let refused = closed.http(Request::get(path), "").await;
+    assert_eq!(refused.status(), 401);
+    assert_eq!(header(&refused, "content-type"), "text/plain");
+}
+
+#[tokio::test]
+async fn repeated_slashes_before_the_key_count_as_one() {
+    let server = Server::start().await;
+    // The key under which earlier releases stored `/kv/s//k`.
+    assert_eq!(put(&server, "/kv/s/%2Fk", "earlier").await, 200);
+    assert_eq!(get(&server, "/kv/s//k").await.unwrap(), "earlier");
+    let paths = ["/kv/s/k", "//kv/s/k", "/kv//s/k", "/kv/s//k", "/kv/s///k"];
+    for written in paths {
+        assert_eq!(put(&server, written, written).await, 200);
+        for read in paths {
+            assert_eq!(get(&server, read).await.unwrap(), written, "{read}");
+        }
+    }
+    assert_eq!(status(&server, "DELETE", "/kv/s//k").await, 200);
+    assert_eq!(get(&server, "/kv/s//k").await, None);
 }

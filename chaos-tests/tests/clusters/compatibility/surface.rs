@@ -46,6 +46,9 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("ref show", &[URI]),
     ("ref explain", &[URI]),
     ("ref pin", &[URI]),
+    ("ref pins", &[]),
+    ("client-config", &[]),
+    ("access token list", &[]),
     ("ref unpin", &[URI]),
     ("ref rm", &[URI]),
 ];

@@ -32,8 +32,8 @@ use crate::{
     },
     state::{
         BlobPurges, ClusterState, ClusterVersion, Command, ContentHash, Document, EpochPlan,
-        JoinKey, JoinToken, Member, MemberStatus, Pin, Purges, ReadMode, Ref, RefKey, RefKind,
-        RefValue, RequestId, ResultFilter, Retention, Settings, Share,
+        JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
+        RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
         purges::ActionHash,
         refs::manifest::ArtifactParts,
         retention::{Usage, UsageRow},
@@ -292,6 +292,23 @@ fn blob_purges_stay_as_they_are() {
     }
     check("state", &state);
     check("command", &Command::LiftPurges { hashes });
+}
+
+#[test]
+fn named_pins_stay_as_they_are() {
+    let mut row = Ref::new(value(), 3);
+    let [id, of_operator] = ["w", ""].map(|owner| PinId {
+        name: "a".into(),
+        owner: owner.into(),
+    });
+    row.set_pin(id.clone(), pin());
+    row.set_pin(of_operator, pin());
+    check("row", &row);
+    let refs = vec![(key(), 4)];
+    check("command", &id.clone().removal(refs.clone()));
+    let (pin, force) = (pin(), true);
+    let new = NewPin { id, pin, force };
+    check("command", &Command::AddPin { refs, new, now: 6 });
 }
 
 #[test]

@@ -47,7 +47,7 @@ impl Replayed {
         loop {
             touched.values_mut().for_each(|row| *row = None);
             let mut counts = RefCounts::default();
-            let mut count = |row: &Ref| counts.add(row.value.pushed_at, row.pin.is_some());
+            let mut count = |row: &Ref| counts.add(row.value.pushed_at, row.has_pins());
             for found in base.refs()? {
                 let (key, row) = found?;
                 match touched.get_mut(&key) {

@@ -6,16 +6,14 @@ use super::{CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Refusal, check_
 use crate::{
     Error, NodeId,
     state::{
+        NewPin, Pin, PinId,
         refs::manifest::ArtifactParts,
-        retention::{MAX_USAGE_ROWS, Pin, Usage},
+        retention::{MAX_USAGE_ROWS, Usage},
     },
 };
 
 /// Longest document of retention rules, in bytes.
 pub const MAX_RETENTION_BYTES: usize = 64 * 1024;
-
-/// Longest note of a pin, in bytes. It is kept with each ref.
-pub const MAX_NOTE_BYTES: usize = 256;
 
 /// Ends a retention pass, which has reached these nodes whole. Refused if another one has
 /// ended, or the rules have changed since it began: then blobs may be kept that it has not
@@ -45,18 +43,36 @@ pub(super) fn end_pass(
     Ok(CHANGED)
 }
 
-/// Pins refs, or ends that, each only if it still has the given revision.
+/// Overwrites or removes the pin without a name.
 pub(super) fn pin(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     pin: Option<Pin>,
 ) -> Result<Result<Change, Refusal>, Error> {
-    let bytes = pin.as_ref().map_or(0, |pin| pin.note.len());
-    if bytes > MAX_NOTE_BYTES {
-        let reason = format!("a note of {bytes} bytes is longer than {MAX_NOTE_BYTES}");
+    if let Some(Err(reason)) = pin.as_ref().map(Pin::check) {
         return Ok(Err(reason));
     }
     change(rows, refs, |row| row.pin.clone_from(&pin))
+}
+
+pub(super) fn add_pin(
+    rows: &dyn RefRows,
+    refs: Vec<(RefKey, u64)>,
+    new: &NewPin,
+    now: u64,
+) -> Result<Result<Change, Refusal>, Error> {
+    if let Err(reason) = new.check() {
+        return Ok(Err(reason));
+    }
+    change(rows, refs, |row| row.add_pin(new, now))
+}
+
+pub(super) fn remove_pin(
+    rows: &dyn RefRows,
+    refs: Vec<(RefKey, u64)>,
+    id: &PinId,
+) -> Result<Result<Change, Refusal>, Error> {
+    change(rows, refs, |row| row.retain_pins(|other, _| other != id))
 }
 
 /// Takes parts of artifacts out of what refs promise, so that their blobs may go.

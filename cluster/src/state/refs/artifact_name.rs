@@ -26,6 +26,16 @@ impl<'a> ArtifactName<'a> {
             RefKind::BuildStream1 => &*key.uri,
             RefKind::Blob | RefKind::Directory => key.uri.strip_prefix(PREFIX)?,
         };
+        Self::split(name)
+    }
+
+    /// Reads a name as `bst` prints it, or the URI of an artifact.
+    #[must_use]
+    pub fn parse(text: &'a str) -> Option<Self> {
+        Self::split(text.strip_prefix(PREFIX).unwrap_or(text))
+    }
+
+    fn split(name: &'a str) -> Option<Self> {
         let mut parts = name.split('/');
         let mut part = || parts.next().filter(|part| !part.is_empty());
         let name = Self {

@@ -5,10 +5,11 @@ use super::{
     MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings,
 };
 use crate::words::units::{
-    duration_text, exact_bytes, parse_bytes, parse_duration_ms, parse_seconds,
+    ValueError, duration_text, exact_bytes, parse_duration_ms, parse_rate, parse_seconds,
 };
 
-const YEAR_SECONDS: u32 = 365 * 86_400;
+/// What `1y` is read as.
+const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
 
 /// Longest prefix of an instance name: as long as such a name may be.
 const INSTANCE_BYTES: usize = 256;
@@ -23,6 +24,8 @@ pub enum SettingError {
         value: String,
         expected: &'static str,
     },
+    #[error(transparent)]
+    Unit(#[from] ValueError),
 }
 
 impl Settings {
@@ -40,8 +43,7 @@ impl Settings {
         "refs.index_only",
     ];
 
-    /// Parses the value of a setting and sets it. Durations are a number with
-    /// `ms`, `s`, `m`, `h` or `d`.
+    /// Parses the value of a setting and sets it.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
         let refuse = |expected| SettingError::Value {
             value: value.into(),
@@ -54,14 +56,10 @@ impl Settings {
         match name {
             "replicas" => self.replicas = copies()?,
             "write_quorum" => self.write_quorum = copies()?,
-            "lease" => {
-                let expected = "a duration from 5s to 365d, e.g. 3h";
-                let seconds = parse_duration_ms(value).map(|ms| ms / 1_000);
-                match seconds.map(u32::try_from) {
-                    Some(Ok(seconds @ 5..=31_536_000)) => self.lease_seconds = seconds,
-                    _ => return Err(refuse(expected)),
-                }
-            }
+            "lease" => match parse_seconds(value)? {
+                seconds @ 5..=YEAR_SECONDS => self.lease_seconds = seconds,
+                _ => return Err(refuse("a duration from 5s to 1y, e.g. 3h")),
+            },
             "refs.reads" => {
                 self.ref_reads = match value {
                     "available" => ReadMode::Available,
@@ -69,33 +67,29 @@ impl Settings {
                     _ => return Err(refuse("available or linearizable")),
                 }
             }
-            "refs.patience" => match parse_duration_ms(value).map(u32::try_from) {
-                Some(Ok(ms @ 0..=MAX_REF_PATIENCE_MS)) => self.ref_patience_ms = ms,
+            "refs.patience" => match u32::try_from(parse_duration_ms(value)?) {
+                Ok(ms @ 0..=MAX_REF_PATIENCE_MS) => self.ref_patience_ms = ms,
                 _ => return Err(refuse("a duration from 0s to 60s, e.g. 5s")),
             },
             "initial_nodes" => match value.parse() {
                 Ok(number @ 1..=MAX_INITIAL_NODES) => self.initial_nodes = number,
                 _ => return Err(refuse("a number from 1 to 50")),
             },
-            "auto_remove_after" => {
-                let expected = "off, or a duration from 10m to 365d, e.g. 24h";
-                self.auto_remove_seconds = match (value, parse_seconds(value)) {
-                    ("off", _) => 0,
-                    (_, Some(seconds @ MIN_AUTO_REMOVE_SECONDS..=YEAR_SECONDS)) => seconds,
-                    _ => return Err(refuse(expected)),
+            "auto_remove_after" if value == "off" => self.auto_remove_seconds = 0,
+            "auto_remove_after" => match parse_seconds(value)? {
+                seconds @ MIN_AUTO_REMOVE_SECONDS..=YEAR_SECONDS => {
+                    self.auto_remove_seconds = seconds;
                 }
-            }
-            "repair.rate" => {
-                let expected = "off, or bytes a second from 1MiB, e.g. 100MiB";
-                self.repair_bytes_per_second = match (value, parse_bytes(value)) {
-                    ("off", _) => 0,
-                    (_, Some(rate)) if rate >= MIN_REPAIR_RATE => rate,
-                    _ => return Err(refuse(expected)),
-                }
-            }
-            "scrub.every" => match parse_seconds(value) {
-                Some(seconds @ MIN_SCRUB_SECONDS..=YEAR_SECONDS) => self.scrub_seconds = seconds,
-                _ => return Err(refuse("a duration from 1h to 365d, e.g. 14d")),
+                _ => return Err(refuse("off, or a duration from 10m to 1y, e.g. 24h")),
+            },
+            "repair.rate" if value == "off" => self.repair_bytes_per_second = 0,
+            "repair.rate" => match parse_rate(value)? {
+                rate @ MIN_REPAIR_RATE.. => self.repair_bytes_per_second = rate,
+                _ => return Err(refuse("off, or bytes a second from 1MiB, e.g. 100MiB")),
+            },
+            "scrub.every" => match parse_seconds(value)? {
+                seconds @ MIN_SCRUB_SECONDS..=YEAR_SECONDS => self.scrub_seconds = seconds,
+                _ => return Err(refuse("a duration from 1h to 1y, e.g. 14d")),
             },
             "refs.index_only" => match (value, prefixes(value)) {
                 ("off", _) => self.index_only = Vec::new(),

@@ -6,9 +6,13 @@ use jsonwebtoken::{Algorithm, EncodingKey, crypto::sign, jwk::Jwk};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PKCS_RSA_SHA256};
 use serde_json::{Value, json};
 
-use crate::{access::Access, clock::unix_now};
+use super::TokenError;
+use crate::{
+    access::{Access, Identity},
+    clock::unix_now,
+};
 
-const ISSUER: &str = "https://gitlab.example";
+pub(super) const ISSUER: &str = "https://gitlab.example";
 const HEADER: &str = r#"{"alg":"ES256","kid":"one"}"#;
 
 /// Access rules with the key of a service, and that key.
@@ -19,7 +23,7 @@ struct Scene {
     public: Value,
 }
 
-fn ecdsa_key() -> (EncodingKey, Value) {
+pub(super) fn ecdsa_key() -> (EncodingKey, Value) {
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let key = EncodingKey::from_ec_der(&pair.serialize_der());
     let public = public(&key, Algorithm::ES256);
@@ -56,7 +60,7 @@ impl Scene {
         }
     }
 
-    fn identify(&self, token: &str) -> Result<String, &'static str> {
+    fn identify(&self, token: &str) -> Result<String, TokenError> {
         self.access.token_name(token).map(Into::into)
     }
 }
@@ -68,7 +72,7 @@ fn rules(keys: &Value) -> String {
 }
 
 /// Claims of a good token, with changes; a null takes one out.
-fn claims(changes: Value) -> String {
+pub(super) fn claims(changes: Value) -> String {
     let now = unix_now();
     let mut claims = json!({"iss": ISSUER, "aud": "weir", "sub": "infra/os:main", "exp": now + 60});
     for (name, value) in changes.as_object().unwrap() {
@@ -85,7 +89,7 @@ fn message(header: &str, claims: &str) -> String {
     format!("{}.{}", BASE64.encode(header), BASE64.encode(claims))
 }
 
-fn token(header: &str, claims: &str, key: &EncodingKey, algorithm: Algorithm) -> String {
+pub(super) fn token(header: &str, claims: &str, key: &EncodingKey, algorithm: Algorithm) -> String {
     let message = message(header, claims);
     let signature = sign(message.as_bytes(), key, algorithm).unwrap();
     format!("{message}.{signature}")
@@ -113,9 +117,38 @@ fn a_job_is_known_by_the_subject_of_its_token() {
             header["alg"] = serde_json::to_value(algorithm).unwrap();
             let token = token(&header.to_string(), &claims(changes), &scene.key, algorithm);
             let name = scene.identify(&token);
-            assert_eq!(name.as_deref(), Ok("gitlab:infra/os:main"), "{header}");
+            assert_eq!(name.unwrap(), "gitlab:infra/os:main", "{header}");
         }
     }
+}
+
+#[test]
+fn any_subject_is_accepted_and_long_ones_are_kept_shortened() {
+    let scene = Scene::new(ecdsa_key());
+    let shown = |subject: &str| {
+        let token = token(
+            HEADER,
+            &claims(json!({"sub": subject})),
+            &scene.key,
+            Algorithm::ES256,
+        );
+        let name = scene.identify(&token).unwrap();
+        assert_eq!(name, format!("gitlab:{subject}"));
+        Identity::Token(name.into()).to_string()
+    };
+    for subject in [
+        "environment:Release builds",
+        "ref:fix-größe",
+        &"s".repeat(256),
+    ] {
+        assert_eq!(shown(subject), format!("token:gitlab:{subject}"));
+    }
+    let long = ["a", "b"].map(|end| shown(&format!("x{}{end}", "ö".repeat(2_000))));
+    assert_ne!(long[0], long[1]);
+    assert!(
+        long[0].starts_with("token:gitlab:xöö") && long[0].len() <= 326,
+        "{long:?}"
+    );
 }
 
 #[test]
@@ -244,9 +277,8 @@ fn with_odd_claims(scene: &Scene) -> Vec<String> {
         json!({"sub": 7}),
         json!({"sub": ["infra/os:main"]}),
         json!({"sub": "infra/os:main\n"}),
-        json!({"sub": "infra/os main"}),
-        json!({"sub": "\u{456}nfra/os:main"}),
-        json!({"sub": "s".repeat(256)}),
+        json!({"sub": "infra/os\u{9b}"}),
+        json!({"sub": "s".repeat(4097)}),
     ];
     let odd = odd.map(|changes| token(HEADER, &claims(changes), &scene.key, Algorithm::ES256));
     let mut tokens = odd.to_vec();
@@ -260,14 +292,14 @@ fn with_odd_claims(scene: &Scene) -> Vec<String> {
 fn a_refusal_says_what_is_wrong_with_a_token() {
     let scene = Scene::new(ecdsa_key());
     for (changes, why) in [
-        (json!({"exp": 1}), "the token has expired"),
+        (json!({"exp": 1}), "Expired"),
         (json!({"nbf": unix_now() + 600}), "not valid yet"),
         (json!({"aud": "other"}), "another audience"),
         (json!({"iss": "other"}), "another issuer"),
         (json!({"sub": null}), "lacks one of the claims"),
     ] {
         let token = token(HEADER, &claims(changes), &scene.key, Algorithm::ES256);
-        let refusal = scene.identify(&token).unwrap_err();
+        let refusal = format!("{:?}", scene.identify(&token).unwrap_err());
         assert!(refusal.contains(why), "{refusal}");
     }
 }

@@ -6,7 +6,10 @@ use weir_cluster::{Digest, retention::Holding};
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 
 use crate::{
-    admin::search::{Findings, Search},
+    admin::{
+        pins_of_row,
+        search::{Findings, Search},
+    },
     status::{bytes_text, duration_text, time_text},
 };
 
@@ -15,7 +18,7 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }
         form action="search" {
             input type="search" name="q" value=(search.text) aria-label="What" autofocus
-                placeholder="Element, cache key, or hash of a blob or an action";
+                placeholder="Element, cache key, pin, or hash of a blob or an action";
             input name="instance" value=(search.instance) aria-label="Instance"
                 placeholder="Instance of that hash";
             @if search.pinned { input type="hidden" name="pinned" value="true"; }
@@ -72,9 +75,12 @@ fn present_ref(row: &RefRow) -> Markup {
                 @else { "Kept by " (row.kept_by.join(", ")) }
                 @if !row.without.is_empty() { ", without its " (row.without.join(", ")) }
             }
-            @if let Some(pin) = &row.pin {
+            @for pin in &pins_of_row(row) {
                 p {
-                    "Pinned " @if pin.until == 0 { "for ever" } @else { "until " (time_text(pin.until)) }
+                    "Pinned "
+                    @if !pin.name.is_empty() { "as " b { (pin.name) } " " }
+                    @if !pin.owner.is_empty() { "by " (pin.owner) " " }
+                    @if pin.until == 0 { "forever" } @else { "until " (time_text(pin.until)) }
                     @if !pin.note.is_empty() { ": " (pin.note) }
                 }
             }

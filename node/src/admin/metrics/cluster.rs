@@ -8,6 +8,7 @@ use weir_cluster::{
         MemberStatus,
         retention::{Usage, UsageRow},
     },
+    words::printable::printable,
 };
 
 use super::Page;
@@ -113,7 +114,7 @@ impl Page {
         };
         for row in rows {
             for (family, value) in [(&refs, row.refs), (&bytes, row.bytes)] {
-                let labels = vec![("rule", row.name.clone())];
+                let labels = vec![("rule", printable(&row.name).into_owned())];
                 let value = value.try_into().unwrap_or(i64::MAX);
                 family.get_or_create(&labels).set(value);
             }

@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-async fn page(cluster: &Cluster, own: &Report) -> String {
+pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
     let reports = MemberReports::collect(&cluster.admin.parts).await;
     metrics::text(NodeId(1), &cluster.admin.parts.metrics, own, &reports)
 }

@@ -13,7 +13,7 @@ use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
 use weir_cluster::raft::recovery::RefCounts;
-use weir_proto::cluster::{Pin, RefRow};
+use weir_proto::cluster::{NamedPin, Pin, RefRow};
 
 use crate::cli::terminal::ProgressLine;
 
@@ -79,14 +79,26 @@ pub(in crate::cli) struct BackupRef {
     pub(in crate::cli) expire_at: u64,
     pushed_at: u64,
     pushed_by: String,
+    /// The pin that ends last. It is all that a program without named pins restores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::cli) pin: Option<BackupPin>,
+    /// All pins, if any has a name or an owner.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pins: Vec<BackupNamedPin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     without: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::cli) struct BackupPin {
+    until: u64,
+    note: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct BackupNamedPin {
+    name: String,
+    owner: String,
     until: u64,
     note: String,
 }
@@ -245,6 +257,12 @@ fn hex(sum: Sha256) -> String {
 
 impl From<RefRow> for BackupRef {
     fn from(row: RefRow) -> Self {
+        let pins = row.pins.into_iter().map(|pin| BackupNamedPin {
+            name: pin.name,
+            owner: pin.owner,
+            until: pin.until,
+            note: pin.note,
+        });
         Self {
             kind: row.kind,
             instance: row.instance,
@@ -257,6 +275,7 @@ impl From<RefRow> for BackupRef {
             pushed_at: row.pushed_at,
             pushed_by: row.pushed_by,
             pin: row.pin.map(|Pin { until, note }| BackupPin { until, note }),
+            pins: pins.collect(),
             without: row.without,
         }
     }
@@ -264,6 +283,12 @@ impl From<RefRow> for BackupRef {
 
 impl From<BackupRef> for RefRow {
     fn from(row: BackupRef) -> Self {
+        let pins = row.pins.into_iter().map(|pin| NamedPin {
+            name: pin.name,
+            owner: pin.owner,
+            until: pin.until,
+            note: pin.note,
+        });
         Self {
             kind: row.kind,
             instance: row.instance,
@@ -276,6 +301,7 @@ impl From<BackupRef> for RefRow {
             pushed_at: row.pushed_at,
             pushed_by: row.pushed_by,
             pin: row.pin.map(|BackupPin { until, note }| Pin { until, note }),
+            pins: pins.collect(),
             without: row.without,
             ..Self::default()
         }

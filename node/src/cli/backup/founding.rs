@@ -48,7 +48,7 @@ impl Restorable {
         let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
         for found in refs(&backup)? {
             let (key, row, is_in_order) = found?;
-            counts.add(row.value.pushed_at, row.pin.is_some());
+            counts.add(row.value.pushed_at, row.has_pins());
             if !is_in_order {
                 misplaced.insert(key, Some(row));
             }

@@ -13,13 +13,17 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use serde_json::json;
 use tonic::Code;
 use weir_cluster::raft::recovery::RefCounts;
 use weir_proto::cluster::{DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, RefFilter};
 
 use self::file::{BackupNode, BackupPurge, Head, STANDARD, VERSION, Writer};
 pub(super) use self::{file::BackupRef, founding::Restorable, restore::Restore};
-use super::{NodeArgs, admin_client, block_on, say, terminal::note};
+use super::{
+    NodeArgs, admin_client, block_on, say,
+    terminal::{note, say_json},
+};
 use crate::{
     admin::row_of_ref,
     clock::unix_now,
@@ -52,6 +56,9 @@ pub(super) struct Backup {
     /// Fail unless a majority confirms that the state is current
     #[arg(long, conflicts_with = "data")]
     require_quorum: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
     /// The new file, or - for standard output
     file: PathBuf,
 }
@@ -65,13 +72,25 @@ struct Saved {
 impl Backup {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let Saved { counts, is_stale } = if self.file == Path::new(STANDARD) {
+            ensure!(
+                !self.json,
+                "--json needs a file: the backup itself goes to standard output"
+            );
             let saved = self.write(&mut io::stdout().lock())?;
             note(&format!("{} refs were written", saved.counts.refs));
             saved
         } else {
             let saved = self.write_file()?;
-            let refs = saved.counts.refs;
-            say(format_args!("{refs} refs are in {}", self.file.display()));
+            let (refs, file) = (saved.counts.refs, self.file.display().to_string());
+            match self.json {
+                true => say_json(&json!({
+                    "file": file,
+                    "refs": refs,
+                    "pinned_refs": saved.counts.pinned,
+                    "stale": saved.is_stale,
+                })),
+                false => say(format_args!("{refs} refs are in {file}")),
+            }
             saved
         };
         if is_stale {

@@ -1,10 +1,11 @@
 //! `weir restore`: brings a backup into a running cluster.
 
-use std::{net::IpAddr, path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use futures::stream;
-use weir_cluster::ring::WEIGHT_LIMIT;
+use serde_json::json;
+use weir_cluster::{ring::WEIGHT_LIMIT, words::printable::printable};
 use weir_proto::cluster::{
     GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse, Rules,
     SettleRequest,
@@ -20,7 +21,7 @@ use crate::{
         NodeArgs,
         admin_client::{self, Client},
         block_on, say,
-        terminal::{ProgressLine, note},
+        terminal::{ProgressLine, note, say_json},
     },
     config::check_label,
 };
@@ -47,6 +48,9 @@ const PINNED_WEIGHT: usize = 25;
 pub(in crate::cli) struct Restore {
     #[command(flatten)]
     node: NodeArgs,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
     /// The file that `weir backup` has written, or - for standard input
     file: PathBuf,
 }
@@ -60,8 +64,10 @@ impl Restore {
     async fn restore(&self, backup: &Verified) -> anyhow::Result<ExitCode> {
         let head = &backup.head;
         let mut admin = admin_client::connect(&self.node).await?;
-        // The access rules come first, unless they might lock the caller out.
-        let is_local = self.node.token.is_none() && is_loopback(&self.node.node);
+        // The access rules come first, unless they might lock the caller out: one on loopback
+        // without a token may always administer the node.
+        let target = self.node.target()?;
+        let is_local = target.token.is_none() && target.endpoint.is_loopback();
         if is_local {
             set_access(&mut admin, &head.access).await?;
         }
@@ -71,7 +77,10 @@ impl Restore {
         let settings = settings.collect();
         let settled = admin.settle(SettleRequest { settings }).await;
         settled.map_err(admin_client::explain)?;
-        self.relabel(&mut admin, &head.nodes).await?;
+        let node_warnings = self.relabel(&mut admin, &head.nodes).await?;
+        if !self.json {
+            node_warnings.iter().for_each(say);
+        }
         let done = restore_refs(&mut admin, backup).await?;
         if !head.retention.is_empty() {
             let now = admin.get_retention(GetRetentionRequest {}).await;
@@ -85,8 +94,10 @@ impl Restore {
         }
         // A purge may have been lifted since, and it would remove refs that are newer.
         let in_force = purges(&mut admin).await?;
+        let mut missing_purges = Vec::new();
         for hash in head.purges.iter().filter_map(|purge| purge.hashes.first()) {
             if !in_force.iter().any(|purge| purge.hashes.contains(hash)) {
+                missing_purges.push(hash);
                 note(&format!(
                     "The backup has a purge that is not in force here: weir blob purge {}",
                     hash.escape_debug()
@@ -94,21 +105,40 @@ impl Restore {
             }
         }
         let (restored, kept) = (done.restored, done.kept);
-        say(format_args!(
-            "{restored} refs were restored, and {kept} were there"
-        ));
+        if self.json {
+            let lost = done.lost_pins.iter();
+            let lost =
+                lost.map(|it| json!({"instance": it.instance, "uri": it.uri, "why": it.why}));
+            say_json(&json!({
+                "restored": restored,
+                "kept": kept,
+                "lost_pins": lost.collect::<Vec<_>>(),
+                "missing_purges": missing_purges,
+                "node_warnings": node_warnings,
+            }));
+        } else {
+            say(format_args!(
+                "{restored} refs were restored, and {kept} were there"
+            ));
+        }
         if done.lost_pins.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
         for lost in &done.lost_pins {
-            note(&format!("{}: {}", lost.uri.escape_debug(), lost.why));
+            note(&format!("{}: {}", printable(&lost.uri), lost.why));
         }
         note(&format!("{} pins were not restored", done.lost_pins.len()));
         Ok(ExitCode::FAILURE)
     }
 
-    /// Gives nodes that have kept their ids the labels that they had.
-    async fn relabel(&self, admin: &mut Client, nodes: &[BackupNode]) -> anyhow::Result<()> {
+    /// Gives nodes that have kept their ids the labels that they had. Returns warnings about the
+    /// others.
+    async fn relabel(
+        &self,
+        admin: &mut Client,
+        nodes: &[BackupNode],
+    ) -> anyhow::Result<Vec<String>> {
+        let mut warnings = Vec::new();
         let (_, status) = admin_client::status(&self.node).await?;
         for BackupNode {
             name,
@@ -123,14 +153,14 @@ impl Restore {
                 (&node.zone, &node.host, node.weight) == (zone, host, *weight)
             };
             match known {
-                None => say(format_args!(
+                None => warnings.push(format!(
                     "{name} in zone {zone} is not there: the blobs that it had alone are missing"
                 )),
                 Some(node) if is_as_before(node) => {}
                 // An old backup may have such labels, and its refs must still come back.
-                Some(_) if check_label(zone).and(check_label(host)).is_err() => say(format_args!(
-                    "{name} stays as it is: zone {zone:?} or host {host:?} is not valid"
-                )),
+                Some(_) if check_label(zone).and(check_label(host)).is_err() => warnings.push(
+                    format!("{name} stays as it is: zone {zone:?} or host {host:?} is not valid"),
+                ),
                 Some(_) => {
                     let relabelled = admin.relabel(RelabelRequest {
                         node: id.clone(),
@@ -143,7 +173,7 @@ impl Restore {
                 }
             }
         }
-        Ok(())
+        Ok(warnings)
     }
 }
 
@@ -159,7 +189,7 @@ async fn restore_refs(
         while weight < CALL_REFS
             && let Some(row) = rows.next().transpose()?
         {
-            weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 };
+            weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();
             call.push(row);
         }
         if call.is_empty() {
@@ -186,13 +216,4 @@ async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<()> {
         set.map_err(admin_client::explain)?;
     }
     Ok(())
-}
-
-/// `true` for the admin address of a node on this machine, whose callers may always administer it.
-fn is_loopback(url: &str) -> bool {
-    let uri = url.parse::<http::Uri>().ok();
-    uri.as_ref().and_then(http::Uri::host).is_some_and(|host| {
-        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-    })
 }

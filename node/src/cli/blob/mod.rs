@@ -11,7 +11,7 @@ use weir_proto::cluster::{
     LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, list_purges_response::Node,
 };
 
-use super::{NodeArgs, admin_client, block_on, say, terminal::note};
+use super::{NodeArgs, Output, admin_client, block_on, say, terminal::note};
 use crate::status::time_text;
 
 /// Erase blobs from every disk, such as a file with a leaked secret
@@ -37,6 +37,8 @@ enum BlobCommand {
         /// A digest, a file to hash, or - for standard input
         #[arg(value_name = "DIGEST|FILE", required = true)]
         blobs: Vec<String>,
+        #[command(flatten)]
+        output: Output,
     },
 }
 
@@ -45,7 +47,7 @@ impl Blob {
         match self.command {
             BlobCommand::Purge(purge) => block_on(purge.run(&self.node))?,
             BlobCommand::Purges { json } => block_on(list(&self.node, json))?,
-            BlobCommand::Unpurge { blobs } => block_on(lift(&self.node, &blobs))?,
+            BlobCommand::Unpurge { blobs, output } => block_on(lift(&self.node, &blobs, output))?,
         }
     }
 }
@@ -81,11 +83,11 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn lift(node: &NodeArgs, blobs: &[String]) -> anyhow::Result<ExitCode> {
+async fn lift(node: &NodeArgs, blobs: &[String], output: Output) -> anyhow::Result<ExitCode> {
     let blobs = argument::resolve(blobs)?;
     let mut admin = admin_client::connect(node).await?;
     let lifted = admin.lift_purges(LiftPurgesRequest { blobs }).await;
-    say(lifted.map_err(explain)?.into_inner().message);
+    output.confirm(&lifted.map_err(explain)?.into_inner().message);
     Ok(ExitCode::SUCCESS)
 }
 

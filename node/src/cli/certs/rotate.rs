@@ -3,12 +3,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::ensure;
+use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use weir_proto::cluster::RotateCaRequest;
 
 use crate::{
-    cli::{NodeArgs, admin_client, block_on, duration, say},
-    tls::authority,
+    cli::{NodeArgs, admin_client, block_on, duration, say, say_json},
+    tls::read_certificates,
 };
 
 /// Replace the CA between the nodes of a running cluster
@@ -53,34 +54,39 @@ pub(super) struct Switch {
 }
 
 impl Rotate {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(super) fn run(&self, json: bool) -> anyhow::Result<()> {
         let request = RotateCaRequest {
             drain_seconds: self.drain_timeout.as_secs().try_into().unwrap_or(u32::MAX),
             trusted_by_clients: None,
         };
-        block_on(follow(&self.node, request))?
+        block_on(follow(&self.node, request, json))?
     }
 }
 
 impl Switch {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
-        let trusted = authority::read(&self.file)?;
+    pub(super) fn run(&self, json: bool) -> anyhow::Result<()> {
         ensure!(
-            !trusted.contains("PRIVATE KEY-----"),
+            !crate::text_file::read(&self.file).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
             "{} holds a private key; name the file that clients have, as \
              `weir client-config --print-ca` prints it",
             self.file.display()
         );
+        // As plain PEM, whatever form the file has.
+        let certificates = read_certificates(&self.file)?.into_iter();
+        let encoded = certificates.map(|der| BASE64_STANDARD.encode(der));
+        let pem =
+            |text| format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
+        let trusted = encoded.map(pem).collect();
         let request = RotateCaRequest {
             trusted_by_clients: Some(trusted),
             ..RotateCaRequest::default()
         };
-        block_on(follow(&self.node, request))?
+        block_on(follow(&self.node, request, json))?
     }
 }
 
 /// Sends the request, and prints the progress until the end.
-async fn follow(node: &NodeArgs, request: RotateCaRequest) -> anyhow::Result<()> {
+async fn follow(node: &NodeArgs, request: RotateCaRequest, json: bool) -> anyhow::Result<()> {
     let mut admin = admin_client::connect(node).await?;
     let response = admin.rotate_ca(request).await;
     let mut progress = response.map_err(admin_client::explain)?.into_inner();
@@ -93,7 +99,10 @@ async fn follow(node: &NodeArgs, request: RotateCaRequest) -> anyhow::Result<()>
         None => admin_client::explain(status),
     };
     while let Some(response) = progress.message().await.map_err(explain)? {
-        say(response.message);
+        match json {
+            true => say_json(&serde_json::json!({"message": response.message})),
+            false => say(response.message),
+        }
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::{fmt::Write, path::Path};
 
 use super::{
-    super::client_config::{Server, Servers},
+    super::client_config::{Auth, Role, buildstream_config},
     Layout,
 };
 use crate::status::ClusterStatus;
@@ -25,7 +25,7 @@ pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> Strin
          Look again: weir status --node {admin}\n\
          Dashboard: {admin}\n\
          Stop with Ctrl-C.\n",
-        Servers::Whole(Server::plain(first.client_url())).to_buildstream(""),
+        buildstream_config(&first.client_url(), false, Role::Push, Auth::None),
         admin = first.admin_url()
     );
     out

@@ -63,11 +63,7 @@ impl DevNode {
 
     /// For calls to the node.
     pub(super) fn admin(&self) -> NodeArgs {
-        NodeArgs {
-            node: self.admin_url(),
-            ca: None,
-            token: None,
-        }
+        NodeArgs::at(self.admin_url())
     }
 
     pub(super) fn admin_url(&self) -> String {

@@ -34,7 +34,7 @@ use super::{
     join::{self, Patience},
     say,
 };
-use crate::{data_dir::Founding, size, status::ClusterStatus, tls::ClusterCa};
+use crate::{data_dir::Founding, status::ClusterStatus, tls::ClusterCa};
 
 /// Time limit until every node serves.
 const READY_LIMIT: Duration = Duration::from_secs(60);
@@ -79,7 +79,7 @@ pub(super) struct Dev {
     replicas: Option<u32>,
 
     /// Bytes that each node may use for blobs, e.g. 100GiB
-    #[arg(long, value_name = "BYTES", value_parser = size::parse, default_value = "20GiB")]
+    #[arg(long, value_name = "BYTES", value_parser = weir_cluster::words::units::parse_bytes, default_value = "20GiB")]
     capacity: u64,
 
     /// Override a key of every node's weir.toml or, for a new cluster, a cluster

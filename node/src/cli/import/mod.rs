@@ -2,6 +2,7 @@
 
 mod layout;
 mod refs;
+mod totals;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,14 +28,17 @@ use weir_proto::{
     },
 };
 
-use self::layout::{BlobFile, Found, Walk};
+use self::{
+    layout::{BlobFile, Found, Walk},
+    totals::{Imported, Sum},
+};
 use super::{
-    admin_client,
-    client::{ClientArgs, Connection, explain},
-    export, say,
+    Output, admin_client,
+    connection::{Address, ClientArgs, Connection, explain},
+    export,
     terminal::{ProgressLine, note},
 };
-use crate::{service::reapi_digest::to_wire, status::bytes_text};
+use crate::service::reapi_digest::to_wire;
 
 /// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
 /// [`GROUP_BLOBS`] of them.
@@ -66,29 +70,23 @@ pub(super) struct Import {
     dir: PathBuf,
     /// Client address of any node
     #[arg(value_name = "URL", default_value = "http://127.0.0.1:8980")]
-    url: String,
+    url: Address,
     #[command(flatten)]
     client: ClientArgs,
-}
-
-/// Totals of the imported blobs.
-#[derive(Clone, Copy, Default)]
-struct Sum {
-    blobs: u64,
-    bytes: u64,
-    uploaded: u64,
-    uploaded_bytes: u64,
-    damaged: u64,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Import {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let runtime = tokio::runtime::Runtime::new()?;
-        runtime.block_on(self.import())?;
+        let imported = runtime.block_on(self.import())?;
+        self.output.report(imported.text(), &imported);
+        anyhow::ensure!(!imported.is_incomplete, "some refs lack blobs");
         Ok(ExitCode::SUCCESS)
     }
 
-    async fn import(&self) -> anyhow::Result<()> {
+    async fn import(&self) -> anyhow::Result<Imported> {
         let dir = &self.dir;
         fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         let uploader = Uploader {
@@ -120,36 +118,12 @@ impl Import {
                 dir.display()
             );
         }
-        say(sum.text());
-        if !refs.is_empty() {
-            let restored = uploader.set_refs(&refs).await?;
-            say(format_args!("{restored} of {} refs are set", refs.len()));
-        }
-        Ok(())
-    }
-}
-
-impl Sum {
-    fn add(&mut self, more: Self) {
-        self.blobs += more.blobs;
-        self.bytes += more.bytes;
-        self.uploaded += more.uploaded;
-        self.uploaded_bytes += more.uploaded_bytes;
-        self.damaged += more.damaged;
-    }
-
-    fn text(&self) -> String {
-        let mut text = format!(
-            "{} blobs ({}) were found, {} ({}) uploaded",
-            self.blobs,
-            bytes_text(self.bytes),
-            self.uploaded,
-            bytes_text(self.uploaded_bytes)
-        );
-        if self.damaged > 0 {
-            text += &format!(", {} are damaged", self.damaged);
-        }
-        text
+        Ok(Imported {
+            sum,
+            refs: refs.len() as u64,
+            refs_set: uploader.set_refs(&refs).await?,
+            ..Imported::default()
+        })
     }
 }
 
@@ -192,7 +166,7 @@ type Outcome = Option<Result<(), Status>>;
 
 struct Uploader {
     connection: Connection,
-    url: String,
+    url: Address,
     instance: String,
     /// Of the blobs; none for the default of the instance.
     function: Option<DigestFunction>,

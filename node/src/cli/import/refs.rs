@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use prost::Message;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
@@ -17,12 +17,12 @@ use weir_proto::{
     reapi,
 };
 
-use super::{Sum, Uploader, layout::BlobFile};
+use super::{Imported, Sum, Uploader, layout::BlobFile};
 use crate::{
     cli::{
         admin_client,
         backup::BackupRef,
-        export, say,
+        export,
         terminal::{ProgressLine, note},
     },
     service::reapi_digest::to_wire,
@@ -30,19 +30,18 @@ use crate::{
 
 impl Uploader {
     /// Imports a folder of `weir ref export`.
-    pub(super) async fn import_export(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(super) async fn import_export(&self, dir: &Path) -> anyhow::Result<Imported> {
         let refs = export::read_refs(dir)?;
-        self.upload_needed(dir, refs.values()).await?;
+        let sum = self.upload_needed(dir, refs.values()).await?;
         let set = self.push_refs(dir, refs.values()).await?;
-        say(format_args!("{set} of {} refs are set", refs.len()));
         let pinned = refs.values().filter(|found| found.pin.is_some()).count();
-        if pinned > 0 {
-            say(format_args!(
-                "{pinned} refs had a pin, which is not taken over: see `weir ref pin`"
-            ));
-        }
-        ensure!(set == refs.len() as u64, "some refs lack blobs");
-        Ok(())
+        Ok(Imported {
+            sum,
+            refs: refs.len() as u64,
+            refs_set: set,
+            pins_dropped: pinned,
+            is_incomplete: set < refs.len() as u64,
+        })
     }
 
     /// Uploads blobs to the instances whose refs need them, and to no other: one may be isolated.
@@ -50,7 +49,7 @@ impl Uploader {
         &self,
         dir: &Path,
         refs: impl Iterator<Item = &BackupRef>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Sum> {
         let mut needed: BTreeMap<_, BTreeSet<Digest>> = BTreeMap::new();
         for found in refs {
             let target = export::parse(&found.blob)?;
@@ -79,8 +78,7 @@ impl Uploader {
             uploader.upload_all(files, &mut sum, &mut progress).await?;
         }
         progress.end();
-        say(sum.text());
-        Ok(())
+        Ok(sum)
     }
 
     /// The instance that an exported ref goes to.

@@ -9,7 +9,7 @@ use clap::Args;
 use weir_proto::cluster::DrainRequest;
 
 use super::super::{
-    NodeArgs, admin_client, block_on, duration, say,
+    NodeArgs, Output, admin_client, block_on, duration, say,
     terminal::{ProgressLine, note},
 };
 use super::progress::Progress;
@@ -47,6 +47,8 @@ pub(super) struct Drain {
     /// Cancel the drain: the node owns its share of the blobs again
     #[arg(long)]
     cancel: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Polls in a row without a drain after which it counts as cancelled. After fewer, the
@@ -76,9 +78,13 @@ impl Drain {
             cancel: self.cancel,
         };
         let answer = admin.drain(request).await.map_err(admin_client::explain)?;
-        say(answer.into_inner().message);
+        let message = answer.into_inner().message;
         if !self.wait {
+            self.output.confirm(&message);
             return Ok(ExitCode::SUCCESS);
+        }
+        if !self.output.json {
+            say(message);
         }
         let began = Instant::now();
         let mut line = ProgressLine::default();
@@ -97,7 +103,7 @@ impl Drain {
                     match drain_state(&status, &member, &self.member) {
                         DrainState::Done(text) => {
                             line.end();
-                            say(text);
+                            self.output.confirm(&text);
                             return Ok(ExitCode::SUCCESS);
                         }
                         DrainState::NotDraining if not_draining == NOT_DRAINING_POLLS => {

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use weir_proto::cluster::{RelabelRequest, RemoveRequest};
 
-use super::{NodeArgs, admin_client, block_on, say};
+use super::{NodeArgs, Output, admin_client, block_on, say};
 
 /// List, change, drain and remove nodes
 ///
@@ -28,9 +28,11 @@ pub(super) struct Node {
 
 #[derive(Subcommand)]
 enum NodeCommand {
+    #[command(visible_alias = "ls")]
     List(List),
     Set(Set),
     Drain(drain::Drain),
+    #[command(visible_alias = "rm")]
     Remove(Remove),
 }
 
@@ -91,6 +93,8 @@ struct Set {
     node: NodeArgs,
     #[command(flatten)]
     labels: Labels,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// A node and its new labels.
@@ -127,7 +131,8 @@ impl Set {
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
             let answer = admin.relabel(request).await;
-            say(answer.map_err(admin_client::explain)?.into_inner().message);
+            let answer = answer.map_err(admin_client::explain)?;
+            self.output.confirm(&answer.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }
@@ -159,6 +164,8 @@ struct Remove {
     /// Remove it even if blobs are lost with it
     #[arg(long)]
     force_lose: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Remove {
@@ -171,7 +178,8 @@ impl Remove {
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
             let answer = admin.remove(request).await;
-            say(answer.map_err(admin_client::explain)?.into_inner().message);
+            let answer = answer.map_err(admin_client::explain)?;
+            self.output.confirm(&answer.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }

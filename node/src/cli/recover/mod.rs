@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use serde_json::json;
 use weir_cluster::{
     ClusterId, NodeId,
     placement::{failure_impact::slots_without, view::View},
@@ -15,7 +16,10 @@ use weir_cluster::{
 };
 
 use self::survey::Survey;
-use super::{ConfigArgs, backup::age_text, block_on, create_files_for_owner_alone, say};
+use super::{
+    ConfigArgs, Output, backup::age_text, block_on, create_files_for_owner_alone, say,
+    terminal::note,
+};
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
@@ -56,6 +60,9 @@ pub(super) struct Recover {
     /// Do it
     #[arg(long)]
     yes: bool,
+
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Recover {
@@ -68,8 +75,8 @@ impl Recover {
         };
         let boots = data.boot_record();
         if !data.identity().former.is_empty() && !boots.has_started {
-            say("This node is recovered already.");
-            say(self.next_steps(&[]));
+            let text = format!("This node is recovered already.\n{}", self.next_steps(&[]));
+            self.output.report(text, &json!({ "recovered": true }));
             return Ok(ExitCode::SUCCESS);
         }
         let Salvaged {
@@ -88,23 +95,36 @@ impl Recover {
             survivors.insert(find(&salvage.state, name.trim())?);
         }
 
-        say(report(me, &salvage, &survey, &survivors));
         let objections = objections(me, &salvage, &survey, &survivors);
+        let mut text = report(me, &salvage, &survey, &survivors);
         for objection in &objections {
-            say(format_args!("\nWarning: {objection}"));
+            text += &format!("\n\nWarning: {objection}");
         }
+        // With --json the report is for the person who watches.
+        match self.output.json {
+            true => note(&text),
+            false => say(text),
+        }
+        let document = json!({
+            "recovered": self.yes,
+            "refs": salvage.counts.refs,
+            "pinned": salvage.counts.pinned,
+            "survivors": names(&salvage.state, survivors.iter()),
+            "warnings": objections,
+        });
         let is_blocked = !objections.is_empty() && !self.force_lose;
-        match (self.yes, is_blocked) {
+        let outcome = match (self.yes, is_blocked) {
             (true, true) => bail!("nothing was changed; to accept this loss, add --force-lose"),
-            (false, true) => say("\nNothing was changed. To accept this, add --force-lose --yes."),
-            (false, false) => say("\nNothing was changed. To recover, add --yes."),
+            (false, true) => "Nothing was changed. To accept this, add --force-lose --yes.".into(),
+            (false, false) => "Nothing was changed. To recover, add --yes.".into(),
             (true, false) => {
                 let others = survivors.iter().filter(|id| **id != me);
                 let others = names(&salvage.state, others);
-                recover(&config, data, salvage, &survey, &survivors)?;
-                say(self.next_steps(&others));
+                let done = recover(&config, data, salvage, &survey, &survivors)?;
+                format!("{done}\n{}", self.next_steps(&others))
             }
-        }
+        };
+        self.output.report(format_args!("\n{outcome}"), &document);
         Ok(ExitCode::SUCCESS)
     }
 
@@ -122,13 +142,14 @@ impl Recover {
     }
 }
 
+/// Returns what it has done, for people.
 fn recover(
     config: &Config,
     data: DataDir,
     salvage: Salvage,
     survey: &Survey,
     survivors: &BTreeSet<NodeId>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<String> {
     let (old, cluster) = (data.identity().clone(), ClusterId::mint(&mut rand::rng()));
     let mut state = salvage.state.clone().recovered(cluster, survivors);
     for (id, member) in &mut state.members {
@@ -154,12 +175,11 @@ fn recover(
         "the recovery did not finish; run it again. It needs as much free space as \
          raft/snapshots takes",
     )?;
-    say(format_args!(
-        "\n{} is the first node of cluster {cluster}. The old Raft files are in {}.",
+    Ok(format!(
+        "{} is the first node of cluster {cluster}. The old Raft files are in {}.",
         old.name,
         aside.display()
-    ));
-    Ok(())
+    ))
 }
 
 /// What would be kept and lost, and the state of each member.

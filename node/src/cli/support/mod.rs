@@ -5,19 +5,21 @@ mod redact;
 use std::{
     collections::VecDeque,
     fs::File,
-    io::{self, BufRead, BufReader, Read},
-    path::{Path, PathBuf},
+    io::{self, BufRead, BufReader, IsTerminal, Read, Write},
+    path::PathBuf,
     process::ExitCode,
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use flate2::{Compression, write::GzEncoder};
+use serde_json::json;
 use weir_proto::cluster::DiagnosticsRequest;
 
 use self::redact::Redactor;
 use super::{
-    ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, terminal::note,
+    ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, say_json,
+    terminal::note,
 };
 use crate::clock::unix_now;
 
@@ -29,11 +31,13 @@ const LOG_LINES: usize = 20_000;
 /// It has the status of all nodes, the rules, and the metrics and configuration of one node. What
 /// cannot be had is named and left out, so it works with a node that is down, too.
 ///
-/// Hashes of tokens, comments in rules, credentials in URLs and IP addresses are replaced. Names
-/// of hosts, instances and identities stay, and those of refs in a log: read it before you send it.
+/// Hashes of tokens, comments in rules, a printed push token, credentials in URLs and IP
+/// addresses are replaced. Names of hosts, instances and identities stay, and those of refs in a
+/// log: read it before you send it.
 ///
-/// Example:
+/// Examples:
 ///   journalctl -u weir | weir support --config /etc/weir/weir.toml --log -
+///   docker logs cache 2>&1 | docker exec -i cache weir support --log - -o - > weir-support.tar.gz
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Support {
@@ -44,7 +48,7 @@ pub(super) struct Support {
     /// Add the end of this log; - for standard input
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// The archive to write
+    /// The archive to write; - for standard output
     #[arg(
         long,
         short,
@@ -52,6 +56,9 @@ pub(super) struct Support {
         default_value = "weir-support.tar.gz"
     )]
     output: PathBuf,
+    /// Print the name of the archive, its files and what is missing as JSON
+    #[arg(long)]
+    json: bool,
 }
 
 /// Names of files with their texts.
@@ -59,6 +66,18 @@ type Files = Vec<(&'static str, String)>;
 
 impl Support {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let to_stdout = self.output.as_os_str() == "-";
+        if to_stdout {
+            ensure!(
+                !self.json,
+                "--json and the archive cannot both go to standard output"
+            );
+            ensure!(
+                !io::stdout().is_terminal(),
+                "the archive is binary: redirect standard output to a file (with docker or \
+                 kubectl, leave out -t)"
+            );
+        }
         let config = || Ok(vec![("weir.toml", self.config.load()?.to_toml())]);
         let parts = [
             ("the status", block_on(self.status())?),
@@ -67,21 +86,33 @@ impl Support {
             ("a log", self.log()),
         ];
         let (mut files, mut about) = (Files::new(), system_text());
+        let mut missing = Vec::new();
         for (what, part) in parts {
             match part {
                 Ok(more) => files.extend(more),
                 Err(error) => {
                     note(&format!("without {what}: {error:#}"));
                     about += &format!("without {what}\n");
+                    missing.push(json!({ "part": what, "error": format!("{error:#}") }));
                 }
             }
         }
         files.push(("about.txt", about));
-        let output = self.output.display();
-        create_files_for_owner_alone();
-        write_archive(&self.output, &files).with_context(|| format!("cannot write {output}"))?;
         let names: Vec<_> = files.iter().map(|(name, _)| *name).collect();
-        say(format_args!("{output} has {}", names.join(", ")));
+        if to_stdout {
+            let written = write_archive(io::stdout().lock(), &files).and_then(|mut it| it.flush());
+            written.context("cannot write to standard output")?;
+            note(&format!("the archive has {}", names.join(", ")));
+            return Ok(ExitCode::SUCCESS);
+        }
+        let output = self.output.display().to_string();
+        create_files_for_owner_alone();
+        let write = || write_archive(File::create(&self.output)?, &files)?.sync_all();
+        write().with_context(|| format!("cannot write {output} (for standard output: -o -)"))?;
+        match self.json {
+            true => say_json(&json!({ "archive": output, "files": names, "missing": missing })),
+            false => say(format_args!("{output} has {}", names.join(", "))),
+        }
         Ok(ExitCode::SUCCESS)
     }
 
@@ -124,9 +155,8 @@ fn system_text() -> String {
     format!("weir {} on {system}\n", env!("CARGO_PKG_VERSION"))
 }
 
-fn write_archive(path: &Path, files: &Files) -> io::Result<()> {
-    let mut archive =
-        tar::Builder::new(GzEncoder::new(File::create(path)?, Compression::default()));
+fn write_archive<W: Write>(out: W, files: &Files) -> io::Result<W> {
+    let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
     let mut redactor = Redactor::default();
     for (name, text) in files {
         let text = redactor.text(text);
@@ -136,5 +166,5 @@ fn write_archive(path: &Path, files: &Files) -> io::Result<()> {
         header.set_mtime(unix_now());
         archive.append_data(&mut header, format!("weir-support/{name}"), text.as_bytes())?;
     }
-    archive.into_inner()?.finish()?.sync_all()
+    archive.into_inner()?.finish()
 }

@@ -7,6 +7,8 @@ use toml::{Table, Value};
 
 const REDACTED: &str = "REDACTED";
 
+const TO_TOKEN_FILE: &str = " > ~/.config/weir/token";
+
 /// A document of rules without its comments, hashes of tokens and keys.
 pub(super) fn rules(text: &str) -> anyhow::Result<String> {
     let mut document: Table = text.parse()?;
@@ -28,10 +30,10 @@ pub(super) struct Redactor {
 }
 
 impl Redactor {
-    /// The text without credentials in URLs, and with numbers for IP addresses but loopback.
+    /// The text without credentials, and with numbers for IP addresses but loopback.
     pub(super) fn text(&mut self, text: &str) -> String {
         let is_border = |letter: char| !letter.is_alphanumeric() && !".:_".contains(letter);
-        let text = without_credentials(text);
+        let text = without_credentials(&without_push_token(text));
         let words = text.split_inclusive(is_border).map(|piece| {
             let word = piece
                 .trim_end_matches(is_border)
@@ -50,6 +52,20 @@ impl Redactor {
         });
         words.collect()
     }
+}
+
+/// Replaces the token that a first start has printed, as `echo TOKEN > FILE`.
+fn without_push_token(text: &str) -> String {
+    let pieces = text.split_inclusive(TO_TOKEN_FILE).map(|piece| {
+        let command = piece.strip_suffix(TO_TOKEN_FILE);
+        match command.and_then(|it| it.rsplit_once("echo ")) {
+            Some((before, token)) if !token.contains(char::is_whitespace) => {
+                format!("{before}echo {REDACTED}{TO_TOKEN_FILE}")
+            }
+            _ => piece.to_owned(),
+        }
+    });
+    pieces.collect()
 }
 
 fn without_credentials(text: &str) -> String {
@@ -84,6 +100,10 @@ mod tests {
             (
                 "\"https://me:p@ss@192.0.2.9/a@b\"",
                 "\"https://REDACTED@address-3/a@b\"",
+            ),
+            (
+                "END\nweir[7]: echo s3cret > ~/.config/weir/token\nchmod",
+                "END\nweir[7]: echo REDACTED > ~/.config/weir/token\nchmod",
             ),
         ] {
             assert_eq!(redactor.text(text), redacted);

@@ -13,7 +13,7 @@ use weir_proto::{
     rpc,
 };
 
-use super::{hit, ref_names, seconds};
+use super::{hit, ref_names, whole_seconds};
 use crate::{
     grpc::arguments::{connection, digest_function},
     listen::caller::Caller,
@@ -40,7 +40,7 @@ impl Fetch {
         names: &RefNames<'_>,
         oldest: Option<&prost_types::Timestamp>,
     ) -> Result<Hit, Status> {
-        let oldest = oldest.map(|time| seconds(time, "oldest_content_accepted"));
+        let oldest = oldest.map(|time| whole_seconds(time, "oldest_content_accepted"));
         let found = self.finder.find(caller, names, oldest.transpose()?).await?;
         hit(found, "no asset under these URIs and qualifiers")
     }

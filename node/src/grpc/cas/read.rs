@@ -1,4 +1,4 @@
-//! BatchReadBlobs: whole blobs in one answer of at most 4 MiB.
+//! BatchReadBlobs: whole blobs in one response.
 
 use std::sync::Arc;
 
@@ -15,13 +15,14 @@ use crate::{
     grpc::{
         admission::with_permit,
         arguments::digest_function,
+        capabilities::BATCH_BYTES,
         status::{from_error, of_blob, short},
     },
     listen::caller::Connection,
     service::{compression::compress_batch, reapi_digest},
 };
 
-/// Largest answer. gRPC clients refuse messages over 4 MiB unless told otherwise.
+/// Largest answer to a batch over the announced limit. gRPC clients refuse messages over 4 MiB unless told otherwise.
 const ANSWER_BYTES: u64 = (4 << 20) - 1_024;
 
 /// Bytes of a blob's entry in the answer beside its content: hash, size, status, tags.
@@ -85,12 +86,15 @@ impl Cas {
     }
 }
 
-/// Refuses the last blobs of a batch if the answer cannot hold all, and returns the size
-/// of the answer. The announced limit counts the bytes of blobs alone, so clients ask for
-/// more tiny ones than fit together with their digests.
+/// Returns the size of the response. A batch within the announced limit, which counts the bytes of
+/// blobs alone, gets all of them, even if their digests take the response over 4 MiB. Of a larger
+/// batch the last blobs are refused if they do not fit.
 fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
     let size = |blob: &Result<Digest, Status>| blob.as_ref().map_or(0, |digest| digest.size);
     let sizes = asked.iter().map(size).fold(0, u64::saturating_add);
+    if sizes <= BATCH_BYTES {
+        return Ok(sizes + ENTRY_BYTES * asked.len() as u64);
+    }
     let left_out = LEFT_OUT_BYTES * asked.len() as u64;
     if sizes.max(left_out) > ANSWER_BYTES {
         return Err(Status::invalid_argument(format!(

@@ -186,6 +186,13 @@ impl Share {
         }
     }
 
+    /// A permit for `bytes` if they are free now: for a call that holds another of this budget.
+    pub(crate) fn acquire_now(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+        let limit_bytes = self.terms.bytes.into();
+        self.try_acquire(bytes)
+            .map_err(|_| Overloaded { limit_bytes })
+    }
+
     /// A permit for `bytes`, or a future that waits for it. A request for more than the share
     /// takes all of it, so no two of them run at once.
     pub(crate) fn try_acquire(&self, bytes: u64) -> Result<MemoryPermit, PendingPermit> {

@@ -58,6 +58,7 @@ pub(crate) struct Limits {
     pub(crate) answers: MemoryBudget,
     pub(crate) encoders: MemoryBudget,
     pub(crate) calls: Calls,
+    pub(crate) max_result_bytes: u64,
     /// Of `answers` and `encoders`: a client that does not read holds both.
     responses: Arc<Contention>,
     stall: Duration,
@@ -78,6 +79,7 @@ impl Limits {
             encoders: for_responses(config.memory_bytes / ENCODERS_SHARE),
             responses,
             calls: Calls::new(config.calls_per_caller),
+            max_result_bytes: config.max_result_bytes,
             stall: config.stall(),
         })
     }

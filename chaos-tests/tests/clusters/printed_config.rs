@@ -1,0 +1,65 @@
+//! The output of `weir client-config`, pasted unchanged into real tools. Slower tools are in
+//! `long::clients`.
+//!
+//! Protects: CI pushes with a token or a certificate; a developer gets hits, pushes nothing and
+//! sees no warning.
+
+use std::time::Duration;
+
+use weir_chaos_tests::{
+    Trial,
+    bazel::Version,
+    printed_config::{Tool, check_open_cluster, check_reader_and_writer, check_unsupported_tls},
+};
+
+/// A bound for a hang, including the installation.
+const LIMIT: Duration = Duration::from_secs(900);
+
+#[test]
+fn buildstream_pulls_and_pushes() {
+    Trial::run("printed-bst", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::buildstream(trial)?)
+    });
+}
+
+#[test]
+fn bazel_9_pulls_and_pushes() {
+    Trial::run("printed-bazel-9", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::bazel(trial, Version::Nine)?)
+    });
+}
+
+#[test]
+fn moon_pulls_and_pushes() {
+    Trial::run("printed-moon", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::moon(trial)?)
+    });
+}
+
+#[test]
+fn moon_shares_results_with_the_default_workspace_file() {
+    Trial::run("printed-moon-open", LIMIT, |trial| {
+        check_open_cluster(trial, &Tool::moon(trial)?)
+    });
+}
+
+#[test]
+fn sccache_pulls_and_pushes() {
+    Trial::run("printed-sccache", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::sccache(trial)?)
+    });
+}
+
+#[test]
+fn ccache_pulls_and_pushes_in_plain_text() {
+    Trial::run("printed-ccache", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::ccache()?)
+    });
+}
+
+#[test]
+fn ccache_compiles_without_a_cache_that_has_tls() {
+    Trial::run("printed-ccache-tls", LIMIT, |trial| {
+        check_unsupported_tls(trial, &Tool::ccache()?)
+    });
+}

@@ -1,0 +1,75 @@
+//! The Kubernetes manifest does what its page says.
+//!
+//! Protects: applying a change restarts no zone by itself, and Prometheus, but no client, reaches
+//! the admin port.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weir_chaos_tests::{Trial, process};
+use weir_node::config::Config;
+
+use crate::{LIMIT, root, samples::python_with_yaml};
+
+const TO_JSON: &str =
+    "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))";
+
+#[test]
+fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
+    Trial::run("docs-manifests", LIMIT, |trial| {
+        let mut convert = Command::new(python_with_yaml(trial)?);
+        convert.args(["-c", TO_JSON]);
+        convert.arg(root().join("deploy/kubernetes/three-zones.yaml"));
+        let printed = process::run(trial, "PyYAML", convert, &trial.dir().join("log"), LIMIT)?;
+        let objects: Vec<Value> = serde_json::from_str(&printed)?;
+        let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
+
+        let settings = of_kind("ConfigMap").next().context("no ConfigMap")?;
+        let port = admin_port(&settings["data"])?;
+        ensure!(of_kind("StatefulSet").count() == 3);
+        for set in of_kind("StatefulSet") {
+            let (name, pod) = (&set["metadata"]["name"], &set["spec"]["template"]);
+            // Without the null, the API server rejects it as a change of an existing StatefulSet.
+            let on_delete = json!({ "type": "OnDelete", "rollingUpdate": null });
+            ensure!(set["spec"]["updateStrategy"] == on_delete, "{name}");
+            let ports = list(&pod["spec"]["containers"][0]["ports"]);
+            let admin = json!({ "name": "admin", "containerPort": port });
+            ensure!(
+                ports.contains(&admin),
+                "{name} has no port for a PodMonitor"
+            );
+            let annotated = pod["metadata"]["annotations"]["prometheus.io/port"].as_str();
+            ensure!(annotated == Some(&port.to_string()), "{name}");
+        }
+
+        let policy = of_kind("NetworkPolicy")
+            .next()
+            .context("no NetworkPolicy")?;
+        let rules = list(&policy["spec"]["ingress"]).iter();
+        // A rule without ports admits to all of them.
+        let admits = |rule: &&Value| {
+            let ports = list(&rule["ports"]);
+            ports.is_empty() || ports.contains(&json!({ "port": port }))
+        };
+        let admitted: Vec<_> = rules.filter(admits).map(|rule| &rule["from"]).collect();
+        let labels = json!({ "kubernetes.io/metadata.name": "monitoring" });
+        let monitoring = json!([{ "namespaceSelector": { "matchLabels": labels } }]);
+        ensure!(admitted == [&monitoring], "admitted: {admitted:?}");
+        Ok(())
+    });
+}
+
+/// The port on which a node with these variables serves `/metrics` to other machines.
+fn admin_port(variables: &Value) -> Result<u16> {
+    let address = variables["WEIR_LISTEN__ADMIN"].as_str();
+    let address = address.context("the admin port is on loopback")?;
+    let text = format!("[listen]\nadmin = {address:?}");
+    let admin = Config::parse("weir.toml", &text, &[])?.listen.admin;
+    ensure!(admin.ip().is_unspecified(), "probes need loopback as well");
+    Ok(admin.port())
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}

@@ -1,0 +1,94 @@
+//! BuildStream in GitHub Actions, against a mock issuer.
+//!
+//! Protects: a build that outlives its token still pushes. It takes more than a minute, since
+//! BuildStream reads the file of the token at most once a minute.
+
+#[allow(dead_code, reason = "the tests of `clusters` use the rest")]
+#[path = "../clusters/rights/issuer.rs"]
+mod issuer;
+
+use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+    fleet::{Fleet, Options},
+    program,
+};
+
+use self::issuer::Issuer;
+
+/// Bounds a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+
+#[test]
+fn buildstream_pushes_after_its_first_token_has_expired() {
+    Trial::run("oidc-bst2", LIMIT, |trial| {
+        let mut bst = BuildStream::install(trial, Release::Two)?;
+        let options = Options {
+            nodes: 1,
+            tls: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        // Subjects hold the names of environments, with spaces and any letters.
+        let issuer = Issuer::start(trial, "ci", "repo:acme/os:environment:Größere Builds")?;
+        let rules = trial.dir().join("access.toml");
+        let text = format!(
+            "jwt = [{{ name = 'github', issuer = 'ci', audience = 'weir', leeway_seconds = 0, keys_url = '{}' }}]\n\
+             rule = [{{ who = 'token:github:repo:acme/*', may = 'push' }}, {{ who = 'anyone', may = 'pull' }}]",
+            issuer.keys_url()
+        );
+        fs::write(&rules, text)?;
+        let words = [
+            "access",
+            "set",
+            &rules.to_string_lossy(),
+            "--node",
+            &fleet.node(0).admin,
+        ];
+        fleet.weir(0, &words, LIMIT)?;
+
+        let (token, step) = (trial.dir().join("token"), trial.dir().join("step"));
+        let variables = issuer
+            .job_variables()
+            .map(|(name, value)| format!("{name}='{value}'"));
+        let script = format!(
+            "#!/bin/sh\nexec env {} {:?} token --write {token:?} -- {:?} \"$@\"\n",
+            variables.join(" "),
+            program::weir(trial)?,
+            bst.bst,
+        );
+        fs::write(&step, script)?;
+        fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;
+        bst.bst = step;
+        let job = Machine::new(
+            trial,
+            &bst,
+            "job",
+            &Remotes::artifacts(&fleet.node(0).client),
+        )?;
+        job.paste(&format!(
+            "artifacts:\n  servers:\n  - url: {}\n    push: true\n    auth:\n      server-cert: {:?}\n      \
+             access-token: {token:?}\n      access-token-reload-interval: 1\n",
+            fleet.node(0).client,
+            fleet.certificate("ca.pem"),
+        ))?;
+
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2009)?;
+        for element in ["base.bst", "src.bst"] {
+            job.build(&project, element)?.insist("Push", 1, 0)?;
+        }
+        let app = dir.join("elements/app.bst");
+        let quick = fs::read_to_string(&app)?;
+        let slow = quick.replacen("-commands:\n", "-commands:\n  - busybox sleep 65\n", 1);
+        ensure!(slow != quick);
+        fs::write(app, slow)?;
+        issuer.state.lock().lifetimes = vec![45, 300];
+        job.build(&project, "app.bst")?.insist_none_failed("Push")?;
+        job.forget()?;
+        job.pull(&project, "app.bst", Deps::All)
+    });
+}

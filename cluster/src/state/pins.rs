@@ -1,0 +1,241 @@
+//! Pins: a ref stays as it is, with all its blobs, while any of its pins holds.
+//!
+//! Releases share most of their artifacts, so a ref has one pin for each name and owner, and no
+//! change of one affects another. The operators' pin without a name is stored in [`Ref::pin`],
+//! which all cluster versions have. All others need [`ClusterVersion::NAMED_PINS`].
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, ClusterVersion, Command, Ref, RefKey};
+
+/// Longest name of a pin, in bytes: enough for a branch name and a commit hash.
+pub const MAX_NAME_BYTES: usize = 128;
+
+/// Longest note of a pin, in bytes. It is stored with each ref.
+pub const MAX_NOTE_BYTES: usize = 256;
+
+/// Most pins on a ref beside [`Ref::pin`], and most bytes of their names, owners and notes. Refs
+/// are read in pages of 2,000, and written to snapshots in frames of 256.
+pub const MAX_PINS: usize = 400;
+pub const MAX_PIN_BYTES: usize = 32 << 10;
+
+/// The part of these limits that clients may fill, so that operators can always pin.
+pub const MAX_CLIENT_PINS: usize = 300;
+pub const MAX_CLIENT_PIN_BYTES: usize = 24 << 10;
+
+static UNNAMED: PinId = PinId {
+    name: String::new(),
+    owner: String::new(),
+};
+
+/// End and note of a pin.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pin {
+    /// Unix second of its end; none for never.
+    #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
+    /// For people.
+    #[serde(rename = "n")]
+    pub note: String,
+}
+
+/// What tells the pins of a ref apart. The default is the operators' pin without a name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PinId {
+    #[serde(rename = "n")]
+    pub name: String,
+    /// The identity of the client that set it; empty for operators.
+    #[serde(rename = "w", default, skip_serializing_if = "String::is_empty")]
+    pub owner: String,
+}
+
+/// A pin that is to be added to refs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewPin {
+    pub id: PinId,
+    pub pin: Pin,
+    /// `true` if it replaces a pin with the same id even if that lasts longer.
+    pub force: bool,
+}
+
+impl Pin {
+    #[must_use]
+    pub fn holds_at(&self, now: u64) -> bool {
+        now < self.end()
+    }
+
+    /// Unix second of its end; `u64::MAX` for never.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.until.unwrap_or(u64::MAX)
+    }
+
+    /// Fails with the reason if the note is too long.
+    pub fn check(&self) -> Result<(), String> {
+        check_length("note", &self.note, MAX_NOTE_BYTES)
+    }
+}
+
+impl PinId {
+    /// `true` for the one pin that all cluster versions have.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == UNNAMED
+    }
+
+    /// The command that removes this pin from refs.
+    #[must_use]
+    pub fn removal(self, refs: Vec<(RefKey, u64)>) -> Command {
+        match self.is_default() {
+            true => Command::PinRefs { refs, pin: None },
+            false => Command::RemovePin { refs, id: self },
+        }
+    }
+}
+
+impl NewPin {
+    /// Fails with the reason if the name or the note is too long.
+    pub fn check(&self) -> Result<(), String> {
+        check_length("name", &self.id.name, MAX_NAME_BYTES)?;
+        self.pin.check()
+    }
+}
+
+impl Ref {
+    /// All pins, also those that have ended, in the order of their ids.
+    pub fn pins(&self) -> impl Iterator<Item = (&PinId, &Pin)> {
+        let unnamed = self.pin.iter().map(|pin| (&UNNAMED, pin));
+        unnamed.chain(&self.named_pins)
+    }
+
+    /// `true` if it has a pin, which may have ended.
+    #[must_use]
+    pub fn has_pins(&self) -> bool {
+        self.pin.is_some() || !self.named_pins.is_empty()
+    }
+
+    #[must_use]
+    pub fn is_pinned_at(&self, now: u64) -> bool {
+        self.pins().any(|(_, pin)| pin.holds_at(now))
+    }
+
+    /// The pin that ends last.
+    #[must_use]
+    pub fn longest_pin(&self) -> Option<&Pin> {
+        self.pins().map(|(_, pin)| pin).max_by_key(|pin| pin.end())
+    }
+
+    #[must_use]
+    pub fn pin_by_id(&self, id: &PinId) -> Option<&Pin> {
+        match id.is_default() {
+            true => self.pin.as_ref(),
+            false => self.named_pins.get(id),
+        }
+    }
+
+    /// `true` if its pin with this id lasts at least as long as `pin`.
+    #[must_use]
+    pub fn covers(&self, id: &PinId, pin: &Pin) -> bool {
+        self.pin_by_id(id)
+            .is_some_and(|held| held.end() >= pin.end())
+    }
+
+    /// Removes the pins for which `keep` is `false`.
+    pub fn retain_pins(&mut self, keep: impl Fn(&PinId, &Pin) -> bool) {
+        self.pin.take_if(|pin| !keep(&UNNAMED, pin));
+        self.named_pins.retain(|id, pin| keep(id, pin));
+    }
+
+    /// Sets a pin, without regard to limits or to the pin that it replaces.
+    pub fn set_pin(&mut self, id: PinId, pin: Pin) {
+        if id.is_default() {
+            self.pin = Some(pin);
+        } else {
+            self.named_pins.insert(id, pin);
+        }
+    }
+
+    /// Adds a pin, unless that would exceed a limit, and drops those that have ended at `now`.
+    /// Without force it neither shortens the pin with the same id nor erases its note.
+    pub(super) fn add_pin(&mut self, new: &NewPin, now: u64) {
+        self.retain_pins(|_, pin| pin.holds_at(now));
+        let mut pin = new.pin.clone();
+        if let Some(held) = self.pin_by_id(&new.id).filter(|_| !new.force) {
+            if held.end() > pin.end() {
+                return;
+            }
+            if pin.note.is_empty() {
+                pin.note.clone_from(&held.note);
+            }
+        }
+        if new.id.is_default() || self.has_room_for(&new.id, &pin) {
+            self.set_pin(new.id.clone(), pin);
+        }
+    }
+
+    fn has_room_for(&self, id: &PinId, pin: &Pin) -> bool {
+        let (mut all, mut of_clients) = ((0, 0), (0, 0));
+        let others = self.named_pins.iter().filter(|(other, _)| *other != id);
+        for (id, pin) in others.chain([(id, pin)]) {
+            let bytes = id.name.len() + id.owner.len() + pin.note.len();
+            all = (all.0 + 1, all.1 + bytes);
+            if !id.owner.is_empty() {
+                of_clients = (of_clients.0 + 1, of_clients.1 + bytes);
+            }
+        }
+        let clients_fit = of_clients.0 <= MAX_CLIENT_PINS && of_clients.1 <= MAX_CLIENT_PIN_BYTES;
+        all.0 <= MAX_PINS && all.1 <= MAX_PIN_BYTES && (id.owner.is_empty() || clients_fit)
+    }
+}
+
+impl ClusterState {
+    /// `true` if the cluster version has several pins on a ref.
+    #[must_use]
+    pub fn has_named_pins(&self) -> bool {
+        self.version >= ClusterVersion::NAMED_PINS
+    }
+
+    /// The commands that add a pin to refs at the Unix second `now`.
+    ///
+    /// Earlier cluster versions can only overwrite the pin of a ref. There the result is computed
+    /// from `refs`, so a pin that is set before the commands are applied can be shortened.
+    #[must_use]
+    pub fn pinning(&self, refs: Vec<(RefKey, Ref)>, new: &NewPin, now: u64) -> Vec<Command> {
+        if self.has_named_pins() || !new.id.is_default() {
+            let refs = refs.into_iter().map(|(key, found)| (key, found.revision));
+            let (refs, new) = (refs.collect(), new.clone());
+            return vec![Command::AddPin { refs, new, now }];
+        }
+        let mut by_result = BTreeMap::<_, Vec<_>>::new();
+        for (key, mut found) in refs {
+            let before = found.pin.clone();
+            found.add_pin(new, now);
+            if let Some(Pin { until, note }) = found.pin.take_if(|pin| before.as_ref() != Some(pin))
+            {
+                let refs = by_result.entry((until, note)).or_default();
+                refs.push((key, found.revision));
+            }
+        }
+        let commands = by_result.into_iter().map(|((until, note), refs)| {
+            let pin = Some(Pin { until, note });
+            Command::PinRefs { refs, pin }
+        });
+        commands.collect()
+    }
+}
+
+fn check_length(what: &str, text: &str, limit: usize) -> Result<(), String> {
+    match text.len() {
+        bytes if bytes > limit => Err(format!("a {what} of {bytes} bytes is longer than {limit}")),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+#[path = "pins_tests.rs"]
+mod tests;

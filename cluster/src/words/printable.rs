@@ -1,0 +1,59 @@
+//! Text from users, made safe for terminals, logs and metrics.
+
+use std::{borrow::Cow, fmt::Write};
+
+/// Escapes everything in one value that could move the cursor, start a line or reorder the text
+/// around it. The form is `\u001b`, which means the same inside strings of JSON and TOML.
+#[must_use]
+pub fn printable(value: &str) -> Cow<'_, str> {
+    escape(value, |_, _| false)
+}
+
+/// Like [`printable`] for a whole output, whose line ends and tabs stay.
+#[must_use]
+pub fn printable_lines(text: &str) -> Cow<'_, str> {
+    escape(text, |c, rest| {
+        matches!(c, '\n' | '\t') || rest.starts_with("\r\n")
+    })
+}
+
+/// `keep` gets a control character and the text from there on.
+fn escape(text: &str, keep: impl Fn(char, &str) -> bool) -> Cow<'_, str> {
+    let is_unsafe = |(at, c): (usize, char)| is_control(c) && !keep(c, &text[at..]);
+    if !text.char_indices().any(is_unsafe) {
+        return text.into();
+    }
+    let mut escaped = String::new();
+    for (at, c) in text.char_indices() {
+        match is_unsafe((at, c)) {
+            true => write!(escaped, "\\u{:04x}", u32::from(c)).expect("a string takes any text"),
+            false => escaped.push(c),
+        }
+    }
+    escaped.into()
+}
+
+/// Control characters, line separators, and those that change the direction of text.
+fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped_and_other_text_stays() {
+        for (text, value, lines) in [
+            ("größe 4.2 ✓ \\n", "größe 4.2 ✓ \\n", "größe 4.2 ✓ \\n"),
+            ("\x1b[2J", "\\u001b[2J", "\\u001b[2J"),
+            ("\u{9b}2J\x7f", "\\u009b2J\\u007f", "\\u009b2J\\u007f"),
+            ("a\u{202e}b", "a\\u202eb", "a\\u202eb"),
+            ("a\rb", "a\\u000db", "a\\u000db"),
+            ("a\r\n\tb", "a\\u000d\\u000a\\u0009b", "a\r\n\tb"),
+        ] {
+            assert_eq!(printable(text), value);
+            assert_eq!(printable_lines(text), lines);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Protects: token commands keep the rest of the document, add only rules that apply, and never
+//! change what others may do.
+
+use super::*;
+
+const DOCUMENT: &str = r#"# Our rules.
+
+# Nobody reads this.
+[[rule]]
+who = "anyone"
+instance = "secret"
+may = "nothing"
+
+# Everybody pulls.
+[[rule]] # the last
+who = "anyone"
+may = "pull" # not more
+
+# The end.
+"#;
+
+fn push(instance: Option<&str>, others: Option<Option<Right>>) -> Grant {
+    Grant {
+        may: Right::Push,
+        instance: instance.map(str::to_owned),
+        others,
+    }
+}
+
+fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Right> {
+    let identity = token.map_or(Identity::Anonymous, |name| Identity::Token(name.into()));
+    Access::parse(rules)
+        .unwrap()
+        .decide(&identity, 1, instance)
+        .may
+}
+
+#[test]
+fn a_rule_goes_above_the_one_that_would_hide_it() {
+    let added = add_token(DOCUMENT, "ci", "t", Some(&push(None, None))).unwrap();
+    let rule = "[[rule]]\nwho = \"token:ci\"\nmay = \"push\"\n\n# Everybody pulls.";
+    let entry = format!(
+        "\n[[token]]\nname = \"ci\"\nsha256 = \"{}\"\n",
+        token_hash("t")
+    );
+    assert_eq!(added, DOCUMENT.replace("# Everybody pulls.", rule) + &entry);
+    let rules = Access::parse(&added).unwrap().rules_for_token("ci");
+    let rules = Vec::from_iter(rules.iter().map(|rule| (rule.rule, rule.may)));
+    assert_eq!(rules, [(1, "nothing"), (2, "push")]);
+    assert_eq!(remove_token(&added, "ci").unwrap(), DOCUMENT);
+}
+
+#[test]
+fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
+    let documents = [
+        DOCUMENT,
+        &DOCUMENT.replace('\n', "\r\n"),
+        "\u{feff}[[rule]]\nwho = 'anyone'\nmay = 'pull'",
+        "  [[rule]]\n  who = 'ca:*'\n  may = 'push'\n[[instance]]\nname = 'a'\n",
+        "rule = [{ who = 'anyone', may = 'pull' }]\ntoken = []",
+        "rule = [\n  { who = 'ca:*', may = 'push' }, # CI\n  { who = 'token:*', may = 'nothing' }\n]\n",
+        "rule = [{ who = 'ca:*', may = 'push' }, # CI\n]\n",
+    ];
+    for document in documents {
+        for instance in [None, Some("secret"), Some("secret/a"), Some("main")] {
+            let added = add_token(document, "ci", "t", Some(&push(instance, None))).unwrap();
+            assert_eq!(
+                may(&added, Some("ci"), instance.unwrap_or_default()),
+                Some(Right::Push)
+            );
+            let access = Access::parse(&added).unwrap();
+            assert_eq!(access.token_name("t").unwrap(), "ci");
+            assert_eq!(access.warnings(), [""; 0], "{added}");
+            for (other, place) in [(None, ""), (None, "secret"), (Some("other"), "main")] {
+                assert_eq!(
+                    may(&added, other, place),
+                    may(document, other, place),
+                    "{added}"
+                );
+            }
+            let removed = remove_token(&added, "ci").unwrap();
+            let rules = |text| Access::parse(text).unwrap().rules;
+            assert_eq!(rules(&removed), rules(document), "{removed}");
+            assert_eq!(removed.matches('#').count(), document.matches('#').count());
+        }
+    }
+}
+
+#[test]
+fn the_first_rule_says_what_others_may_do() {
+    for empty in ["", "# no rules", "rule = []"] {
+        let error = add_token(empty, "ci", "t", Some(&push(None, None))).unwrap_err();
+        assert!(error.to_string().contains("--others pull"), "{error}");
+        for others in [None, Some(Right::Pull)] {
+            let added = add_token(empty, "ci", "t", Some(&push(None, Some(others)))).unwrap();
+            assert_eq!(may(&added, Some("ci"), ""), Some(Right::Push));
+            assert_eq!(may(&added, None, ""), others);
+        }
+    }
+    let add = |others| add_token(DOCUMENT, "ci", "t", Some(&push(None, Some(others))));
+    assert!(add(Some(Right::Pull)).is_ok() && add(None).is_err());
+}
+
+#[test]
+fn revoking_takes_the_name_out_of_lists_and_never_opens_the_cluster() {
+    let with_token = |who: &str| {
+        let entry = format!("[[token]]\nname = 'ci'\nsha256 = '{}'\n", token_hash("t"));
+        format!("[[rule]]\nwho = {who}\nmay = 'push'\n\n{entry}")
+    };
+    for (who, left) in [
+        ("['ca:a', 'token:ci']", "['ca:a']"),
+        ("['token:ci', 'ca:a', 'token:ci']", "['ca:a']"),
+        (
+            "[\n  'token:ci',\n  'ca:a', # ours\n]",
+            "[\n  'ca:a', # ours\n]",
+        ),
+        ("['token:ci' # a, b\n, 'ca:a']", "[ # a, b\n'ca:a']"),
+        ("'token:c*'", "'token:c*'"),
+    ] {
+        let expected = format!("[[rule]]\nwho = {left}\nmay = 'push'\n");
+        assert_eq!(remove_token(&with_token(who), "ci").unwrap(), expected);
+    }
+    for alone in ["'token:ci'", "['token:ci']"] {
+        let removed = remove_token(&with_token(alone), "ci").unwrap();
+        assert_eq!(may(&removed, None, ""), None, "{removed}");
+    }
+    let error = remove_token(DOCUMENT, "ci").unwrap_err().to_string();
+    assert!(error.contains("weir access token list"), "{error}");
+}
+
+#[test]
+fn a_new_secret_or_new_keys_change_nothing_else() {
+    let added = add_token(DOCUMENT, "ci", "old", None).unwrap();
+    assert!(
+        add_token(&added, "ci", "new", None)
+            .unwrap_err()
+            .to_string()
+            .contains("--replace")
+    );
+    let rotated = replace_token(&added, "ci", "new").unwrap();
+    assert_eq!(
+        rotated,
+        added.replace(&token_hash("old"), &token_hash("new"))
+    );
+
+    let keys = |n| format!(r#"{{"keys":[{{"kty":"RSA","e":"AQAB","n":"{n}"}}]}}"#);
+    let entry = |name, keys| {
+        format!("[[jwt]] # ours\n{keys}\nname = '{name}'\nissuer = 'i'\naudience = 'a'\n")
+    };
+    let old = entry("a", "keys_url = 'http://127.0.0.1:1'".into())
+        + &entry("b", format!("keys = '{}'", keys("AQAB")));
+    let new = replace_keys(&old, "b", &keys("AgAB")).unwrap();
+    assert_eq!(new, old.replace(&keys("AQAB"), &keys("AgAB")));
+    for (name, cause) in [("a", "keys_url"), ("c", "no [[jwt]]")] {
+        let error = replace_keys(&old, name, &keys("AgAB"))
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}

@@ -1,0 +1,163 @@
+//! One GET request to an identity provider: for its public keys, or for a token.
+//!
+//! Only the configured address is called: redirects are not followed, and no proxy is used.
+
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context, anyhow, ensure};
+use bytes::Bytes;
+use http::{
+    Request, StatusCode, Uri,
+    header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT},
+};
+use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
+use hyper_util::rt::TokioIo;
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, ServerName},
+};
+use tokio::{net::TcpStream, task::spawn_blocking, time::timeout};
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+
+/// Timeout of the whole request. A build may be waiting for it.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Largest response. A set of keys with their certificates has some 10 KiB.
+const MAX_BYTES: usize = 256 << 10;
+
+/// A URL whose responses nobody on the network can change: HTTPS, or HTTP on loopback.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct SecureUrl {
+    uri: Uri,
+    /// Without the brackets of an IPv6 address.
+    host: String,
+    is_tls: bool,
+}
+
+impl SecureUrl {
+    /// An error says what is expected.
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        let expected = "expected a URL that begins with https:// (or http:// for loopback)";
+        let uri: Uri = text.trim().parse().map_err(|_| expected)?;
+        let authority = uri.authority().ok_or(expected)?;
+        if authority.as_str().contains('@') {
+            return Err("expected a URL without a user name or password");
+        }
+        if authority.port().is_none() && authority.as_str() != authority.host() {
+            return Err("expected a port from 1 to 65535");
+        }
+        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_tls = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") if is_loopback => false,
+            _ => return Err(expected),
+        };
+        Ok(Self { uri, host, is_tls })
+    }
+
+    pub(super) fn with_query(&self) -> String {
+        self.uri.to_string()
+    }
+
+    /// The body of the response, which must have the status 200. The server's certificate has to be
+    /// issued by one of `cas`, or if there are none, by a CA that the system trusts.
+    pub(crate) async fn get(
+        &self,
+        cas: &[CertificateDer<'static>],
+        bearer: Option<&str>,
+    ) -> anyhow::Result<Bytes> {
+        let response = timeout(TIMEOUT, self.request(cas, bearer)).await;
+        response
+            .map_err(|_| anyhow!("no complete response within {} seconds", TIMEOUT.as_secs()))?
+    }
+
+    async fn request(
+        &self,
+        cas: &[CertificateDer<'static>],
+        bearer: Option<&str>,
+    ) -> anyhow::Result<Bytes> {
+        let port = self
+            .uri
+            .port_u16()
+            .unwrap_or(if self.is_tls { 443 } else { 80 });
+        let stream = TcpStream::connect((self.host.as_str(), port)).await?;
+        let stream = if self.is_tls {
+            let cas = cas.to_vec();
+            let connector = spawn_blocking(|| connector(cas)).await??;
+            let name = ServerName::try_from(self.host.clone())?;
+            Either::Left(connector.connect(name, stream).await?)
+        } else {
+            Either::Right(stream)
+        };
+        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
+        let mut request = Request::get(path)
+            .header(HOST, self.uri.authority().map_or("", |host| host.as_str()))
+            .header(ACCEPT, "application/json")
+            .header(USER_AGENT, concat!("weir/", env!("CARGO_PKG_VERSION")));
+        if let Some(token) = bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request = request.body(Empty::<Bytes>::new())?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let exchange = async {
+            let response = sender.send_request(request).await?;
+            let status = response.status();
+            ensure!(
+                !status.is_redirection(),
+                "the response is {status}; use the URL that it leads to"
+            );
+            ensure!(status == StatusCode::OK, "the response is {status}");
+            match Limited::new(response.into_body(), MAX_BYTES)
+                .collect()
+                .await
+            {
+                Ok(body) => Ok(body.to_bytes()),
+                Err(error) if error.is::<LengthLimitError>() => Err(anyhow!(
+                    "the response is larger than {} KiB",
+                    MAX_BYTES >> 10
+                )),
+                Err(error) => Err(anyhow::Error::from_boxed(error)),
+            }
+        };
+        // Not spawned, so that a timeout closes the connection. Its errors reach the exchange.
+        let drive = async {
+            drop(connection.await);
+            std::future::pending().await
+        };
+        tokio::select! {
+            body = exchange => body,
+            never = drive => never,
+        }
+    }
+}
+
+/// Without the query, which may hold a secret.
+impl fmt::Display for SecureUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let whole = self.with_query();
+        f.write_str(whole.split('?').next().unwrap_or_default())
+    }
+}
+
+fn connector(mut cas: Vec<CertificateDer<'static>>) -> anyhow::Result<TlsConnector> {
+    if cas.is_empty() {
+        cas = rustls_native_certs::load_native_certs().certs;
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(cas);
+    ensure!(
+        !roots.is_empty(),
+        "this machine trusts no CA; install ca-certificates, or name a bundle in SSL_CERT_FILE"
+    );
+    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .context("cannot configure TLS")?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(TlsConnector::from(Arc::new(config)))
+}

@@ -1,0 +1,71 @@
+//! Public keys of an issuer, read from a JSON Web Key Set (RFC 7517).
+
+use jsonwebtoken::{
+    Algorithm, AlgorithmFamily, DecodingKey, Validation,
+    jwk::{Jwk, JwkSet, PublicKeyUse},
+};
+
+/// The claims that the tokens of an issuer must have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Expected {
+    pub(super) issuer: String,
+    pub(super) audience: String,
+    pub(super) leeway_seconds: u64,
+}
+
+/// A public key, with what its tokens must say.
+#[derive(Clone, Debug)]
+pub(super) struct Key {
+    id: Option<String>,
+    pub(super) key: DecodingKey,
+    pub(super) validation: Validation,
+}
+
+impl Expected {
+    /// The usable keys of a set, at least one. An error is a sentence without its subject.
+    pub(super) fn keys(&self, json: &str) -> Result<Vec<Key>, String> {
+        let set: JwkSet = serde_json::from_str(json.trim_start().trim_start_matches('\u{feff}'))
+            .map_err(|error| match json.contains("\"jwks_uri\"") {
+                true => "is an OpenID configuration; use the URL in its jwks_uri".to_owned(),
+                false => format!("is no JSON Web Key Set: {error}"),
+            })?;
+        let keys: Vec<Key> = set.keys.iter().filter_map(|jwk| self.key(jwk)).collect();
+        match keys.is_empty() {
+            true => Err("has no public key for signatures".into()),
+            false => Ok(keys),
+        }
+    }
+
+    /// None if the key is not for signatures that everybody can verify.
+    fn key(&self, jwk: &Jwk) -> Option<Key> {
+        let key = DecodingKey::from_jwk(jwk).ok()?;
+        let encrypts = jwk.common.public_key_use == Some(PublicKeyUse::Encryption);
+        if encrypts || key.family() == AlgorithmFamily::Hmac {
+            return None;
+        }
+        let mut validation = match jwk.common.key_algorithm {
+            Some(algorithm) => Validation::new(Algorithm::try_from(algorithm).ok()?),
+            None => Validation::new_for_family(key.family()),
+        };
+        validation.set_issuer(&[&self.issuer]);
+        validation.set_audience(&[&self.audience]);
+        validation.set_required_spec_claims(&["iss", "aud", "exp", "sub"]);
+        validation.validate_nbf = true;
+        validation.leeway = self.leeway_seconds;
+        Some(Key {
+            id: jwk.common.key_id.clone(),
+            key,
+            validation,
+        })
+    }
+}
+
+impl Key {
+    /// `true` unless the key and the token both have a key id, and these differ.
+    pub(super) fn may_be(&self, id: Option<&str>) -> bool {
+        self.id
+            .as_deref()
+            .zip(id)
+            .is_none_or(|(own, named)| own == named)
+    }
+}

@@ -1,0 +1,196 @@
+//! `weir access token`: creates, lists and revokes the tokens of clients.
+
+use anyhow::{bail, ensure};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::{change, get, new_token};
+use crate::{
+    access::{
+        Access, Right,
+        edit::{self, Grant, TokenRule},
+    },
+    cli::{NodeArgs, say, say_json, terminal::note},
+    status::table,
+};
+
+/// Create, list and revoke the tokens of clients
+///
+/// Build tools and CI jobs authenticate with these tokens. (Machines join the cluster with
+/// others; see `weir token`.) `weir access token NAME` is short for `create NAME`.
+///
+/// Examples:
+///   weir access token create ci --may push > ci.token
+///   weir access token list
+///   weir access token revoke ci
+#[derive(Args)]
+#[command(verbatim_doc_comment, arg_required_else_help = true)]
+pub(super) struct Tokens {
+    #[command(subcommand)]
+    command: Option<TokenCommand>,
+    /// Name of a token to create
+    name: Option<String>,
+    #[command(flatten)]
+    options: CreateOptions,
+}
+
+#[derive(Subcommand)]
+enum TokenCommand {
+    /// Create a token
+    ///
+    /// Prints it once: the cluster keeps only its hash. With --may, a rule for it is added
+    /// where it applies; the other rules and their comments stay as they are.
+    #[command(alias = "add")]
+    Create {
+        /// Name for rules and logs
+        name: String,
+        #[command(flatten)]
+        options: CreateOptions,
+    },
+    /// List the tokens, with what each may do
+    #[command(aliases = ["ls", "show"])]
+    List,
+    /// Revoke a token
+    ///
+    /// Removes it from the rules, together with the rules that name nobody else. What was
+    /// pushed with it stays; see `weir ref rm --by token:NAME`.
+    #[command(aliases = ["rm", "remove", "delete"])]
+    Revoke {
+        /// Its name, with or without token:
+        name: String,
+    },
+}
+
+#[derive(Args, Default, PartialEq, Eq)]
+struct CreateOptions {
+    /// Add a rule that gives it this right: pull, store, push or admin
+    #[arg(long, value_name = "RIGHT", value_parser = right)]
+    may: Option<Right>,
+    /// Limit that rule to an instance and those below it
+    #[arg(long, value_name = "NAME", requires = "may")]
+    instance: Option<String>,
+    /// What everybody else may do, if that is the first rule: nothing, pull, store or push
+    #[arg(long, value_name = "RIGHT", value_parser = others, requires = "may")]
+    others: Option<Others>,
+    /// Rotate an existing token: its rules stay, and the old secret stops working at once
+    #[arg(long, conflicts_with = "may")]
+    replace: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Others(Option<Right>);
+
+fn right(text: &str) -> Result<Right, String> {
+    Right::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
+}
+
+fn others(text: &str) -> Result<Others, String> {
+    Right::parse(text).map(Others)
+}
+
+impl Tokens {
+    pub(super) async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+        ensure!(
+            self.command.is_none() || self.options == CreateOptions::default(),
+            "the options of a new token belong after `create NAME`"
+        );
+        match (self.command, self.name) {
+            (None, Some(name)) => create(node, &name, self.options, json).await,
+            (Some(TokenCommand::Create { name, options }), None) => {
+                create(node, &name, options, json).await
+            }
+            (Some(TokenCommand::List), None) => list(node, json).await,
+            (Some(TokenCommand::Revoke { name }), None) => revoke(node, &name, json).await,
+            _ => bail!("expected one of `create NAME`, `list` and `revoke NAME`"),
+        }
+    }
+}
+
+async fn create(
+    node: &NodeArgs,
+    name: &str,
+    options: CreateOptions,
+    json: bool,
+) -> anyhow::Result<()> {
+    let name = without_prefix(name);
+    let token = new_token();
+    let grant = options.may.map(|may| Grant {
+        may,
+        instance: options.instance,
+        others: options.others.map(|others| others.0),
+    });
+    let (access, _) = change(node, |rules| match options.replace {
+        true => edit::replace_token(rules, name, &token),
+        false => edit::add_token(rules, name, &token, grant.as_ref()),
+    })
+    .await?;
+    if json {
+        say_json(&json!({"name": name, "token": token, "rules": access.rules_for_token(name)}));
+        return Ok(());
+    }
+    let mut text = format!(
+        "This is shown once. token:{name} may: {}.",
+        rights_text(&access, name)
+    );
+    if grant.is_none() && !options.replace {
+        text += &format!(" To change that, add a rule with who = \"token:{name}\".");
+    }
+    note(&text);
+    say(token);
+    Ok(())
+}
+
+async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    let access = Access::parse(&get(node).await?.text)?;
+    let mut names: Vec<_> = access.token_names().collect();
+    names.sort_unstable();
+    if json {
+        let entry = |name| json!({"name": name, "rules": access.rules_for_token(name)});
+        say_json(&Vec::from_iter(names.into_iter().map(entry)));
+    } else if names.is_empty() {
+        note("there are no tokens; create one with `weir access token create NAME --may push`");
+    } else {
+        let row = |name: &str| [name.to_owned(), rights_text(&access, name)];
+        let rows = names.into_iter().map(row).collect();
+        say(table(["NAME", "MAY"].map(str::to_owned), rows).trim_end());
+    }
+    Ok(())
+}
+
+async fn revoke(node: &NodeArgs, name: &str, json: bool) -> anyhow::Result<()> {
+    let name = without_prefix(name);
+    let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
+    if !access.has_rules() {
+        note("warning: there are no rules, so everybody may do everything, also without a token");
+    }
+    match json {
+        true => say_json(&json!({"name": name, "revoked": true})),
+        false => say(format_args!(
+            "token:{name} is revoked. To see what was pushed with it: weir ref list --by token:{name}"
+        )),
+    }
+    Ok(())
+}
+
+/// Rules and logs write a token as `token:NAME`.
+fn without_prefix(name: &str) -> &str {
+    name.strip_prefix("token:").unwrap_or(name)
+}
+
+/// As in `nothing in instance "secret" (rule 1), else push (rule 2)`.
+fn rights_text(access: &Access, name: &str) -> String {
+    let describe = |rule: &TokenRule| {
+        let instance = rule
+            .instance
+            .as_ref()
+            .map(|name| format!(" in instance {name:?}"));
+        let port = rule.port.map(|port| format!(" on port {port}"));
+        let place: String = instance.into_iter().chain(port).collect();
+        format!("{}{place} (rule {})", rule.may, rule.rule)
+    };
+    match &access.rules_for_token(name)[..] {
+        _ if !access.has_rules() => "everything, like everybody (there are no rules)".into(),
+        [] => "nothing (no rule matches it)".into(),
+        rules => Vec::from_iter(rules.iter().map(describe)).join(", else "),
+    }
+}

@@ -1,0 +1,62 @@
+//! `weir certs show`: the certificates in the directory of a CA.
+
+use std::path::Path;
+
+use anyhow::Context;
+
+use crate::{
+    cli::say,
+    clock::seconds_until,
+    status::{duration_text, table},
+    tls::{CertificateNames, authority, certificate_expiry, read_certificates},
+};
+
+pub(super) fn show(dir: &Path, json: bool) -> anyhow::Result<()> {
+    let entries = dir.read_dir();
+    let entries = entries.with_context(|| format!("cannot read {}", dir.display()))?;
+    let mut files: Vec<_> = entries
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<Result<_, _>>()?;
+    files.retain(|file| !authority::is_record(file));
+    files.sort();
+    let listed: Vec<_> = files.iter().filter_map(|file| Listed::read(file)).collect();
+    let rows = listed.iter().map(Listed::row).collect();
+    match json {
+        true => say(serde_json::to_string_pretty(&listed)?),
+        false => say(table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows).trim_end()),
+    }
+    Ok(())
+}
+
+/// A certificate, as it is listed.
+#[derive(serde::Serialize)]
+struct Listed {
+    file: String,
+    names: Vec<String>,
+    /// Unix second.
+    expires_at: u64,
+}
+
+impl Listed {
+    /// None unless the file has a certificate.
+    fn read(file: &Path) -> Option<Self> {
+        let certificate = read_certificates(file).ok()?.swap_remove(0);
+        let names = CertificateNames::of(&certificate);
+        Some(Self {
+            file: file.file_name()?.to_string_lossy().into_owned(),
+            names: match names.alternative.is_empty() {
+                true => Vec::from_iter(names.common),
+                false => names.alternative,
+            },
+            expires_at: certificate_expiry(&certificate).ok()?,
+        })
+    }
+
+    fn row(&self) -> [String; 3] {
+        let expiry = match seconds_until(self.expires_at) {
+            0 => "has expired".to_owned(),
+            seconds => format!("in {}", duration_text(seconds)),
+        };
+        [self.file.clone(), self.names.join(", "), expiry]
+    }
+}

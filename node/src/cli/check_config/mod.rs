@@ -1,0 +1,142 @@
+//! `weir check-config`: validates a configuration with the files that it names, and prints it.
+
+mod machine;
+
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::Args;
+use serde::Serialize;
+use serde_json::json;
+use weir_cluster::{retention::rules::Rules, state::Settings};
+
+use super::{ConfigArgs, Output, init::apply_setting, say, say_json, terminal::note, variables};
+use crate::{
+    access::Access,
+    config::{Config, ConfigError},
+    text_file, tls,
+};
+
+/// Check a configuration file and print it with every default filled in
+///
+/// Errors stop a node; all are reported at once, each with its line, key and the expected value.
+/// Warnings are for what a node accepts, but would lock clients out or do something else than was
+/// meant. Also reads the files of [tls] and the WEIR_ variables: run it as the node's user, on its
+/// machine. Exits with 1 on errors.
+///
+/// Examples:
+///   weir check-config --config /etc/weir/weir.toml
+///   weir check-config --strict --access access.toml --retention retention.toml
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct CheckConfig {
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Also check these access rules
+    #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
+    access: Option<PathBuf>,
+    /// Also check these retention rules
+    #[arg(long, value_name = "FILE")]
+    retention: Option<PathBuf>,
+    /// Also check these cluster settings
+    #[arg(
+        long = "setting",
+        env = "WEIR_SETTINGS",
+        value_name = "NAME=VALUE,...",
+        value_delimiter = ','
+    )]
+    settings: Vec<String>,
+    /// Exit with 1 on warnings, too
+    #[arg(long)]
+    strict: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Default, Serialize)]
+struct Findings {
+    errors: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl CheckConfig {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let mut findings = Findings::default();
+        let config = findings.check_config(self.config.load_quietly());
+        findings.warnings.extend(variables::misspelt());
+        findings.check_settings(&self.settings);
+        if let Some(file) = &self.access {
+            findings.check_rules(file, |text| {
+                Access::parse(text).map(|rules| rules.warnings())
+            });
+        }
+        if let Some(file) = &self.retention {
+            findings.check_rules(file, |text| {
+                Rules::parse(text).map(|rules| rules.warnings().to_vec())
+            });
+        }
+
+        let Findings { errors, warnings } = findings;
+        let is_ok = errors.is_empty() && (warnings.is_empty() || !self.strict);
+        if self.output.json {
+            say_json(&json!({
+                "ok": is_ok, "errors": errors, "warnings": warnings, "config": config,
+            }));
+        } else {
+            for warning in warnings {
+                note(&format!("warning: {warning}"));
+            }
+            match config.filter(|_| errors.is_empty()) {
+                Some(config) => say(config.to_toml().trim_end()),
+                None => anyhow::bail!(ConfigError::summary(&errors)),
+            }
+        }
+        Ok(ExitCode::from(u8::from(!is_ok)))
+    }
+}
+
+impl Findings {
+    fn check_config(&mut self, loaded: Result<Config, ConfigError>) -> Option<Config> {
+        let config = match loaded {
+            Ok(config) => config,
+            Err(ConfigError { faults }) => {
+                self.errors.extend(faults.iter().map(ToString::to_string));
+                return None;
+            }
+        };
+        let warnings = config.warnings.iter().map(ToString::to_string);
+        self.warnings.extend(warnings);
+        let tls = tls::check(&config.tls);
+        self.errors.extend(tls.errors);
+        self.warnings.extend(tls.warnings);
+        self.warnings.extend(machine::warnings(&config));
+        Some(config)
+    }
+
+    fn check_settings(&mut self, assignments: &[String]) {
+        let mut settings = Settings::default();
+        for text in assignments.iter().filter(|text| !text.is_empty()) {
+            let error = apply_setting(&mut settings, text).err();
+            self.errors.extend(error.map(|error| error.to_string()));
+        }
+        let error = settings.check().err();
+        self.errors
+            .extend(error.map(|why| format!("settings: {why}")));
+    }
+
+    /// `check` returns the warnings of a document that is accepted.
+    fn check_rules<E: ToString>(
+        &mut self,
+        file: &Path,
+        check: impl FnOnce(&str) -> Result<Vec<String>, E>,
+    ) {
+        let located = |text: String| format!("{}: {text}", file.display());
+        let text = text_file::read(file).map_err(|error| format!("cannot be read: {error}"));
+        match text.and_then(|text| check(&text).map_err(|error| error.to_string())) {
+            Ok(warnings) => self.warnings.extend(warnings.into_iter().map(located)),
+            Err(error) => self.errors.push(located(error)),
+        }
+    }
+}

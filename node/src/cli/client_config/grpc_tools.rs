@@ -1,0 +1,209 @@
+//! Configurations of the tools that use the action cache over gRPC. They enable retries and
+//! building without the cache: most tools have neither by default.
+
+use std::{fmt::Write, net::IpAddr};
+
+use super::client::{
+    Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, shell_word, yaml_path,
+};
+
+/// The end of the configuration for Bazel 8.6 and later.
+pub(super) const BAZEL_FALLBACK: &str = "\
+# Build without the cache while it is down. This also hides TLS and address errors: if there are
+# no hits and no message, build once with --noincompatible_remote_local_fallback_for_remote_cache.
+# Bazel before 8.6 rejects this option: use `weir client-config bazel7`.
+build --incompatible_remote_local_fallback_for_remote_cache
+";
+
+/// The end of the configuration for earlier versions.
+pub(super) const BAZEL_7_FALLBACK: &str = "\
+# Otherwise outputs stay in the cache, and builds fail with exit code 39 while it is down.
+build --remote_download_all
+";
+
+/// The part of `.bazelrc` that all versions share.
+pub(super) fn bazel(client: &Client) -> String {
+    let option = |name, value: &str| format!("build --{name}={}\n", shell_word(value));
+    let mut out = option("remote_cache", &client.grpc_url());
+    if !client.instance.is_empty() {
+        out += &option("remote_instance_name", &client.instance);
+    }
+    if client.private_ca {
+        out += &option("tls_certificate", &client.file(CA));
+    }
+    match client.auth {
+        Auth::None => {}
+        // Bazel reports a helper that is not on the PATH. It ignores a missing absolute path.
+        Auth::Token => _ = writeln!(out, "common --credential_helper={}=weir", client.host()),
+        Auth::Certificate => {
+            out += &option("tls_client_certificate", &client.file(CERTIFICATE));
+            out += &option("tls_client_key", &client.file(KEY));
+        }
+    }
+    out += &option("remote_upload_local_results", &client.pushes().to_string());
+    out + "# Seconds for a whole file, however large.\n\
+           build --remote_timeout=600\n\
+           # Detect a node that has lost power or its network within a minute.\n\
+           build --grpc_keepalive_time=30s\n\
+           # Actions that wait for the cache use no core. Local actions stay limited to the cores.\n\
+           build --jobs=20\n\
+           build --remote_local_fallback\n"
+}
+
+pub(super) fn buck2(client: &Client) -> String {
+    // Buck2 rejects the scheme grpcs. The key `tls` selects TLS.
+    let url = format!("grpc://{}", client.address());
+    let mut out = format!(
+        "[buck2]\n\
+         digest_algorithms = SHA256\n\
+         default_allow_cache_upload = {}\n\n\
+         [buck2_re_client]\n\
+         engine_address = {url}\n\
+         action_cache_address = {url}\n\
+         cas_address = {url}\n\
+         tls = {}\n",
+        client.pushes(),
+        client.has_tls()
+    );
+    let file = |name| client.file_with_home(name, "$HOME");
+    if !client.instance.is_empty() {
+        let _ = writeln!(out, "instance_name = {}", client.instance);
+    }
+    if client.private_ca {
+        let _ = writeln!(out, "tls_ca_certs = {}", file(CA));
+    }
+    match client.auth {
+        Auth::None => {}
+        Auth::Token => out += "http_headers = authorization: Bearer $WEIR_TOKEN\n",
+        Auth::Certificate => _ = writeln!(out, "tls_client_cert = {}", file(IDENTITY_PEM)),
+    }
+    let uploads = if client.pushes() { "True" } else { "False" };
+    let _ = write!(
+        out,
+        "\n# The project's execution platform must enable the cache in its CommandExecutorConfig:\n\
+         #   local_enabled = True, remote_enabled = False,\n\
+         #   remote_cache_enabled = True, allow_cache_uploads = {uploads}\n"
+    );
+    if client.pushes() {
+        out += "# The C++ rules of the prelude also need their attribute allow_cache_upload.\n";
+    }
+    out
+}
+
+pub(super) fn recc(client: &Client) -> String {
+    let mut out = format!(
+        "# Then compile with `recc gcc`.\n\
+         export RECC_SERVER={}\n\
+         export RECC_INSTANCE={}\n\
+         export RECC_CACHE_ONLY=1\n\
+         export RECC_RETRY_LIMIT=5\n",
+        shell_word(&client.url),
+        shell_word(&client.instance)
+    );
+    out += match client.pushes() {
+        true => "export RECC_CACHE_UPLOAD_LOCAL_BUILD=1\n",
+        false => "unset RECC_CACHE_UPLOAD_LOCAL_BUILD\n",
+    };
+    if client.private_ca {
+        let ca = client.shell_file(CA);
+        let _ = writeln!(out, "export GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={ca}");
+    }
+    if client.auth == Auth::Token {
+        let token = client.shell_file(TOKEN);
+        let _ = writeln!(out, "export RECC_ACCESS_TOKEN_PATH={token}");
+    }
+    out
+}
+
+pub(super) fn pants(client: &Client) -> String {
+    let mut out = String::new();
+    let host = client.host().trim_matches(['[', ']']);
+    if client.has_tls() && host.parse::<IpAddr>().is_ok() {
+        out += "# Pants 2.17 rejects an IP address with TLS: print this again with --url https://NAME:PORT.\n";
+    }
+    let _ = write!(
+        out,
+        "[GLOBAL]\n\
+         remote_cache_read = true\n\
+         remote_cache_write = {}\n\
+         remote_store_address = {}\n",
+        client.pushes(),
+        quoted(&client.grpc_url())
+    );
+    let path = |key, name| {
+        let path = client.file_with_home(name, "%(homedir)s");
+        format!("{key} = {}\n", quoted(&path))
+    };
+    if !client.instance.is_empty() {
+        let _ = writeln!(out, "remote_instance_name = {}", quoted(&client.instance));
+    }
+    if client.private_ca {
+        out += &path("remote_ca_certs_path", CA);
+    }
+    match client.auth {
+        Auth::None => {}
+        // Pants 2.17 has no remote_oauth_bearer_token.
+        Auth::Token => {
+            out += "remote_store_headers = { authorization = \"Bearer %(env.WEIR_TOKEN)s\" }\n";
+        }
+        Auth::Certificate => {
+            out += "# Pants 2.17 does not have these two options.\n";
+            out += &path("remote_client_certs_path", CERTIFICATE);
+            out += &path("remote_client_key_path", KEY);
+        }
+    }
+    if client.pushes() {
+        out += "# Seconds to wait for the last uploads. The default is 3.\n\
+                session_end_tasks_timeout = 60\n";
+    }
+    out
+}
+
+/// The section of `workspace.yml` that all machines share.
+pub(super) fn moon(client: &Client) -> String {
+    let mut out = format!(
+        "# moon hashes this file, so it must be the same on all machines. For the settings of one\n\
+         # machine, print this again with --push or --read-only.\n\
+         remote:\n  host: {}\n  cache:\n    verifyIntegrity: true\n",
+        quoted(&client.grpc_url())
+    );
+    if !client.instance.is_empty() {
+        let _ = writeln!(out, "    instanceName: {}", quoted(&client.instance));
+    }
+    if !client.pushes() {
+        out += "    localReadOnly: true\n";
+    }
+    if client.private_ca {
+        let _ = writeln!(out, "  tls:\n    cert: {}", yaml_path(&client.file(CA)));
+    }
+    if client.auth == Auth::Token {
+        out += "  auth:\n    token: WEIR_TOKEN\n";
+    }
+    out
+}
+
+/// Variables, which override `workspace.yml` and are not part of a task's hash.
+pub(super) fn moon_environment(client: &Client) -> String {
+    let export = |name, value: &str| format!("export MOON_REMOTE_{name}={value}\n");
+    let mut out = export("HOST", &shell_word(&client.grpc_url()));
+    out += &export("CACHE_VERIFY_INTEGRITY", "true");
+    if !client.instance.is_empty() {
+        out += &export("CACHE_INSTANCE_NAME", &shell_word(&client.instance));
+    }
+    if !client.pushes() {
+        out += "# moon ignores this where the variable CI is set.\n";
+    }
+    out += &export("CACHE_LOCAL_READ_ONLY", &(!client.pushes()).to_string());
+    if client.auth == Auth::Certificate {
+        out += &export("MTLS_CA_CERT", &client.shell_file(CA));
+        out += &export("MTLS_CLIENT_CERT", &client.shell_file(CERTIFICATE));
+        out += &export("MTLS_CLIENT_KEY", &client.shell_file(KEY));
+    } else if client.private_ca {
+        out += &export("TLS_CERT", &client.shell_file(CA));
+    }
+    if client.auth == Auth::Token {
+        out += "# The name of the variable, not its value.\n";
+        out += &export("AUTH_TOKEN", "WEIR_TOKEN");
+    }
+    out
+}

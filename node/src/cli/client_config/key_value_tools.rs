@@ -1,0 +1,141 @@
+//! Configurations of the tools that use the key-value cache over HTTP.
+
+use std::fmt::Write;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word};
+
+/// Characters to encode in a space name. The rest has no special meaning in any of the formats.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// The URL of a space of the key-value cache.
+pub(super) fn space_url(client: &Client, space: &str) -> String {
+    format!("{}/kv/{}", client.url, utf8_percent_encode(space, ENCODED))
+}
+
+pub(super) fn ccache(client: &Client, space: &str) -> String {
+    let mut out = String::from("# ccache 4.14 rejects this in the ccache.conf of a project.\n");
+    if client.has_tls() {
+        out += "# Disabled: this address uses TLS, and ccache does not. The next line fails every\n\
+                # compilation, unless ccache (4.13 or later) has the helper ccache-storage-https.\n\
+                # For a local proxy that adds TLS, print this again with --url http://localhost:PORT.\n\
+                # ";
+    }
+    let _ = write!(out, "remote_storage = {space}");
+    if !client.pushes() {
+        out += "|read-only";
+    }
+    if client.auth == Auth::Token {
+        out += "|bearer-token=${WEIR_TOKEN}";
+    }
+    out + "\n"
+}
+
+pub(super) fn sccache(client: &Client, space: &str) -> String {
+    let mode = match client.pushes() {
+        true => "READ_WRITE",
+        false => "READ_ONLY",
+    };
+    let mut out = format!(
+        "export SCCACHE_WEBDAV_ENDPOINT={}\n\
+         export SCCACHE_WEBDAV_RW_MODE={mode}\n\
+         export SCCACHE_IGNORE_SERVER_IO_ERROR=1\n",
+        shell_word(space)
+    );
+    if client.auth == Auth::Token {
+        out += "export SCCACHE_WEBDAV_TOKEN=\"$WEIR_TOKEN\"\n";
+    }
+    out + &trust_ca(client)
+        + "# sccache does not start without its cache, and then every compilation fails. This\n\
+           # starts it, and falls back to a local cache if the server is down:\n\
+           sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT\n"
+}
+
+pub(super) fn gradle(client: &Client, space: &str) -> String {
+    let mut out = String::from("// Enable it with --build-cache, or org.gradle.caching=true.\n");
+    if client.private_ca {
+        let _ = writeln!(
+            out,
+            "// Make Java trust the CA, once:\n\
+             //   keytool -importcert -cacerts -storepass changeit -noprompt -alias weir -file {}",
+            client.shell_file(CA)
+        );
+    }
+    if client.auth == Auth::Certificate {
+        let path = quoted(&client.file(IDENTITY_PKCS12)).replace('$', r"\$");
+        let path = match path.strip_prefix("\"~/") {
+            Some(below) => format!("System.getenv(\"HOME\") + \"/{below}"),
+            None => path,
+        };
+        let _ = write!(
+            out,
+            "// Convert the client certificate, once:\n\
+             //   openssl pkcs12 -export -in client.crt -inkey client.key -passout pass:changeit -out {}\n\
+             System.setProperty(\"javax.net.ssl.keyStore\", {path})\n\
+             System.setProperty(\"javax.net.ssl.keyStorePassword\", \"changeit\")\n",
+            client.shell_file(IDENTITY_PKCS12)
+        );
+    }
+    let mut lines = vec![
+        format!("url = uri(\"{space}/\")"),
+        format!("isPush = {}", client.pushes()),
+    ];
+    if !client.has_tls() {
+        lines.push("isAllowInsecureProtocol = true".into());
+    }
+    if client.auth == Auth::Token {
+        let token = "password = System.getenv(\"WEIR_TOKEN\")";
+        lines.push(format!("credentials {{ username = \"weir\"; {token} }}"));
+    }
+    out += "buildCache {\n    remote<HttpBuildCache> {\n";
+    for line in lines {
+        let _ = writeln!(out, "        {line}");
+    }
+    out + "    }\n}\n"
+}
+
+pub(super) fn turbo(client: &Client, space: &str) -> String {
+    // Turborepo needs some token. Nodes treat this one as no credentials.
+    let token = match client.auth {
+        Auth::Token => "\"$WEIR_TOKEN\"",
+        Auth::None | Auth::Certificate => "anonymous",
+    };
+    let remote = if client.pushes() { "rw" } else { "r" };
+    format!(
+        "export TURBO_API={}\n\
+         # Each team has its own artifacts.\n\
+         export TURBO_TEAM=weir\n\
+         export TURBO_TOKEN={token}\n\
+         export TURBO_CACHE=local:rw,remote:{remote}\n{}",
+        shell_word(space),
+        trust_ca(client)
+    )
+}
+
+pub(super) fn nx(client: &Client, space: &str) -> String {
+    const PREFIX: &str = "export NX_SELF_HOSTED_REMOTE_CACHE";
+    let mut out = String::new();
+    if !client.pushes() {
+        out += "# Nx has no read-only setting. It tries to upload, and ignores a rejection by the\n\
+                # access rules.\n";
+    }
+    let _ = writeln!(out, "{PREFIX}_SERVER={}", shell_word(space));
+    if client.auth == Auth::Token {
+        let _ = writeln!(out, "{PREFIX}_ACCESS_TOKEN=\"$WEIR_TOKEN\"");
+    }
+    out + &trust_ca(client)
+}
+
+/// Shell commands that add the CA to those that programs trust.
+fn trust_ca(client: &Client) -> String {
+    if !client.private_ca {
+        return String::new();
+    }
+    format!(
+        "export SSL_CERT_FILE={}\n\
+         # Programs in this shell still trust the public CAs.\n\
+         export SSL_CERT_DIR=\"${{SSL_CERT_DIR:-/etc/ssl/certs}}\"\n",
+        client.shell_file(CA)
+    )
+}

@@ -1,0 +1,211 @@
+//! The address of a node, as it is given to any command.
+
+use std::{
+    convert::Infallible,
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+    str::FromStr,
+};
+
+use anyhow::{Context, bail, ensure};
+use http::uri::Authority;
+use percent_encoding::percent_decode_str;
+
+/// An address as it was typed. It is parsed only on use, and shown without the password that it
+/// may have: clap would repeat a value that it rejects.
+#[derive(Clone)]
+pub(in crate::cli) struct Address(String);
+
+/// What the scheme of an address says about encryption.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::cli) enum Scheme {
+    Plain,
+    Tls,
+    Unstated,
+}
+
+/// A parsed [`Address`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::cli) struct Endpoint {
+    pub(in crate::cli) scheme: Scheme,
+    /// A name, or an IP address without brackets.
+    pub(in crate::cli) host: String,
+    pub(in crate::cli) port: u16,
+    /// The password of `user:password@host`.
+    pub(super) token: Option<String>,
+}
+
+impl Address {
+    /// Parses it. `default_port` is for a host alone; a URL has the port of its scheme.
+    pub(in crate::cli) fn parse(&self, default_port: u16) -> anyhow::Result<Endpoint> {
+        self.endpoint(default_port).with_context(|| {
+            format!(
+                "{:?} is not an address such as https://cache.example:{default_port}",
+                self.to_string()
+            )
+        })
+    }
+
+    /// The same scheme and password, with another `host:port`.
+    pub(in crate::cli) fn with_host(&self, host_and_port: &str) -> Self {
+        let (scheme, userinfo, _) = self.parts();
+        let scheme = scheme.map(|scheme| format!("{scheme}://"));
+        let userinfo = userinfo.map(|userinfo| format!("{userinfo}@"));
+        let start: String = scheme.into_iter().chain(userinfo).collect();
+        Self(start + host_and_port)
+    }
+
+    /// Scheme, `user:password`, and the rest.
+    fn parts(&self) -> (Option<&str>, Option<&str>, &str) {
+        let text = self.0.trim();
+        let (scheme, rest) = text.split_once("://").unzip();
+        let rest = rest.unwrap_or(text);
+        let (userinfo, after) = rest.rsplit_once('@').unzip();
+        (scheme, userinfo, after.unwrap_or(rest))
+    }
+
+    fn endpoint(&self, default_port: u16) -> anyhow::Result<Endpoint> {
+        let (scheme, userinfo, rest) = self.parts();
+        let (scheme, default_port) = match scheme.map(str::to_lowercase).as_deref() {
+            None => (Scheme::Unstated, default_port),
+            Some("http" | "grpc") => (Scheme::Plain, 80),
+            Some("https" | "grpcs") => (Scheme::Tls, 443),
+            Some(other) => bail!(
+                "the scheme {other:?} is unknown; use https or grpcs for TLS, http or grpc for \
+                 plain text"
+            ),
+        };
+        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+        let (host, port) = host_and_port(authority)?;
+        let password = userinfo.and_then(|userinfo| Some(userinfo.split_once(':')?.1));
+        Ok(Endpoint {
+            scheme,
+            host,
+            port: port.unwrap_or(default_port),
+            token: password.map(|text| percent_decode_str(text).decode_utf8_lossy().into()),
+        })
+    }
+}
+
+fn host_and_port(text: &str) -> anyhow::Result<(String, Option<u16>)> {
+    ensure!(
+        text.parse::<Ipv6Addr>().is_err(),
+        "an IPv6 address needs brackets, as in [::1]:8980"
+    );
+    ensure!(!text.is_empty(), "the host is missing");
+    let authority: Authority = text.parse().context("the host is not valid")?;
+    let port = match text[authority.host().len()..].strip_prefix(':') {
+        Some(port) => {
+            let number = port.parse().ok().filter(|number| *number > 0);
+            Some(number.with_context(|| format!("the port {port:?} is not from 1 to 65535"))?)
+        }
+        None => None,
+    };
+    let host = match authority.host().trim_matches(['[', ']']) {
+        "" => "127.0.0.1",
+        host => host,
+    };
+    Ok((host.into(), port))
+}
+
+impl Endpoint {
+    /// `true` if what is sent there stays on this machine.
+    pub(in crate::cli) fn is_loopback(&self) -> bool {
+        let address = self.host.parse::<IpAddr>();
+        self.host.eq_ignore_ascii_case("localhost")
+            || address.is_ok_and(|address| address.to_canonical().is_loopback())
+    }
+}
+
+/// `host:port`.
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+impl From<String> for Address {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl FromStr for Address {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        Ok(Self(text.into()))
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.parts() {
+            (Some(scheme), _, rest) => write!(f, "{scheme}://{rest}"),
+            (None, _, rest) => f.write_str(rest),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Scheme::*, *};
+
+    fn parse(text: &str) -> anyhow::Result<Endpoint> {
+        Address(text.into()).parse(8982)
+    }
+
+    #[test]
+    fn addresses_are_read_as_people_write_them() {
+        for (text, scheme, expected) in [
+            ("http://cache:1", Plain, "cache:1"),
+            ("grpc://cache:1", Plain, "cache:1"),
+            ("https://cache:1/", Tls, "cache:1"),
+            ("grpcs://cache:1", Tls, "cache:1"),
+            (" GRPCS://cache:1//kv/x\r", Tls, "cache:1"),
+            ("https://cache", Tls, "cache:443"),
+            ("http://cache", Plain, "cache:80"),
+            ("cache:1", Unstated, "cache:1"),
+            ("cache-1", Unstated, "cache-1:8982"),
+            (":1", Unstated, "127.0.0.1:1"),
+            ("[fd00::1]", Unstated, "[fd00::1]:8982"),
+            ("grpcs://[fd00::1]:1", Tls, "[fd00::1]:1"),
+        ] {
+            let endpoint = parse(text).unwrap();
+            assert_eq!(
+                (endpoint.scheme, &*endpoint.to_string()),
+                (scheme, expected)
+            );
+        }
+    }
+
+    #[test]
+    fn a_wrong_address_is_rejected_with_its_cause() {
+        for (text, cause) in [
+            ("htps://cache:1", "scheme \"htps\" is unknown"),
+            ("tcp://cache:1", "scheme \"tcp\" is unknown"),
+            ("https://https://cache:1", "port"),
+            ("cache:99999", "port \"99999\""),
+            ("fd00::1", "needs brackets"),
+            ("a b:1", "host is not valid"),
+            ("", "host is missing"),
+        ] {
+            let error = format!("{:#}", parse(text).unwrap_err());
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_token_in_an_address_is_used_and_never_shown() {
+        let address = Address("grpcs://ci:s%33cret@cache:1".into());
+        assert_eq!(address.parse(1).unwrap().token.unwrap(), "s3cret");
+        assert_eq!(address.to_string(), "grpcs://cache:1");
+        let other = address.with_host("b:2");
+        assert_eq!(other.0, "grpcs://ci:s%33cret@b:2");
+        let error = format!("{:#}", parse("htps://ci:s3cret@cache").unwrap_err());
+        assert!(!error.contains("s3cret"), "{error}");
+    }
+}

@@ -1,0 +1,212 @@
+//! The credential options of all commands that call a node.
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    path::Path,
+    sync::Arc,
+};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::{
+    text_file,
+    tls::{read_certificates, read_identity},
+};
+
+/// An empty value counts as none: that is what CI makes of a secret that is not set.
+#[derive(Args, Clone, Default)]
+pub(in crate::cli) struct CredentialArgs {
+    /// CA of the node's certificate, if this machine does not trust it already; implies TLS
+    #[arg(long, global = true, value_name = "FILE", env = "WEIR_CA")]
+    ca: Option<OsString>,
+
+    /// Access token (other users can see it in `ps`: prefer the variable or --token-file)
+    #[arg(
+        long,
+        global = true,
+        value_name = "TOKEN",
+        env = "WEIR_TOKEN",
+        hide_env_values = true
+    )]
+    token: Option<String>,
+
+    /// File with an access token
+    #[arg(long, global = true, value_name = "FILE", env = "WEIR_TOKEN_FILE")]
+    token_file: Option<OsString>,
+
+    /// Client certificate; implies TLS
+    #[arg(long, global = true, value_name = "FILE", env = "WEIR_CERT")]
+    cert: Option<OsString>,
+
+    /// Private key of the client certificate, if it has a file of its own
+    #[arg(long, global = true, value_name = "FILE", env = "WEIR_KEY")]
+    key: Option<OsString>,
+}
+
+fn path(value: &Option<OsString>) -> Option<&Path> {
+    let value = value.as_deref().filter(|value| !value.is_empty());
+    value.map(Path::new)
+}
+
+fn is_value_of(variable: &str, value: impl AsRef<OsStr>) -> bool {
+    env::var_os(variable).is_some_and(|set| set == value.as_ref())
+}
+
+impl CredentialArgs {
+    /// The token. An option takes precedence over a variable, and then a token over a file.
+    pub(in crate::cli) fn token(&self) -> anyhow::Result<Option<String>> {
+        let token = self.token.as_deref().filter(|text| !text.trim().is_empty());
+        let file = path(&self.token_file).filter(|file| {
+            token.is_none_or(|token| {
+                is_value_of("WEIR_TOKEN", token) && !is_value_of("WEIR_TOKEN_FILE", file)
+            })
+        });
+        let Some(file) = file else {
+            return token.map(clean_token).transpose();
+        };
+        let name = file.display();
+        let text = text_file::read(file).with_context(|| format!("cannot read {name}"))?;
+        if text.trim().is_empty() && is_value_of("WEIR_TOKEN_FILE", file) {
+            return Ok(None);
+        }
+        let token = clean_token(&text).with_context(|| format!("cannot use {name}"))?;
+        Ok(Some(token))
+    }
+
+    /// Without the token, for calls that need no permission.
+    pub(in crate::cli) fn without_token(&self) -> Self {
+        Self {
+            token: None,
+            token_file: None,
+            ..self.clone()
+        }
+    }
+
+    /// `true` if an option is given that has a meaning only with TLS.
+    pub(in crate::cli) fn implies_tls(&self) -> bool {
+        path(&self.ca).is_some() || self.has_certificate()
+    }
+
+    pub(in crate::cli) fn has_certificate(&self) -> bool {
+        path(&self.cert).is_some()
+    }
+
+    /// Reads the CA and the client certificate.
+    pub(super) fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots(path(&self.ca))?);
+        let mut config = match (path(&self.cert), path(&self.key)) {
+            (Some(cert), key) => {
+                let (chain, key) = read_identity(cert, key.unwrap_or(cert))?;
+                builder.with_client_auth_cert(chain, key)?
+            }
+            (None, _) => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Arc::new(config))
+    }
+
+    /// Rejects a key that nothing would use. A variable may be meant for something else.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        let key = path(&self.key).filter(|key| !is_value_of("WEIR_KEY", key));
+        ensure!(
+            key.is_none() || self.has_certificate(),
+            "--key is the private key of a client certificate, and needs --cert"
+        );
+        Ok(())
+    }
+}
+
+/// Removes what comes along when a token is copied: white space, quotes, `Bearer`.
+pub(in crate::cli) fn clean_token(text: &str) -> anyhow::Result<String> {
+    let around = |c: char| c.is_whitespace() || "\u{feff}\"'".contains(c);
+    let text = text.trim_matches(around);
+    let token = match text.split_once(' ') {
+        Some((word, rest)) if word.eq_ignore_ascii_case("bearer") => rest.trim_matches(around),
+        _ => text,
+    };
+    ensure!(!token.is_empty(), "the token is empty");
+    ensure!(
+        !token.contains('\n'),
+        "the token has several lines; expected the token alone"
+    );
+    ensure!(
+        token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
+        "the token has characters that no token has"
+    );
+    Ok(token.into())
+}
+
+/// This CA, or else those that the system trusts. Rejects a file with a private key: the `ca.pem`
+/// of a data directory would work, and people would hand it out.
+fn roots(ca: Option<&Path>) -> anyhow::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    let Some(ca) = ca else {
+        // A machine without any is told that the node's CA is not trusted, which is the cause.
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        return Ok(roots);
+    };
+    ensure!(
+        !text_file::read(ca).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
+        "{} holds a private key: give it to no client. For --ca, save what \
+         `weir client-config --print-ca` prints, or take the ca.pem of `weir certs`",
+        ca.display()
+    );
+    let (usable, _) = roots.add_parsable_certificates(read_certificates(ca)?);
+    ensure!(
+        usable > 0,
+        "the certificates in {} are damaged",
+        ca.display()
+    );
+    Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::tls::ClusterCa;
+
+    #[test]
+    fn a_token_is_read_as_people_copy_it() {
+        for text in [
+            "s3cret",
+            " s3cret\r\n",
+            "\u{feff}s3cret\n",
+            "Bearer s3cret",
+            "bearer  s3cret\n",
+            "\"s3cret\"",
+        ] {
+            assert_eq!(clean_token(text).unwrap(), "s3cret", "{text:?}");
+        }
+        for (text, cause) in [
+            ("\n", "empty"),
+            ("s3cret\nmore", "several lines"),
+            ("\x1b[1ms3cret", "characters"),
+        ] {
+            let error = clean_token(text).unwrap_err().to_string();
+            assert!(
+                error.contains(cause) && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_ca_with_its_private_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.pem");
+        let ca = ClusterCa::create().unwrap();
+        ca.write(&file).unwrap();
+        let error = roots(Some(&file)).unwrap_err().to_string();
+        assert!(error.contains("client-config --print-ca"), "{error}");
+        fs::write(&file, ca.public_pem()).unwrap();
+        assert_eq!(roots(Some(&file)).unwrap().len(), 1);
+    }
+}

@@ -1,0 +1,168 @@
+//! The steps of a connection, each with errors that say what to change.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use futures::future::select_ok;
+use rustls::{AlertDescription, CertificateError, ClientConfig, pki_types::ServerName};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpStream, lookup_host},
+    time::{sleep, timeout},
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
+
+use super::address::Endpoint;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Head start of each address of a name over the next one (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Longest wait for the handshake, and for the first response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The start of an HTTP/2 connection: the preface, and an empty SETTINGS frame.
+const HTTP2_START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+pub(in crate::cli) type Stream = Either<TcpStream, TlsStream<TcpStream>>;
+
+/// A step that failed.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum DialError {
+    #[error("the name does not resolve ({0}); check its spelling and this machine's DNS")]
+    Resolve(io::Error),
+    #[error("{0}; check that the node runs, its port, and firewalls on the way")]
+    Connect(io::Error),
+    #[error("it accepts connections but does not respond; check the node, and proxies on the way")]
+    Silent,
+    #[error("this port does not speak TLS; use http://, or set tls.names on the node")]
+    NoTls,
+    #[error("this port speaks TLS; use https:// or grpcs://")]
+    NeedsTls,
+    #[error(
+        "its certificate is by a CA that is not trusted here. Name that with --ca: what `weir \
+         client-config --print-ca` prints, or the ca.pem of `weir certs`"
+    )]
+    Untrusted,
+    #[error("{0}; use one of its names, or add this one to tls.names or to the certificate")]
+    WrongName(CertificateError),
+    #[error("its certificate is refused: {0}; check the certificate, and this machine's clock")]
+    Certificate(CertificateError),
+    #[error("the node refuses the client certificate: {0}")]
+    ClientCertificate(&'static str),
+    #[error("it does not speak gRPC; a proxy in front of the node has to pass HTTP/2 on")]
+    NoHttp2,
+    #[error("the connection failed: {0}")]
+    Broken(io::Error),
+}
+
+pub(in crate::cli) async fn resolve(endpoint: &Endpoint) -> Result<Vec<SocketAddr>, DialError> {
+    let found = lookup_host((&*endpoint.host, endpoint.port)).await;
+    let found: Vec<_> = found.map_err(DialError::Resolve)?.collect();
+    match found.is_empty() {
+        true => Err(DialError::Resolve(io::Error::other("it has no address"))),
+        false => Ok(found),
+    }
+}
+
+/// Connects to the first of the addresses that accepts. There must be at least one.
+pub(in crate::cli) async fn tcp(addresses: &[SocketAddr]) -> Result<TcpStream, DialError> {
+    let attempts = addresses.iter().zip(0..).map(|(address, rank)| {
+        Box::pin(async move {
+            sleep(HEAD_START * rank).await;
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            Ok(stream)
+        })
+    });
+    match timeout(CONNECT_TIMEOUT, select_ok(attempts)).await {
+        Ok(first) => Ok(first.map_err(DialError::Connect)?.0),
+        Err(_) => Err(DialError::Connect(io::ErrorKind::TimedOut.into())),
+    }
+}
+
+/// Opens a connection, with TLS if there is a configuration for it.
+pub(in crate::cli) async fn open(
+    endpoint: &Endpoint,
+    tls: Option<&Arc<ClientConfig>>,
+) -> Result<Stream, DialError> {
+    let stream = tcp(&resolve(endpoint).await?).await?;
+    let Some(tls) = tls else {
+        return Ok(Either::Left(stream));
+    };
+    let name = ServerName::try_from(endpoint.host.clone());
+    let name = name.map_err(|error| DialError::Resolve(io::Error::other(error)))?;
+    let handshake = TlsConnector::from(tls.clone()).connect(name, stream);
+    match timeout(RESPONSE_TIMEOUT, handshake).await {
+        Ok(Ok(stream)) => Ok(Either::Right(stream)),
+        Ok(Err(error)) if is_closed(&error) => Err(DialError::NoTls),
+        Ok(Err(error)) => Err(tls_error(error)),
+        Err(_) => Err(DialError::Silent),
+    }
+}
+
+/// Checks that the other side starts HTTP/2, which uses up the connection. A refused client
+/// certificate and a missing `s` in the scheme show only now, and a gRPC client would report both
+/// as "transport error".
+pub(in crate::cli) async fn probe(stream: &mut Stream) -> Result<(), DialError> {
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const TLS_ALERT: u8 = 0x15;
+    let mut response = [0; 64];
+    let exchange = async {
+        // If the other side has closed already, its reason is there to be read.
+        let _ = stream.write_all(HTTP2_START).await;
+        let _ = stream.flush().await;
+        stream.read(&mut response).await
+    };
+    let length = timeout(RESPONSE_TIMEOUT, exchange).await;
+    let length = length.map_err(|_| DialError::Silent)?.map_err(tls_error)?;
+    match &response[..length] {
+        [] => Err(DialError::Broken(io::ErrorKind::UnexpectedEof.into())),
+        // The second is how a node with TLS responds to plain text.
+        [TLS_ALERT, ..] | [0, 0, 0, SETTINGS, _, _, _, _, _, _, _, _, GOAWAY, ..] => {
+            Err(DialError::NeedsTls)
+        }
+        [0, ..] => Ok(()),
+        _ => Err(DialError::NoHttp2),
+    }
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+fn tls_error(error: io::Error) -> DialError {
+    use CertificateError as C;
+    let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+    match cause.cloned() {
+        // The second comes of a trusted CA that has the name of the right one.
+        Some(rustls::Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature)) => {
+            DialError::Untrusted
+        }
+        Some(rustls::Error::InvalidCertificate(
+            why @ (C::NotValidForName | C::NotValidForNameContext { .. }),
+        )) => DialError::WrongName(why),
+        Some(rustls::Error::InvalidCertificate(why)) => DialError::Certificate(why),
+        Some(rustls::Error::InvalidMessage(_)) => DialError::NoTls,
+        Some(rustls::Error::AlertReceived(alert)) => alert_error(alert, error),
+        _ => DialError::Broken(error),
+    }
+}
+
+fn alert_error(alert: AlertDescription, error: io::Error) -> DialError {
+    use AlertDescription as A;
+    DialError::ClientCertificate(match alert {
+        A::CertificateRevoked => "it is revoked; ask for a new one",
+        A::CertificateExpired => "it has expired, or is not valid yet; ask for a new one",
+        A::UnknownCA | A::DecryptError => "its CA is not in the node's tls.client_ca",
+        A::CertificateRequired => "there is none; name one with --cert and --key",
+        A::BadCertificate | A::UnsupportedCertificate | A::CertificateUnknown => {
+            "the node's log has the reason"
+        }
+        A::NoApplicationProtocol => return DialError::NoHttp2,
+        _ => return DialError::Broken(error),
+    })
+}

@@ -1,0 +1,267 @@
+//! How every command reaches a node: one address parser, one set of credential options, and one
+//! rule for when TLS is used ([`Encryption::choose`]).
+
+mod address;
+mod credentials;
+pub(super) mod dial;
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context;
+use clap::Args;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tonic::{
+    Request, Status,
+    metadata::{Ascii, MetadataValue},
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::Channel,
+};
+
+use self::dial::{DialError, Stream};
+pub(super) use self::{
+    address::{Address, Endpoint, Scheme},
+    credentials::{CredentialArgs, clean_token},
+};
+use super::terminal::warn_once;
+
+/// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A connection that sends the caller's token.
+pub(super) type Connection = InterceptedService<Channel, Authorization>;
+
+/// Arguments of commands that call the admin port.
+#[derive(Args, Clone)]
+pub(super) struct NodeArgs {
+    /// Admin address of any node of the cluster
+    #[arg(
+        long,
+        global = true,
+        value_name = "URL",
+        env = "WEIR_NODE",
+        default_value = "http://127.0.0.1:8982"
+    )]
+    pub(super) node: Address,
+    #[command(flatten)]
+    pub(super) credentials: CredentialArgs,
+}
+
+/// Arguments of commands that call a node as build tools do.
+#[derive(Args, Clone)]
+pub(super) struct ClientArgs {
+    /// Instance name
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) instance: String,
+    #[command(flatten)]
+    pub(super) credentials: CredentialArgs,
+}
+
+impl NodeArgs {
+    /// For a node without credentials.
+    pub(super) fn at(url: String) -> Self {
+        Self {
+            node: url.into(),
+            credentials: CredentialArgs::default(),
+        }
+    }
+
+    pub(super) fn target(&self) -> anyhow::Result<Target> {
+        Target::new(&self.node, Port::Admin, &self.credentials)
+    }
+
+    pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
+        self.target()?.connect().await
+    }
+}
+
+impl ClientArgs {
+    pub(super) fn target(&self, url: &Address) -> anyhow::Result<Target> {
+        Target::new(url, Port::Client, &self.credentials)
+    }
+
+    pub(super) async fn connect(&self, url: &Address) -> anyhow::Result<Connection> {
+        self.target(url)?.connect().await
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Port {
+    Client,
+    Admin,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Encryption {
+    None,
+    Required,
+    /// TLS, unless the port has none. Only for forms that always meant plain text, and for
+    /// callers without a secret.
+    IfOffered,
+}
+
+impl Encryption {
+    fn choose(endpoint: &Endpoint, port: Port, implies_tls: bool, has_token: bool) -> Self {
+        let is_remote = !endpoint.is_loopback();
+        match (endpoint.scheme, port) {
+            (Scheme::Tls, _) => Self::Required,
+            (Scheme::Plain, _) if implies_tls && is_remote => Self::IfOffered,
+            (Scheme::Plain, _) => Self::None,
+            (Scheme::Unstated, _) if implies_tls => Self::Required,
+            (Scheme::Unstated, Port::Client) if has_token && is_remote => Self::Required,
+            (Scheme::Unstated, Port::Client) => Self::IfOffered,
+            (Scheme::Unstated, Port::Admin) if has_token && is_remote => Self::IfOffered,
+            (Scheme::Unstated, Port::Admin) => Self::None,
+        }
+    }
+}
+
+/// Where to connect and with which credentials, all read and checked.
+pub(super) struct Target {
+    address: Address,
+    port: Port,
+    pub(super) endpoint: Endpoint,
+    pub(super) token: Option<String>,
+    encryption: Encryption,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl Target {
+    fn new(address: &Address, port: Port, credentials: &CredentialArgs) -> anyhow::Result<Self> {
+        credentials.check()?;
+        let endpoint = address.parse(match port {
+            Port::Client => 8980,
+            Port::Admin => 8982,
+        })?;
+        let token = match (credentials.token()?, &endpoint.token) {
+            (None, Some(password)) => Some(clean_token(password)?),
+            (token, _) => token,
+        };
+        let implies_tls = credentials.implies_tls();
+        let encryption = Encryption::choose(&endpoint, port, implies_tls, token.is_some());
+        let tls = (encryption != Encryption::None).then(|| credentials.tls());
+        Ok(Self {
+            address: address.clone(),
+            port,
+            endpoint,
+            token,
+            encryption,
+            tls: tls.transpose()?,
+        })
+    }
+
+    /// Finds out whether a connection works, and returns the one that it has used up for that.
+    pub(super) async fn probe(&self) -> Result<Stream, DialError> {
+        let mut stream = match dial::open(&self.endpoint, self.tls.as_ref()).await {
+            Err(DialError::NoTls) if self.encryption == Encryption::IfOffered => {
+                dial::open(&self.endpoint, None).await?
+            }
+            opened => opened?,
+        };
+        dial::probe(&mut stream).await?;
+        Ok(stream)
+    }
+
+    pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
+        let probed = self.probe().await.map_err(|error| self.explain(error))?;
+        let is_tls = matches!(probed, Stream::Right(_));
+        drop(probed);
+        if !is_tls && self.token.is_some() && !self.endpoint.is_loopback() {
+            let endpoint = &self.endpoint;
+            warn_once(&format!(
+                "the token is sent to {endpoint} without encryption; use https:// and --ca"
+            ));
+        }
+        let authorization = self.token.as_deref().map(bearer).transpose()?;
+        let channel = self.channel(is_tls).await;
+        let channel = channel.with_context(|| format!("cannot connect to {}", self.address))?;
+        Ok(Connection::new(channel, Authorization(authorization)))
+    }
+
+    async fn channel(&self, is_tls: bool) -> anyhow::Result<Channel> {
+        let (endpoint, tls) = (self.endpoint.clone(), self.tls.clone().filter(|_| is_tls));
+        let origin = format!("{}://{endpoint}", if is_tls { "https" } else { "http" });
+        // With https here, tonic would add TLS of its own.
+        let mut channel = Channel::from_shared(format!("http://{endpoint}"))?;
+        channel = channel.origin(origin.parse()?);
+        if self.port == Port::Admin {
+            channel = channel.timeout(ADMIN_TIMEOUT);
+        }
+        let connector = tower::service_fn(move |_| {
+            let (endpoint, tls) = (endpoint.clone(), tls.clone());
+            async move { dial::open(&endpoint, tls.as_ref()).await.map(TokioIo::new) }
+        });
+        Ok(channel.connect_with_connector(connector).await?)
+    }
+
+    fn explain(&self, error: DialError) -> anyhow::Error {
+        let address = &self.address;
+        match (&error, self.port) {
+            (DialError::Connect(cause), Port::Admin) => anyhow::anyhow!(
+                "no node answers at {address} ({cause}); is it running, and is this its admin \
+                 address? It listens on 127.0.0.1 alone, unless listen.admin says otherwise. Name \
+                 another with --node or WEIR_NODE"
+            ),
+            _ => anyhow::anyhow!("cannot connect to {address}: {error}"),
+        }
+    }
+}
+
+/// Adds the caller's token to each request.
+#[derive(Clone)]
+pub(super) struct Authorization(Option<MetadataValue<Ascii>>);
+
+impl Interceptor for Authorization {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &self.0 {
+            let metadata = request.metadata_mut();
+            metadata.insert("authorization", token.clone());
+        }
+        Ok(request)
+    }
+}
+
+fn bearer(token: &str) -> anyhow::Result<MetadataValue<Ascii>> {
+    let mut value: MetadataValue<Ascii> = format!("Bearer {token}").parse()?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// Converts the failure of a call to the client port into an error for people.
+pub(super) fn explain(url: &Address, status: Status) -> anyhow::Error {
+    match status.code() {
+        tonic::Code::Unimplemented => anyhow::anyhow!(
+            "{url} is not the client address of a node, which has port 8980 unless listen.client \
+             says otherwise"
+        ),
+        _ => super::admin_client::explain(status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Encryption::*, *};
+
+    #[test]
+    fn tls_is_used_wherever_the_caller_could_expect_it() {
+        for (address, port, has_ca, has_token, expected) in [
+            ("grpcs://cache:1", Port::Admin, false, false, Required),
+            ("https://127.0.0.1:1", Port::Client, false, true, Required),
+            ("cache:1", Port::Admin, true, true, Required),
+            ("127.0.0.1:1", Port::Admin, true, false, Required),
+            ("cache:1", Port::Client, false, true, Required),
+            ("cache:1", Port::Client, false, false, IfOffered),
+            ("cache:1", Port::Admin, false, true, IfOffered),
+            ("http://cache:1", Port::Admin, true, true, IfOffered),
+            ("http://cache:1", Port::Client, false, true, None),
+            ("cache:1", Port::Admin, false, false, None),
+            ("localhost:1", Port::Admin, false, true, None),
+            // The default address, with WEIR_CA set for another cluster.
+            ("http://127.0.0.1:8982", Port::Admin, true, true, None),
+        ] {
+            let endpoint = Address::from(address.to_owned()).parse(1).unwrap();
+            let chosen = Encryption::choose(&endpoint, port, has_ca, has_token);
+            assert_eq!(chosen, expected, "{address} {port:?} {has_ca} {has_token}");
+        }
+    }
+}

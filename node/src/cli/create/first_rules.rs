@@ -1,0 +1,117 @@
+//! The access rules with which a cluster begins, and `weir push-token`.
+//!
+//! The first token is kept in the data directory and not printed: a container's output stays in
+//! its log, which more people can read than its volume.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::{Context, bail};
+use clap::Args;
+
+use crate::{
+    access::{Access, Identity, Right},
+    cli::{
+        ConfigArgs, Output,
+        access::{new_token, token_entry},
+        terminal::note,
+    },
+    config::Config,
+    text_file,
+    tls::authority::{self, PRIVATE},
+};
+
+/// Name of the token with which a new cluster takes pushes.
+const PUSH: &str = "push";
+
+/// Its file in the data directory.
+const TOKEN_FILE: &str = "push.token";
+
+/// The access rules of a new cluster.
+pub(in crate::cli) struct FirstRules {
+    pub(in crate::cli) text: String,
+    /// The token that they name, if it was created with them.
+    pub(super) token: Option<String>,
+}
+
+impl FirstRules {
+    /// Anyone may pull, and whoever has a new token may push.
+    pub(in crate::cli) fn with_new_token() -> Self {
+        let token = new_token();
+        let rule = |who: &str, may: &str| format!("[[rule]]\nwho = {who:?}\nmay = {may:?}\n\n");
+        let push = rule(&format!("token:{PUSH}"), "push");
+        Self {
+            text: push + &rule("anyone", "pull") + token_entry(PUSH, &token).trim_start(),
+            token: Some(token),
+        }
+    }
+
+    pub(in crate::cli) fn read(file: &Path) -> anyhow::Result<Self> {
+        let text = text_file::read(file);
+        let text = text.with_context(|| format!("cannot read {}", file.display()))?;
+        Access::parse(&text).with_context(|| file.display().to_string())?;
+        if text.trim().is_empty() {
+            let file = file.display();
+            note(&format!(
+                "warning: {file} is empty, so anyone who reaches the cluster by TLS may push"
+            ));
+        }
+        Ok(Self { text, token: None })
+    }
+
+    /// Writes the token, if there is one, into the new node's directory. Returns the file.
+    pub(in crate::cli) fn save_token(&self, data: &Path) -> anyhow::Result<Option<PathBuf>> {
+        let Some(token) = &self.token else {
+            return Ok(None);
+        };
+        let file = data.join(TOKEN_FILE);
+        authority::write(&file, &format!("{token}\n"), PRIVATE)?;
+        Ok(Some(file))
+    }
+
+    /// What a client without credentials may do.
+    pub(super) fn anonymous_right(&self, config: &Config) -> Option<Right> {
+        let port = config.listen.client.port();
+        let rules = Access::parse(&self.text).ok()?;
+        rules.decide(&Identity::Anonymous, port, "").may
+    }
+}
+
+/// Print the push token with which the cluster was created
+///
+/// `weir serve --create` and `weir init --secure` keep it in push.token in the data directory of
+/// the first node. Run this there. Deleting that file does not revoke the token.
+///
+/// Example:
+///   docker exec cache weir push-token > ci.token
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(in crate::cli) struct PushToken {
+    #[command(flatten)]
+    config: ConfigArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl PushToken {
+    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+        let file = self.config.load()?.node.data.join(TOKEN_FILE);
+        match text_file::read(&file) {
+            Ok(token) => {
+                let token = token.trim();
+                self.output
+                    .report(token, &serde_json::json!({ "token": token }));
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
+                "{} does not exist. Only the node that created the cluster has it, and only if it \
+                 created the access rules too. To create another token, see `weir access token`",
+                file.display()
+            ),
+            Err(error) => bail!("cannot read {}: {error}", file.display()),
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

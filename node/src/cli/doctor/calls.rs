@@ -1,0 +1,263 @@
+//! The checks that call the cache as a build tool does.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use rand::RngCore;
+use tonic::{Code, Status};
+use weir_cluster::{Digest, DigestFunction};
+use weir_proto::{
+    asset::{FetchBlobRequest, fetch_client::FetchClient},
+    reapi::{
+        BatchReadBlobsRequest, BatchUpdateBlobsRequest, batch_update_blobs_request,
+        compressor::Value as Compressor,
+        content_addressable_storage_client::ContentAddressableStorageClient as Cas,
+    },
+};
+
+use super::report::{Failed, Report};
+use crate::{
+    cli::{
+        connection::{Address, ClientArgs, Connection, Target},
+        whoami::{self, Introduction},
+    },
+    service::reapi_digest,
+};
+
+const BLOB_BYTES: usize = 64 << 10;
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const ROUND_TRIPS: usize = 5;
+
+/// From this round-trip time on, builds with many small calls notice it.
+const DISTANT: Duration = Duration::from_millis(50);
+
+pub(super) struct Calls<'a> {
+    pub(super) connection: Connection,
+    pub(super) url: &'a Address,
+    pub(super) client: &'a ClientArgs,
+    pub(super) target: &'a Target,
+}
+
+impl Calls<'_> {
+    pub(super) async fn check(&self, report: &mut Report, must_push: bool) -> Result<(), Failed> {
+        let introduction = report.require("gRPC", in_time(self.introduce()).await)?;
+        self.identity(report, &introduction)?;
+        let may_upload = self.permissions(report, &introduction, must_push).await?;
+        let stored = self.write_and_read(report, may_upload).await;
+        match in_time(self.look_up_ref()).await {
+            Ok(()) => report.pass("refs", "lookups work"),
+            Err(error) => report.fail("refs", error),
+        }
+        self.compression(report, &introduction, stored).await;
+        self.round_trip(report).await
+    }
+
+    async fn introduce(&self) -> anyhow::Result<Introduction> {
+        whoami::introduce(&self.connection, self.url, &self.client.instance).await
+    }
+
+    fn identity(&self, report: &mut Report, node: &Introduction) -> Result<(), Failed> {
+        let is_anonymous = node.identity == "anonymous";
+        match &node.rejection {
+            Some(why) => {
+                let advice =
+                    "check the token, or create one on a node with `weir access token create`";
+                return Err(report.stop("identity", format_args!("{why}; {advice}")));
+            }
+            None if is_anonymous && self.client.credentials.has_certificate() => report.warn(
+                "identity",
+                "anonymous: the certificate is not used; that takes https://, and tls.client_ca \
+                 on the node",
+            ),
+            None if is_anonymous && self.target.token.is_some() => report.warn(
+                "identity",
+                "anonymous: the token is not used; the cluster has no access rules, or a proxy \
+                 drops the header",
+            ),
+            None => report.pass("identity", &node.identity),
+        }
+        Ok(())
+    }
+
+    /// `true` if uploads are stored.
+    async fn permissions(
+        &self,
+        report: &mut Report,
+        node: &Introduction,
+        must_push: bool,
+    ) -> Result<bool, Failed> {
+        const NAME: &str = "permissions";
+        let advice = "pushing takes https://, --token-file or --cert, and an access rule with \
+                      may = \"push\" (see `weir access explain`)";
+        match node.may.as_str() {
+            "nothing" => {
+                let denial = whoami::denial(&self.connection, &self.client.instance).await;
+                let advice = "check the credentials, --instance, and `weir access` on a node";
+                return Err(report.stop(NAME, format_args!("{denial}; {advice}")));
+            }
+            may @ ("pull" | "store") if must_push => {
+                report.fail(NAME, format_args!("may only {may}; {advice}"));
+            }
+            may => report.pass(NAME, format_args!("may {may}")),
+        }
+        Ok(node.may != "pull")
+    }
+
+    /// Returns the blob that it has stored.
+    async fn write_and_read(&self, report: &mut Report, may_upload: bool) -> Option<Bytes> {
+        let blob = new_blob();
+        let stored = if may_upload {
+            let written = report.require("write", in_time(self.write(&blob)).await);
+            written
+                .map(|()| report.pass("write", "stored 64 KiB"))
+                .is_ok()
+        } else {
+            report.skip("write", "no permission to upload");
+            false
+        };
+        match (
+            in_time(self.read(&blob, Compressor::Identity)).await,
+            stored,
+        ) {
+            (Ok(Some(read)), true) if read == blob => report.pass("read", "got the same bytes"),
+            (Ok(None), false) => report.pass("read", "an unknown blob is a miss"),
+            (Ok(_), _) => {
+                let advice = "did not get what was written; all nodes behind this address have \
+                              to be in one cluster";
+                report.fail("read", advice);
+            }
+            (Err(error), _) => report.fail("read", error),
+        }
+        stored.then_some(blob)
+    }
+
+    async fn compression(&self, report: &mut Report, node: &Introduction, stored: Option<Bytes>) {
+        const NAME: &str = "compression";
+        let offered = &node.capabilities.supported_compressors;
+        if !offered.contains(&(Compressor::Zstd as i32)) {
+            let advice = "not offered; remove --remote_cache_compression from Bazel's options, or \
+                          set api.compression = true on all nodes";
+            return report.skip(NAME, advice);
+        }
+        let Some(blob) = stored else {
+            return report.pass(NAME, "zstd is offered");
+        };
+        match in_time(self.read(&blob, Compressor::Zstd)).await {
+            Ok(Some(read)) if read == blob => report.pass(NAME, "zstd works"),
+            Ok(_) => {
+                report.fail(NAME, "a compressed read gave other bytes; please report it");
+            }
+            Err(error) => report.fail(NAME, error),
+        }
+    }
+
+    async fn round_trip(&self, report: &mut Report) -> Result<(), Failed> {
+        const NAME: &str = "round trip";
+        let mut times = Vec::new();
+        for _ in 0..ROUND_TRIPS {
+            let began = Instant::now();
+            report.require(NAME, in_time(self.introduce()).await)?;
+            times.push(began.elapsed());
+        }
+        times.sort();
+        let median = times[ROUND_TRIPS / 2];
+        let text = format!("{:.1} ms", median.as_secs_f64() * 1e3);
+        if median < DISTANT {
+            report.pass(NAME, text);
+        } else {
+            let advice = "use a closer node, or raise api.upload_window_bytes for faster uploads";
+            report.warn(NAME, format_args!("{text}; {advice}"));
+        }
+        Ok(())
+    }
+
+    async fn write(&self, blob: &Bytes) -> anyhow::Result<()> {
+        let request = BatchUpdateBlobsRequest {
+            instance_name: self.client.instance.clone(),
+            requests: vec![batch_update_blobs_request::Request {
+                digest: Some(digest(blob)),
+                data: blob.clone(),
+                compressor: Compressor::Identity as i32,
+            }],
+            digest_function: DigestFunction::Sha256 as i32,
+        };
+        let mut cas = Cas::new(self.connection.clone());
+        let response = cas.batch_update_blobs(request).await.map_err(advise)?;
+        let response = response.into_inner().responses.pop();
+        let status = response.context("the response is empty")?.status;
+        match status.filter(|status| status.code != Code::Ok as i32) {
+            Some(status) => Err(advise(Status::new(status.code.into(), status.message))),
+            None => Ok(()),
+        }
+    }
+
+    /// The bytes that the cache has under the digest of a blob; none for a miss.
+    async fn read(&self, blob: &Bytes, compressor: Compressor) -> anyhow::Result<Option<Bytes>> {
+        let request = BatchReadBlobsRequest {
+            instance_name: self.client.instance.clone(),
+            digests: vec![digest(blob)],
+            acceptable_compressors: vec![compressor as i32],
+            digest_function: DigestFunction::Sha256 as i32,
+        };
+        let mut cas = Cas::new(self.connection.clone());
+        let response = cas.batch_read_blobs(request).await.map_err(advise)?;
+        let response = response.into_inner().responses.pop();
+        let response = response.context("the response is empty")?;
+        let status = response.status.unwrap_or_default();
+        match Code::from(status.code) {
+            Code::Ok if compressor == Compressor::Zstd => {
+                ensure!(
+                    response.compressor == compressor as i32,
+                    "the response is not compressed; set api.compression on all nodes"
+                );
+                let plain = zstd::bulk::decompress(&response.data, BLOB_BYTES)?;
+                Ok(Some(plain.into()))
+            }
+            Code::Ok => Ok(Some(response.data)),
+            Code::NotFound => Ok(None),
+            code => Err(advise(Status::new(code, status.message))),
+        }
+    }
+
+    /// BuildStream's index: a proxy may pass on the CAS and not this service.
+    async fn look_up_ref(&self) -> anyhow::Result<()> {
+        let request = FetchBlobRequest {
+            instance_name: self.client.instance.clone(),
+            uris: vec![format!("urn:weir:doctor:{:x}", rand::random::<u128>())],
+            ..FetchBlobRequest::default()
+        };
+        let mut fetch = FetchClient::new(self.connection.clone());
+        match fetch.fetch_blob(request).await {
+            Err(status) if status.code() != Code::NotFound => Err(advise(status)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A blob that the cache does not have yet, and that compresses well.
+fn new_blob() -> Bytes {
+    let mut blob = vec![0; BLOB_BYTES];
+    rand::rng().fill_bytes(&mut blob[..BLOB_BYTES / 4]);
+    blob.into()
+}
+
+fn digest(blob: &[u8]) -> weir_proto::reapi::Digest {
+    reapi_digest::to_wire(Digest::of(blob))
+}
+
+async fn in_time<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    response.context("no response; run `weir status` on a node")?
+}
+
+/// Adds what to do about a failed call.
+fn advise(status: Status) -> anyhow::Error {
+    let advice = match status.code() {
+        Code::ResourceExhausted => "the cache is full or overloaded: see `weir status` on a node",
+        Code::PermissionDenied | Code::Unauthenticated => "see `weir access explain` on a node",
+        Code::Unimplemented => "a proxy in front of the node has to pass on all gRPC services",
+        _ => "run `weir status` on a node",
+    };
+    anyhow::anyhow!("{}; {advice}", status.message())
+}

@@ -1,0 +1,67 @@
+//! `weir doctor`: checks the way from a client machine to the cache, step by step.
+
+mod calls;
+mod network;
+mod report;
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use self::{
+    calls::Calls,
+    report::{Failed, Report},
+};
+use super::{
+    Output, block_on,
+    connection::{Address, ClientArgs},
+};
+
+/// Check from this machine that build tools can use the cache
+///
+/// Checks DNS, TCP, TLS, identity, permissions, a write and a read, ref lookups, compression and
+/// the round-trip time. Each failure says what to change. Give it the address and credentials
+/// that the build tool has: some tools drop a cache that they cannot use without a message.
+///
+/// With permission to upload it stores one blob of 64 KiB. Exits with 1 if a check fails.
+///
+/// Examples:
+///   weir doctor grpcs://cache.example:8980 --ca ~/.config/weir/ca.pem
+///   weir doctor https://cache.example:8980 --token-file /run/secrets/weir --push
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Doctor {
+    /// Client address of the cache
+    #[arg(value_name = "URL", default_value = "http://127.0.0.1:8980")]
+    url: Address,
+    /// Fail without permission to push, as a CI job would want
+    #[arg(long)]
+    push: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Doctor {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let mut report = Report::new(self.output);
+        // The report has the failure.
+        let _ = block_on(self.check(&mut report))?;
+        Ok(report.finish(&self.url))
+    }
+
+    /// Ends at the first failure that the later checks would only repeat.
+    async fn check(&self, report: &mut Report) -> Result<(), Failed> {
+        let target = network::options(report, self.client.target(&self.url))?;
+        network::check(report, &target).await?;
+        let connection = report.require("gRPC", target.connect().await)?;
+        let calls = Calls {
+            connection,
+            url: &self.url,
+            client: &self.client,
+            target: &target,
+        };
+        calls.check(report, self.push).await
+    }
+}

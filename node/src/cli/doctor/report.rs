@@ -1,0 +1,92 @@
+//! The results of the checks: a line for each as it ends, or one JSON document.
+
+use std::{fmt::Display, process::ExitCode};
+
+use serde::Serialize;
+use serde_json::json;
+use weir_cluster::words::printable::printable;
+
+use crate::cli::{Output, connection::Address, say};
+
+pub(super) struct Report {
+    output: Output,
+    checks: Vec<Check>,
+}
+
+#[derive(Serialize)]
+struct Check {
+    name: &'static str,
+    result: &'static str,
+    detail: String,
+}
+
+/// A check has failed, and the report says why.
+pub(super) struct Failed;
+
+const FAILED: &str = "failed";
+
+impl Report {
+    pub(super) fn new(output: Output) -> Self {
+        Self {
+            output,
+            checks: Vec::new(),
+        }
+    }
+
+    pub(super) fn pass(&mut self, name: &'static str, detail: impl Display) {
+        self.add(name, "ok", detail);
+    }
+
+    pub(super) fn warn(&mut self, name: &'static str, detail: impl Display) {
+        self.add(name, "warning", detail);
+    }
+
+    pub(super) fn skip(&mut self, name: &'static str, detail: impl Display) {
+        self.add(name, "skipped", detail);
+    }
+
+    pub(super) fn fail(&mut self, name: &'static str, detail: impl Display) {
+        self.add(name, FAILED, detail);
+    }
+
+    /// Reports a failure after which there is nothing more to check.
+    pub(super) fn stop(&mut self, name: &'static str, detail: impl Display) -> Failed {
+        self.fail(name, detail);
+        Failed
+    }
+
+    /// Reports an error as the failure of a check.
+    pub(super) fn require<T>(
+        &mut self,
+        name: &'static str,
+        result: Result<T, impl Display>,
+    ) -> Result<T, Failed> {
+        result.map_err(|error| self.stop(name, error))
+    }
+
+    fn add(&mut self, name: &'static str, result: &'static str, detail: impl Display) {
+        // With the causes of an error.
+        let detail = format!("{detail:#}");
+        if !self.output.json {
+            say(format_args!("{result:8} {name:12} {}", printable(&detail)));
+        }
+        self.checks.push(Check {
+            name,
+            result,
+            detail,
+        });
+    }
+
+    pub(super) fn finish(self, url: &Address) -> ExitCode {
+        let failed = self.checks.iter().filter(|check| check.result == FAILED);
+        let failed: Vec<_> = failed.map(|check| check.name).collect();
+        let (summary, code) = match failed.is_empty() {
+            true => (format!("{url} works from here."), ExitCode::SUCCESS),
+            false => (format!("Failed: {}.", failed.join(", ")), ExitCode::FAILURE),
+        };
+        let document =
+            json!({ "url": url.to_string(), "ok": failed.is_empty(), "checks": self.checks });
+        self.output.report(format_args!("\n{summary}"), &document);
+        code
+    }
+}

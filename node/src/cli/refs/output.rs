@@ -1,0 +1,201 @@
+//! Refs and pins as text and as JSON.
+
+use std::io::IsTerminal;
+
+use serde_json::{Value, json};
+use weir_cluster::words::printable::printable;
+use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
+
+use super::Selection;
+use crate::{
+    admin::pins_of_row,
+    cli::{say, terminal::note},
+    clock::unix_now,
+    status::time_text,
+};
+
+/// Widths of the columns for identity and instance on a terminal. Rows are printed as they come.
+const WIDTHS: (usize, usize) = (16, 10);
+
+/// Prints refs, one a line. The header goes to standard error, so that scripts see only refs.
+pub(super) struct Lines<'a> {
+    selection: &'a Selection,
+    with_pins: bool,
+    widths: (usize, usize),
+    has_header: bool,
+}
+
+impl<'a> Lines<'a> {
+    pub(super) fn new(selection: &'a Selection, with_pins: bool) -> Self {
+        let is_terminal = std::io::stdout().is_terminal();
+        Self {
+            selection,
+            with_pins,
+            widths: if is_terminal { WIDTHS } else { (0, 0) },
+            has_header: false,
+        }
+    }
+
+    pub(super) fn print(&mut self, row: &RefRow) {
+        if self.selection.json {
+            return say(document(row));
+        }
+        if !std::mem::replace(&mut self.has_header, true) {
+            let uri = if self.with_pins { "URI  PINS" } else { "URI" };
+            note(&columns(["PUSHED", "BY", "INSTANCE", uri], self.widths));
+        }
+        let mut text = padded_line(row, self.widths);
+        if self.with_pins {
+            let pins: Vec<_> = self.selection.pins_of(row).iter().map(pin_text).collect();
+            text = format!("{text}  {}", pins.join("; "));
+        }
+        say(text);
+    }
+}
+
+pub(in crate::cli) fn line(row: &RefRow) -> String {
+    padded_line(row, (0, 0))
+}
+
+fn padded_line(row: &RefRow, widths: (usize, usize)) -> String {
+    let (at, instance) = (time_text(row.pushed_at), or_dash(&row.instance));
+    columns([&at, &row.pushed_by, &instance, &row.uri], widths)
+}
+
+fn columns(cells: [&str; 4], (by_width, instance_width): (usize, usize)) -> String {
+    let [at, by, instance, uri] = cells.map(printable);
+    format!("{at:<20}  {by:<by_width$}  {instance:<instance_width$}  {uri}")
+}
+
+pub(super) fn or_dash(text: &str) -> String {
+    match text {
+        "" => "-".into(),
+        text => printable(text).into_owned(),
+    }
+}
+
+/// `as 4.2 by token:ci until 2031-01-01T00:00:00Z: note`, without what the pin lacks.
+pub(super) fn pin_text(pin: &NamedPin) -> String {
+    let part = |before: &str, text: &str, after: &str| match text {
+        "" => String::new(),
+        text => format!("{before}{}{after}", printable(text)),
+    };
+    let until = match pin.until {
+        0 => end_text(0),
+        end => format!("until {}", end_text(end)),
+    };
+    let (name, owner) = (part("as ", &pin.name, " "), part("by ", &pin.owner, " "));
+    format!("{name}{owner}{until}{}", part(": ", &pin.note, ""))
+}
+
+pub(super) fn end_text(until: u64) -> String {
+    match until {
+        0 => "forever".into(),
+        end if end <= unix_now() => format!("{} (ended)", time_text(end)),
+        end => time_text(end),
+    }
+}
+
+pub(super) fn details(row: &RefRow) -> String {
+    let kept = match &row.kept_by[..] {
+        [] => "by its last use alone".to_owned(),
+        rules => format!("by {}", rules.join(", ")),
+    };
+    let pushed = format!("{} by {}", time_text(row.pushed_at), row.pushed_by);
+    let mut fields = vec![
+        ("instance", row.instance.clone()),
+        ("blob", row.digest.clone()),
+        ("pushed", pushed),
+        ("kept", kept),
+    ];
+    match &pins_of_row(row)[..] {
+        [] => fields.push(("pinned", "no".into())),
+        pins => fields.extend(pins.iter().map(|pin| ("pinned", pin_text(pin)))),
+    }
+    if !row.without.is_empty() {
+        fields.push(("without", row.without.join(", ")));
+    }
+    if row.expire_at > 0 {
+        fields.push(("expires", time_text(row.expire_at)));
+    }
+    let fields = fields.iter().filter(|(_, value)| !value.is_empty());
+    let fields: Vec<_> = fields
+        .map(|(name, value)| format!("\n  {name:<9} {}", printable(value)))
+        .collect();
+    format!("{}{}", printable(&row.uri), fields.concat())
+}
+
+pub(super) fn removed(gone: &RemovedRef, as_json: bool) -> String {
+    let at = time_text(gone.at);
+    if !as_json {
+        let (uri, why) = (printable(&gone.uri), printable(&gone.why));
+        return format!("{uri}\n  removed   {at}: {why}");
+    }
+    json!({
+        "instance": gone.instance,
+        "uri": gone.uri,
+        "removed_at": at,
+        "why": gone.why,
+    })
+    .to_string()
+}
+
+pub(super) fn pin_document(pin: &NamedPin) -> Value {
+    let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    json!({
+        "name": text(&pin.name),
+        "owner": text(&pin.owner),
+        "until": (pin.until > 0).then(|| time_text(pin.until)),
+        "note": pin.note,
+    })
+}
+
+pub(in crate::cli) fn document(row: &RefRow) -> String {
+    row_document(row).to_string()
+}
+
+pub(super) fn row_document(row: &RefRow) -> Value {
+    let pin = row.pin.as_ref().map(|pin| {
+        let until = (pin.until > 0).then(|| time_text(pin.until));
+        json!({ "until": until, "note": pin.note })
+    });
+    json!({
+        "kind": row.kind,
+        "instance": row.instance,
+        "uri": row.uri,
+        "qualifiers": row.qualifiers,
+        "digest": row.digest,
+        "pushed_at": time_text(row.pushed_at),
+        "pushed_by": row.pushed_by,
+        "pin": pin,
+        "pins": pins_of_row(row).iter().map(pin_document).collect::<Vec<_>>(),
+        "without": row.without,
+        "kept_by": row.kept_by,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_or_the_name_of_a_rule_cannot_forge_a_line() {
+        let row = RefRow {
+            kept_by: vec!["month\n  pinned    forever".into()],
+            pins: vec![NamedPin {
+                name: "4.2".into(),
+                owner: "token:ci".into(),
+                until: 1,
+                note: "a\x1b[2J\nb".into(),
+            }],
+            ..RefRow::default()
+        };
+        let text = details(&row);
+        let lines: Vec<_> = text.lines().skip(2).collect();
+        let expected = [
+            "  kept      by month\\u000a  pinned    forever",
+            "  pinned    as 4.2 by token:ci until 1970-01-01T00:00:01Z (ended): a\\u001b[2J\\u000ab",
+        ];
+        assert_eq!(lines, expected);
+    }
+}

@@ -1,0 +1,316 @@
+//! `weir ref pin`, `unpin` and `pins`.
+
+mod list;
+mod previous_release;
+
+use std::{collections::BTreeMap, process::ExitCode};
+
+use anyhow::{bail, ensure};
+use clap::Args;
+use futures::{TryStreamExt, stream::BoxStream};
+use tonic::{Code, Status};
+use weir_cluster::retention::document::{is_forever, minutes_warning};
+use weir_proto::cluster::{
+    AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
+};
+
+pub(super) use self::list::list;
+use self::previous_release::started;
+use super::{
+    Empty, Selection,
+    output::{Lines, pin_document, pin_text, row_document},
+};
+use crate::{
+    admin::pins_of_row,
+    cli::{
+        admin_client,
+        terminal::{note, say_json, warn_once},
+        times,
+    },
+    clock::{seconds_until, unix_now},
+    status::{duration_text, time_text},
+};
+
+/// Different pins that a summary names.
+const SHOWN_PINS: usize = 10;
+
+type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
+
+/// Pin refs: all blobs that they need stay, and pushes change nothing
+///
+/// A ref can have several pins, and stays while any of them holds. Give each release a name, since
+/// releases share artifacts. Pinning again extends a pin, and shortens it only with --force.
+///
+/// Says at once what is missing: a key without an artifact, or an artifact that lacks a blob.
+/// Then the exit status is 1, and the others are pinned all the same.
+///
+/// --node may be the client address. There, pinning needs the permission to push, and a pin
+/// belongs to the identity that set it.
+///
+/// Examples:
+///   bst show --deps all --format '%{full-key}' app.bst | weir ref pin --keys - --name 4.2
+///   weir ref pin --keys rc1.keys --name 4.3-rc1 --until 30d \
+///     --node grpcs://cache.example:8980 --token-file token
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Add {
+    #[command(flatten)]
+    selection: Selection,
+    /// Name of the pin, such as the version of a release
+    #[arg(long)]
+    name: Option<String>,
+    /// Date or time at which the pin ends, or 90d for in 90 days. Without it, never
+    #[arg(long, alias = "expires", value_name = "TIME", value_parser = End::parse)]
+    until: Option<End>,
+    /// The reason, for people
+    #[arg(long, default_value = "", hide_default_value = true)]
+    note: String,
+    /// Replace the pin of this name even if it lasts longer
+    #[arg(long)]
+    force: bool,
+    /// Succeed if no ref matches
+    #[arg(long)]
+    allow_empty: bool,
+}
+
+/// Remove pins. A ref stays while another pin holds, or a retention rule keeps it
+///
+/// Without --name, removes the pin without a name from the selected refs. Through the client
+/// address, removes only the caller's own pins.
+///
+/// Examples:
+///   weir ref unpin --name 4.3-rc1
+///   weir ref unpin --name '*' --owner token:leaked
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Unpin {
+    #[command(flatten)]
+    selection: Selection,
+    /// Name of the pin; one * stands for anything, so '*' is every pin
+    #[arg(long)]
+    name: Option<String>,
+    /// Only pins that this identity has set; one * stands for anything
+    #[arg(long, value_name = "IDENTITY")]
+    owner: Option<String>,
+    /// Succeed if there is no such pin or ref
+    #[arg(long)]
+    allow_empty: bool,
+}
+
+/// The value of `--until`.
+#[derive(Clone)]
+struct End {
+    /// Unix second; none for never.
+    at: Option<u64>,
+    typed: String,
+}
+
+impl End {
+    fn parse(text: &str) -> Result<Self, String> {
+        let at = match is_forever(text) || text == "never" {
+            true => None,
+            false => Some(times::end(text)?),
+        };
+        let typed = text.to_owned();
+        Ok(Self { at, typed })
+    }
+
+    /// The end as nodes take it; fails if a pin would have ended at the Unix second `now`.
+    fn resolve(&self, now: u64) -> anyhow::Result<u64> {
+        match self.at {
+            Some(at) if at <= now => bail!(
+                "--until {} is {}, which is in the past (a date alone means 00:00 UTC); to end a \
+                 pin, use `weir ref unpin`",
+                self.typed,
+                time_text(at)
+            ),
+            at => Ok(at.unwrap_or(0)),
+        }
+    }
+}
+
+/// Numbers of refs by pin, as text.
+#[derive(Default)]
+struct PinCounts(BTreeMap<String, u64>);
+
+impl PinCounts {
+    fn add<'a>(&mut self, pins: impl IntoIterator<Item = &'a NamedPin>) {
+        for pin in pins {
+            *self.0.entry(pin_text(pin)).or_default() += 1;
+        }
+    }
+
+    fn print(&self, what: &str) {
+        for (pin, count) in self.0.iter().take(SHOWN_PINS) {
+            note(&format!("{count} refs {what} {pin}"));
+        }
+        if self.0.len() > SHOWN_PINS {
+            note(&format!("and {} more pins", self.0.len() - SHOWN_PINS));
+        }
+    }
+}
+
+impl Add {
+    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+        let selection = &self.selection;
+        selection.require_condition()?;
+        // An unset variable of a script must not turn a release's pin into the shared one.
+        ensure!(self.name.as_deref() != Some(""), "--name is empty");
+        let mut until = 0;
+        if let Some(end) = &self.until {
+            until = end.resolve(unix_now())?;
+            if let Some(warning) = minutes_warning(&end.typed) {
+                warn_once(&warning);
+            }
+        }
+        let mut tally = selection.begin(selection.json)?;
+        let request = AddPinRequest {
+            filter: Some(tally.filter.clone()),
+            name: self.name.clone().unwrap_or_default(),
+            until,
+            note: self.note.clone(),
+            force: self.force,
+        };
+        let connection = selection.node.connect().await?;
+        let mut client = PinsClient::new(connection.clone());
+        let mut outcomes = match started(client.add_pin(request.clone()).await).await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                previous_release::add_pin(connection, request.clone()).await?
+            }
+            added => added.map_err(admin_client::explain)?,
+        };
+        let mut lines = Lines::new(selection, false);
+        let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
+        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+            let row = outcome.row.unwrap_or_default();
+            tally.count(&row.uri);
+            replaced.add(&outcome.removed);
+            longer.add(&outcome.longer);
+            match &*outcome.failure {
+                "" => lines.print(&row),
+                why => tally.fail(&row.uri, &format!("is not pinned: {why}")),
+            }
+        }
+        let pin = pin_text(&NamedPin {
+            name: request.name,
+            until,
+            ..NamedPin::default()
+        });
+        let left = match until {
+            0 => String::new(),
+            end => format!(" (in {})", duration_text(seconds_until(end))),
+        };
+        note(&format!(
+            "{} refs are pinned {pin}{left}",
+            tally.succeeded()
+        ));
+        replaced.print("were previously pinned");
+        longer.print("stay pinned");
+        if !longer.0.is_empty() {
+            note("To shorten a pin, add --force.");
+        }
+        if self.name.is_none() && !(replaced.0.is_empty() && longer.0.is_empty()) {
+            note("A ref has only one pin without a name: give each release its own with --name.");
+        }
+        tally.finish(Empty::of_keeping(self.allow_empty))
+    }
+}
+
+impl Unpin {
+    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+        let selection = &self.selection;
+        let name = self.name.clone().unwrap_or_default();
+        ensure!(self.owner.as_deref() != Some(""), "--owner is empty");
+        ensure!(
+            self.name.is_some() || (selection.pin.is_none() && self.owner.is_none()),
+            "say which pins to remove: --name NAME, --name '*' for all, or --name '' for those \
+             without a name"
+        );
+        if name.is_empty() {
+            selection.require_condition()?;
+        }
+        let mut tally = selection.begin(selection.json)?;
+        let mut filter = tally.filter.clone();
+        // With keys, a ref without the pin has to be told from a key without a ref.
+        if filter.pin.is_empty() && filter.keys.is_empty() {
+            filter.pin.clone_from(&name);
+        }
+        let request = RemovePinsRequest {
+            filter: Some(filter),
+            name: name.clone(),
+            owner: self.owner.clone().unwrap_or_default(),
+        };
+        let connection = selection.node.connect().await?;
+        let mut client = PinsClient::new(connection.clone());
+        let mut outcomes = match started(client.remove_pins(request.clone()).await).await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                previous_release::remove_pins(connection, request).await?
+            }
+            removed => removed.map_err(admin_client::explain)?,
+        };
+        let mut lines = Lines::new(selection, false);
+        let (mut removed, mut left) = (PinCounts::default(), PinCounts::default());
+        let mut unpinned = 0;
+        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+            let row = outcome.row.unwrap_or_default();
+            tally.count(&row.uri);
+            if outcome.removed.is_empty() && !name.is_empty() {
+                continue;
+            }
+            let mut pins = pins_of_row(&row);
+            pins.retain(|pin| pin.until == 0 || seconds_until(pin.until) > 0);
+            unpinned += u64::from(pins.is_empty() && !outcome.removed.is_empty());
+            left.add(&pins);
+            removed.add(&outcome.removed);
+            if selection.json {
+                let mut document = row_document(&row);
+                // Here `pin` has always been what was removed.
+                document["pin"] = outcome.removed.first().map(pin_document).into();
+                document["removed_pins"] = outcome.removed.iter().map(pin_document).collect();
+                say_json(&document);
+            } else {
+                lines.print(&row);
+            }
+        }
+        removed.print("were pinned");
+        left.print("are still pinned");
+        if removed.0.is_empty() && !self.allow_empty {
+            ensure!(
+                name.is_empty(),
+                "there is no pin {name:?} that you may remove; `weir ref pins` lists them. If \
+                 that is expected, add --allow-empty"
+            );
+            ensure!(
+                left.0.is_empty(),
+                "no pin was removed; say which with --name, or add --allow-empty"
+            );
+        }
+        note(&format!("{unpinned} refs are not pinned any more"));
+        tally.finish(Empty::of_removal(self.allow_empty))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_end_that_is_not_in_the_future_is_an_error() {
+        // 2026-11-02T08:00:00Z
+        let now = 1_793_606_400;
+        for (typed, expected) in [
+            ("2026-11-03", Some(now + 16 * 3_600)),
+            ("2026-11-02 08:01", Some(now + 60)),
+            ("forever", Some(0)),
+            ("never", Some(0)),
+            ("2026-11-02 08:00", None),
+            ("2026-11-02", None),
+            ("2021-01-01", None),
+            // To a node, 0 means never.
+            ("1970-01-01", None),
+        ] {
+            let resolved = End::parse(typed).unwrap().resolve(now);
+            assert_eq!(resolved.ok(), expected, "{typed}");
+        }
+    }
+}

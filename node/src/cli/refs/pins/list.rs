@@ -1,0 +1,63 @@
+//! `weir ref pins`: the pins by name.
+
+use std::process::ExitCode;
+
+use anyhow::anyhow;
+use futures::TryStreamExt;
+use tonic::Code;
+use weir_proto::cluster::pins_client::PinsClient;
+
+use super::previous_release;
+use crate::{
+    cli::{
+        admin_client,
+        refs::{
+            Selection,
+            output::{end_text, or_dash, pin_document},
+        },
+        say,
+        terminal::{note, say_json, warn_once},
+    },
+    status::{bytes_text, table},
+};
+
+pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
+    let filter = selection.begin(false)?.filter;
+    let mut client = PinsClient::new(selection.node.connect().await?);
+    let listed = previous_release::started(client.list_pins(filter).await).await;
+    let listed = listed.map_err(|status| match status.code() {
+        Code::Unimplemented => anyhow!("{}", previous_release::UNSUPPORTED),
+        _ => selection.explain_read(status),
+    });
+    let summaries = listed?.try_collect::<Vec<_>>().await;
+    let (mut rows, mut unread) = (Vec::new(), false);
+    for summary in summaries.map_err(admin_client::explain)? {
+        let pin = summary.pin.unwrap_or_default();
+        unread |= summary.unread_refs > 0;
+        if selection.json {
+            let mut document = pin_document(&pin);
+            document["refs"] = summary.refs.into();
+            document["bytes"] = summary.bytes.into();
+            document["unread_refs"] = summary.unread_refs.into();
+            say_json(&document);
+        }
+        rows.push([
+            or_dash(&pin.name),
+            summary.refs.to_string(),
+            bytes_text(summary.bytes),
+            end_text(pin.until),
+            or_dash(&pin.owner),
+            or_dash(&pin.note),
+        ]);
+    }
+    if rows.is_empty() {
+        note("no pins");
+    } else if !selection.json {
+        let head = ["NAME", "REFS", "SIZE", "UNTIL", "OWNER", "NOTE"].map(str::to_owned);
+        say(table(head, rows).trim_end());
+    }
+    if unread {
+        warn_once("some sizes are too small: not all lists of blobs could be read");
+    }
+    Ok(ExitCode::SUCCESS)
+}

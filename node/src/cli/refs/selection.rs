@@ -1,0 +1,319 @@
+//! The options that select refs, and the check that a command found what they name.
+
+use std::{collections::BTreeSet, path::PathBuf, process::ExitCode};
+
+use anyhow::{bail, ensure};
+use clap::Args;
+use tonic::{Code, Status, Streaming};
+use weir_cluster::{
+    state::refs::artifact_name::{ArtifactName, normal_element},
+    words::{glob::Glob, printable::printable},
+};
+use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
+
+use super::key_list;
+use crate::{
+    admin::{artifact_keys::ArtifactKeys, pin_label, pins_of_row},
+    cli::{
+        NodeArgs,
+        admin_client::{self, Client},
+        terminal::note,
+        times::moment,
+    },
+};
+
+#[derive(Args)]
+pub(in crate::cli) struct Selection {
+    #[command(flatten)]
+    pub(in crate::cli) node: NodeArgs,
+    /// URI of the refs; one * stands for anything
+    #[arg(value_name = "URI")]
+    uri: Option<String>,
+    /// Only artifacts of this BuildStream element, as bst prints it; one * stands for anything
+    #[arg(long, value_name = "NAME")]
+    element: Option<String>,
+    /// Only artifacts of this BuildStream project; one * stands for anything
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
+    /// Only artifacts with these cache keys or names, as `bst show` prints them: a file, or - for
+    /// standard input
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
+    /// Only those that this identity has pushed, e.g. certificate:ci or token:*
+    #[arg(long, value_name = "IDENTITY")]
+    by: Option<String>,
+    /// Only those that were pushed since then: 2026-11-02T08:00:00Z, or 2d for two days ago
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    since: Option<u64>,
+    /// Only those of this instance and of those below it
+    #[arg(long, value_name = "NAME")]
+    instance: Option<String>,
+    /// Only those on which a pin holds
+    #[arg(long)]
+    pub(super) pinned: bool,
+    /// Only those with this pin, even if it has ended. A pin without a name goes by its note; one *
+    /// stands for anything
+    #[arg(long, value_name = "NAME")]
+    pub(super) pin: Option<String>,
+    /// Print JSON, one document a line
+    #[arg(long)]
+    pub(in crate::cli) json: bool,
+    #[arg(skip)]
+    pub(super) stale: bool,
+}
+
+/// What it means for a command to find nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) enum Empty {
+    Error,
+    /// No error, unless a key has no artifact.
+    Allowed,
+    /// No error at all: what was to be removed is gone already.
+    Expected,
+}
+
+impl Empty {
+    pub(super) fn of_keeping(allow_empty: bool) -> Self {
+        if allow_empty {
+            Self::Allowed
+        } else {
+            Self::Error
+        }
+    }
+
+    pub(super) fn of_removal(allow_empty: bool) -> Self {
+        if allow_empty {
+            Self::Expected
+        } else {
+            Self::Error
+        }
+    }
+}
+
+/// What a command has found so far.
+pub(in crate::cli) struct Tally<'a> {
+    selection: &'a Selection,
+    pub(super) filter: RefFilter,
+    keys: ArtifactKeys,
+    unmatched_keys: BTreeSet<String>,
+    pub(in crate::cli) selected: u64,
+    failed: u64,
+}
+
+impl Selection {
+    /// Fails if the command would affect all refs without saying so.
+    pub(super) fn require_condition(&self) -> anyhow::Result<()> {
+        let names = [&self.uri, &self.element, &self.project, &self.by, &self.pin];
+        ensure!(
+            names.iter().any(|name| name.is_some()) || self.keys.is_some() || self.since.is_some(),
+            "say which: a URI, --element, --keys, --by or --since; the URI '*' is every ref"
+        );
+        Ok(())
+    }
+
+    /// Reads the keys and builds the filter. `judged` asks which rules keep each ref.
+    pub(in crate::cli) fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
+        // To a node an empty name is no condition.
+        let element = self.element.as_deref().map(normal_element);
+        let names = [&self.uri, &element, &self.project, &self.by, &self.pin];
+        ensure!(
+            !names.into_iter().flatten().any(String::is_empty),
+            "the URI, --element, --project, --by or --pin is empty; '*' stands for anything"
+        );
+        let text = |option: &Option<String>| option.clone().unwrap_or_default();
+        let keys = match &self.keys {
+            Some(file) => key_list::read(file)?,
+            None => BTreeSet::new(),
+        };
+        let filter = RefFilter {
+            uri: text(&self.uri),
+            pushed_by: text(&self.by),
+            pushed_since: self.since.unwrap_or_default(),
+            instance: self.instance.clone(),
+            project: text(&self.project),
+            element: text(&self.element),
+            keys: keys.iter().cloned().collect(),
+            pinned: self.pinned.then_some(true),
+            pin: text(&self.pin),
+            judged,
+            stale: self.stale,
+        };
+        Ok(Tally {
+            selection: self,
+            filter,
+            keys: ArtifactKeys::new(keys.iter().cloned()),
+            unmatched_keys: keys,
+            selected: 0,
+            failed: 0,
+        })
+    }
+
+    /// The pins of a row that `--pin` selects.
+    pub(super) fn pins_of(&self, row: &RefRow) -> Vec<NamedPin> {
+        let mut pins = pins_of_row(row);
+        if let Some(glob) = self.pin.clone().map(Glob::new) {
+            pins.retain(|pin| glob.fits(pin_label(&pin.name, &pin.note)));
+        }
+        pins
+    }
+
+    /// As [`admin_client::explain`], with advice for a command that only reads.
+    pub(super) fn explain_read(&self, status: Status) -> anyhow::Error {
+        let needs_quorum = status.code() == Code::Unavailable && !self.stale;
+        let error = admin_client::explain(status);
+        match needs_quorum {
+            true => anyhow::anyhow!("{error}\nTo read the refs that this node has, add --stale"),
+            false => error,
+        }
+    }
+
+    /// The likely mistakes in a selection that matches nothing.
+    fn hints(&self) -> Vec<String> {
+        let mut hints = Vec::new();
+        let lacks_kind =
+            |by: &&String| !by.contains(':') && !by.starts_with('*') && *by != "anonymous";
+        if let Some(by) = self.by.as_ref().filter(lacks_kind) {
+            hints.push(format!(
+                "an identity starts with its kind: --by token:{by} or --by certificate:{by}"
+            ));
+        }
+        if self
+            .instance
+            .as_ref()
+            .is_some_and(|name| name.contains('*'))
+        {
+            hints.push("--instance takes no pattern: it includes the instances below it".into());
+        }
+        match self.uri.as_deref() {
+            Some(uri) if uri.ends_with(".bst") => {
+                hints.push(format!("to select an element, use --element {uri}"));
+            }
+            Some(uri) if !uri.contains([':', '*']) => {
+                hints.push(format!("to select a part of a URI, add a *: '*{uri}'"));
+            }
+            _ => {}
+        }
+        if self
+            .element
+            .as_ref()
+            .is_some_and(|name| name.starts_with("elements/"))
+        {
+            hints.push("--element is relative to the project's element-path".into());
+        }
+        hints
+    }
+}
+
+impl Tally<'_> {
+    pub(in crate::cli) async fn list(
+        &self,
+        admin: &mut Client,
+    ) -> anyhow::Result<Streaming<RefRow>> {
+        let rows = admin.list_refs(self.filter.clone()).await;
+        let rows = rows.map_err(|status| self.selection.explain_read(status))?;
+        Ok(rows.into_inner())
+    }
+
+    /// Reads and counts the next selected ref.
+    pub(in crate::cli) async fn next(
+        &mut self,
+        rows: &mut Streaming<RefRow>,
+    ) -> anyhow::Result<Option<RefRow>> {
+        while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+            // A node of the previous release ignores this condition.
+            if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
+                self.count(&row.uri);
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn count(&mut self, uri: &str) {
+        self.selected += 1;
+        if let Some(name) = ArtifactName::parse(uri) {
+            for entry in self.keys.matching(name) {
+                self.unmatched_keys.remove(entry);
+            }
+        }
+    }
+
+    /// Reports a counted ref for which the command did not do what it is for.
+    pub(in crate::cli) fn fail(&mut self, uri: &str, why: &str) {
+        self.failed += 1;
+        note(&format!("{} {why}", printable(uri)));
+    }
+
+    pub(super) fn succeeded(&self) -> u64 {
+        self.selected - self.failed
+    }
+
+    /// Reports what was not found, and returns the exit status.
+    pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<ExitCode> {
+        for key in &self.unmatched_keys {
+            note(&key_list::not_found(key));
+        }
+        if self.selected == 0 {
+            for hint in self.selection.hints() {
+                note(&format!("hint: {}", printable(&hint)));
+            }
+            if empty == Empty::Error {
+                bail!("no ref matches; if that is expected, add --allow-empty");
+            }
+        }
+        let lacks_keys = !self.unmatched_keys.is_empty() && empty != Empty::Expected;
+        Ok(match self.failed > 0 || lacks_keys {
+            true => ExitCode::FAILURE,
+            false => ExitCode::SUCCESS,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    fn selection(word: &str) -> Selection {
+        let command = Selection::augment_args(Command::new("rm"));
+        let matches = command.try_get_matches_from(["rm", word]).unwrap();
+        Selection::from_arg_matches(&matches).unwrap()
+    }
+
+    #[test]
+    fn an_empty_name_does_not_select_every_ref() {
+        for empty in [
+            "",
+            "--by=",
+            "--pin=",
+            "--project=",
+            "--element=",
+            "--element=.bst",
+            "--element=sdk.bst:",
+        ] {
+            assert!(selection(empty).begin(false).is_err(), "{empty:?}");
+        }
+        for meant in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
+            assert!(selection(meant).begin(false).is_ok(), "{meant:?}");
+        }
+    }
+
+    #[test]
+    fn common_mistakes_get_a_hint() {
+        for (word, expected) in [
+            ("--by=ci", "--by token:ci"),
+            ("--instance=*", "no pattern"),
+            ("base.bst", "--element base.bst"),
+            ("3710ab12", "'*3710ab12'"),
+            ("--element=elements/base.bst", "element-path"),
+            ("--by=token:ci", ""),
+            ("--by=anonymous", ""),
+            ("urn:a", ""),
+        ] {
+            let hints = selection(word).hints().concat();
+            assert!(hints.contains(expected), "{word}: {hints}");
+            assert_eq!(hints.is_empty(), expected.is_empty(), "{word}: {hints}");
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! OIDC tokens of GitHub Actions. They last five minutes, so a build has to ask for new ones.
+
+use std::{env, time::Duration};
+
+use anyhow::{Context, anyhow};
+use clap::Args;
+use jsonwebtoken::dangerous::insecure_decode_claims;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use tokio::time::sleep;
+
+use crate::{access::https::SecureUrl, cli::connection::clean_token, clock::unix_now};
+
+/// Variables that the runner sets in a job with the permission `id-token: write`.
+const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
+const SECRET_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
+
+/// Pauses before the second and third attempt. Bazel gives a credential helper ten seconds.
+const PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
+
+/// Seconds that GitHub's tokens last, assumed for one that does not say.
+const USUAL_LIFETIME: u64 = 300;
+
+#[derive(Args)]
+pub(in crate::cli) struct GithubArgs {
+    /// In GitHub Actions, request OIDC tokens for this audience, unless a token is given
+    #[arg(long, value_name = "AUDIENCE", env = "WEIR_GITHUB_AUDIENCE")]
+    github_audience: Option<String>,
+}
+
+/// The service that issues the tokens of the current job.
+pub(in crate::cli) struct Github {
+    url: SecureUrl,
+    secret: String,
+}
+
+/// A token that was just issued.
+pub(in crate::cli) struct JobToken {
+    pub(in crate::cli) text: String,
+    /// A third of its lifetime. That leaves BuildStream a minute to read the next one, and time for
+    /// retries.
+    pub(in crate::cli) renew_after: Duration,
+}
+
+impl GithubArgs {
+    pub(in crate::cli) fn audience(&self) -> Option<&str> {
+        let audience = self.github_audience.as_deref().map(str::trim);
+        audience.filter(|audience| !audience.is_empty())
+    }
+}
+
+impl Github {
+    /// Why a job has no such service.
+    pub(in crate::cli) const UNAVAILABLE: &str = "this job cannot request OIDC tokens, since ACTIONS_ID_TOKEN_REQUEST_URL is not set. It \
+         needs `permissions: id-token: write`, which pull requests from forks never get";
+
+    /// None outside of a job that may request tokens.
+    pub(in crate::cli) fn of_job(audience: &str) -> anyhow::Result<Option<Self>> {
+        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let Some(url) = variable(URL_VARIABLE) else {
+            return Ok(None);
+        };
+        let secret = variable(SECRET_VARIABLE);
+        let secret = secret.with_context(|| format!("{SECRET_VARIABLE} is not set"))?;
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let audience = utf8_percent_encode(audience, NON_ALPHANUMERIC);
+        let url = SecureUrl::parse(&format!("{}{separator}audience={audience}", url.trim()));
+        let url = url.map_err(|expected| anyhow!("{URL_VARIABLE}: {expected}"))?;
+        Ok(Some(Self { url, secret }))
+    }
+
+    /// Requests a token, in up to three attempts.
+    pub(in crate::cli) async fn token(&self) -> anyhow::Result<JobToken> {
+        for pause in PAUSES {
+            match self.request().await {
+                Ok(token) => return Ok(token),
+                Err(_) => sleep(pause).await,
+            }
+        }
+        let last = self.request().await;
+        last.with_context(|| format!("cannot get an OIDC token from {}", self.url))
+    }
+
+    async fn request(&self) -> anyhow::Result<JobToken> {
+        #[derive(Deserialize)]
+        struct Response {
+            value: String,
+        }
+        let body = self.url.get(&[], Some(self.secret.trim())).await?;
+        // Without the parser's message, which may quote a token.
+        let response: Option<Response> = serde_json::from_slice(&body).ok();
+        let text = clean_token(&response.context("the response has no token")?.value)?;
+        let renew_after = Duration::from_secs((lifetime(&text) / 3).clamp(1, USUAL_LIFETIME));
+        Ok(JobToken { text, renew_after })
+    }
+}
+
+/// Seconds that a new token lasts; by its own claims if possible, since this clock may be wrong.
+fn lifetime(token: &str) -> u64 {
+    #[derive(Deserialize)]
+    struct Times {
+        iat: Option<u64>,
+        exp: u64,
+    }
+    match insecure_decode_claims(token) {
+        Ok(Times { iat, exp }) => exp.saturating_sub(iat.unwrap_or_else(unix_now)),
+        Err(_) => USUAL_LIFETIME,
+    }
+}

@@ -1,0 +1,111 @@
+//! `weir token --write`: puts a client's token into a file, and keeps it fresh during a command.
+
+use std::{
+    convert::Infallible, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
+    process::ExitCode, time::Duration,
+};
+
+use anyhow::Context;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    process::Command,
+    signal::unix::{SignalKind, signal},
+    time::sleep,
+};
+
+use super::github::{Github, GithubArgs};
+use crate::{
+    cli::terminal::note,
+    tls::authority::{self, PRIVATE},
+};
+
+/// Longest pause after a renewal has failed.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Writes `token`, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
+pub(super) async fn run(
+    file: &Path,
+    token: Option<String>,
+    github: &GithubArgs,
+    command: &[OsString],
+) -> anyhow::Result<ExitCode> {
+    let renewal = match (token, github.audience()) {
+        (Some(token), _) => write(file, &token).map(|()| None)?,
+        (None, Some(audience)) => {
+            let github = Github::of_job(audience)?.context(Github::UNAVAILABLE)?;
+            let pause = renew(file, &github).await?;
+            Some((github, pause))
+        }
+        (None, None) => anyhow::bail!(
+            "there is no token to write: set WEIR_TOKEN, or in GitHub Actions WEIR_GITHUB_AUDIENCE"
+        ),
+    };
+    let Some((program, arguments)) = command.split_first() else {
+        if renewal.is_some() {
+            note(
+                "this token expires within minutes; to renew it during a build, append: -- COMMAND",
+            );
+        }
+        return Ok(ExitCode::SUCCESS);
+    };
+    let renewing = async {
+        match renewal {
+            Some((github, pause)) => keep_fresh(file, &github, pause).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        code = supervise(program, arguments) => code,
+        never = renewing => match never {},
+    }
+}
+
+/// Replaces the file in one step, so that a reader never sees a part of a token.
+fn write(file: &Path, token: &str) -> anyhow::Result<()> {
+    if let Some(directory) = file.parent() {
+        let created = fs::create_dir_all(directory);
+        created.with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+    authority::write(file, token, PRIVATE)
+}
+
+/// Writes a new token; returns the time until the next one is due.
+async fn renew(file: &Path, github: &Github) -> anyhow::Result<Duration> {
+    let token = github.token().await?;
+    write(file, &token.text)?;
+    Ok(token.renew_after)
+}
+
+/// A failure does not end the command: the token in the file is still good for a while.
+async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infallible {
+    loop {
+        sleep(pause).await;
+        pause = renew(file, github).await.unwrap_or_else(|error| {
+            note(&format!("weir: warning: {error:#}; trying again"));
+            pause.min(RETRY)
+        });
+    }
+}
+
+/// Runs a program, and passes on the signals with which a runner cancels a job.
+async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<ExitCode> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let child = Command::new(program).args(arguments).spawn();
+    let mut child = child.with_context(|| format!("cannot run {}", program.display()))?;
+    let status = loop {
+        let received = tokio::select! {
+            status = child.wait() => break status?,
+            _ = interrupt.recv() => Signal::INT,
+            _ = terminate.recv() => Signal::TERM,
+        };
+        if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // It may have just exited.
+            let _ = kill_process(pid, received);
+        }
+    };
+    // As a shell reports it.
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    let code = code.and_then(|code| u8::try_from(code).ok());
+    Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+}

@@ -1,0 +1,205 @@
+//! Values that are accepted, but would not do what their author meant. Where the meaning is
+//! clear they are corrected. Each gets a warning, and none stops a node.
+
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    path::{Path, PathBuf},
+};
+
+use rustls::pki_types::ServerName;
+use tracing::level_filters::LevelFilter;
+
+use super::Config;
+
+/// Keys with their warnings.
+type Warnings = Vec<(&'static str, String)>;
+
+/// Corrects a configuration. `home` is what `~` stands for.
+pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
+    let mut warnings = Warnings::new();
+    let mut warn = |key, warning: Option<String>| warnings.extend(warning.map(|text| (key, text)));
+    let advertise = &mut config.advertise;
+    for (key, address) in [
+        ("advertise.client", &mut advertise.client),
+        ("advertise.peer", &mut advertise.peer),
+        ("advertise.admin", &mut advertise.admin),
+    ] {
+        warn(key, address.as_mut().and_then(correct_address));
+    }
+    for seed in &mut config.node.seeds {
+        warn("node.seeds", correct_address(seed));
+    }
+    let tls = &mut config.tls;
+    for typed in std::mem::take(&mut tls.names) {
+        let (names, warning) = certificate_names(&typed);
+        tls.names.extend(names);
+        warn("tls.names", warning);
+    }
+    for (key, path) in [
+        ("node.data", Some(&mut config.node.data)),
+        ("tls.certificate", tls.certificate.as_mut()),
+        ("tls.key", tls.key.as_mut()),
+        ("tls.client_ca", tls.client_ca.as_mut()),
+        ("tls.client_crl", tls.client_crl.as_mut()),
+    ] {
+        warn(key, path.and_then(|path| expand_home(path, home)));
+    }
+    let (filter, warning) = log_filter(&config.log.filter);
+    config.log.filter = filter;
+    warn("log.filter", warning);
+    warnings
+}
+
+/// `https://cache:8980/` as `cache:8980`.
+fn without_url(text: &str) -> &str {
+    let text = text.trim();
+    let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or_default()
+}
+
+fn correct_address(address: &mut String) -> Option<String> {
+    let corrected = without_url(address).to_owned();
+    let typed = std::mem::replace(address, corrected);
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    if ip.is_ok_and(|ip| ip.is_unspecified()) {
+        Some(format!(
+            "{typed:?}: other machines cannot connect to {host}; expected this machine's name or \
+             address"
+        ))
+    } else if host.contains(':') && !host.starts_with('[') {
+        Some(format!(
+            "{typed:?}: an IPv6 address needs brackets and a port, as in \"[fd00::1]:8981\""
+        ))
+    } else {
+        (typed != *address).then(|| format!("{typed:?} is read as {address:?}; expected host:port"))
+    }
+}
+
+/// The names that one entry of `tls.names` stands for.
+fn certificate_names(typed: &str) -> (Vec<String>, Option<String>) {
+    let words = typed.split([',', ' ']).filter(|word| !word.is_empty());
+    let names: Vec<_> = words.map(|word| host_of(word).to_owned()).collect();
+    let is_valid = |name: &String| {
+        let name = name.strip_prefix("*.").unwrap_or(name);
+        ServerName::try_from(name).is_ok()
+    };
+    if names.is_empty() || !names.iter().all(is_valid) {
+        let warning = format!("{typed:?} matches no client's URL; expected a name or IP address");
+        return (vec![typed.into()], Some(warning));
+    }
+    let warning = (names != [typed]).then(|| {
+        format!("{typed:?} is read as {names:?}; expected one name, without scheme or port")
+    });
+    (names, warning)
+}
+
+fn host_of(text: &str) -> &str {
+    let address = without_url(text);
+    match address.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None if address.parse::<Ipv6Addr>().is_ok() => address,
+        None => address.split(':').next().unwrap_or_default(),
+    }
+}
+
+/// Expands `~/`, unless a directory that is really named `~` has that path: earlier versions
+/// created one, and it may hold a node.
+fn expand_home(path: &mut PathBuf, home: Option<&Path>) -> Option<String> {
+    let rest = path.strip_prefix("~").ok()?;
+    match home.filter(|_| !path.exists()) {
+        Some(home) => {
+            *path = home.join(rest);
+            None
+        }
+        None => Some(format!(
+            "{path:?} is in a directory named ~, not in the home directory; use an absolute path"
+        )),
+    }
+}
+
+/// Corrects the names of levels in a log filter. Any other word alone is read as a module, and
+/// turns the rest of the log off.
+pub(crate) fn log_filter(typed: &str) -> (String, Option<String>) {
+    let corrected = typed.split(',').map(|directive| {
+        let (module, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+        let level = match level.trim().to_lowercase().as_str() {
+            "err" | "errors" | "fatal" | "critical" => "error",
+            "warning" | "warnings" => "warn",
+            "information" | "notice" => "info",
+            "verbose" => "debug",
+            _ => level.trim(),
+        };
+        format!("{}{level}", module.trim_start())
+    });
+    let corrected: Vec<_> = corrected.collect();
+    let shows_weir = |it: &String| it.parse::<LevelFilter>().is_ok() || it.starts_with("weir");
+    let warning = (!corrected.iter().any(shows_weir)).then(|| {
+        format!("{typed:?} hides all of Weir's log; expected error, warn, info, debug or trace")
+    });
+    (corrected.join(","), warning)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_corrected_or_gets_a_warning() {
+        for (line, expected, warning) in [
+            ("advertise.client = 'cache:1'", "'cache:1'", ""),
+            ("advertise.peer = '[fd00::1]:1'", "'[fd00::1]:1'", ""),
+            (
+                "advertise.client = 'https://cache:1/'",
+                "'cache:1'",
+                "read as",
+            ),
+            (
+                "advertise.peer = '0.0.0.0:1'",
+                "'0.0.0.0:1'",
+                "cannot connect",
+            ),
+            ("advertise.peer = '[::]:1'", "'[::]:1'", "cannot connect"),
+            ("advertise.peer = 'fd00::1'", "'fd00::1'", "brackets"),
+            ("node.seeds = ['http://a:1']", "['a:1']", "read as"),
+            (
+                "tls.names = ['a', '*.b.c', '::1']",
+                "['a', '*.b.c', '::1']",
+                "",
+            ),
+            ("tls.names = ['cache:8980']", "['cache']", "read as"),
+            ("tls.names = ['https://cache/']", "['cache']", "read as"),
+            ("tls.names = ['[::1]:8980']", "['::1']", "read as"),
+            ("tls.names = ['a, b']", "['a', 'b']", "read as"),
+            ("tls.names = ['a;b']", "['a;b']", "matches no"),
+            ("tls.names = ['']", "['']", "matches no"),
+            ("node.data = '~/weir'", "'/home/ci/weir'", ""),
+            ("node.data = '~weir'", "'~weir'", ""),
+            ("tls.key = '~/k.pem'", "'/home/ci/k.pem'", ""),
+            ("log.filter = 'WARNING'", "'warn'", ""),
+            ("log.filter = 'info, h2=warning'", "'info,h2=warn'", ""),
+            ("log.filter = 'weir_node=debug'", "'weir_node=debug'", ""),
+            ("log.filter = 'loud'", "'loud'", "hides all"),
+        ] {
+            let mut config: Config = toml::from_str(line).unwrap();
+            let warnings = correct(&mut config, Some(Path::new("/home/ci")));
+            let key = line.split(' ').next().unwrap();
+            let expected: Config = toml::from_str(&format!("{key} = {expected}")).unwrap();
+            assert_eq!(config.to_toml(), expected.to_toml(), "{line}");
+            match &warnings[..] {
+                [] => assert_eq!(warning, "", "{line}"),
+                [(at, text)] if !warning.is_empty() => {
+                    assert!(*at == key && text.contains(warning), "{text}");
+                }
+                _ => panic!("{line}: {warnings:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn without_a_home_directory_a_tilde_stays_and_gets_a_warning() {
+        let mut path = PathBuf::from("~/weir");
+        assert!(expand_home(&mut path, None).unwrap().contains("named ~"));
+        assert_eq!(path, Path::new("~/weir"));
+    }
+}

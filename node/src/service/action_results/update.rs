@@ -1,0 +1,162 @@
+//! Updates of the action cache: a result is checked, and stored after all that it needs.
+
+use bytes::Bytes;
+use prost::Message;
+use tracing::instrument;
+use weir_cluster::{
+    BlobHash,
+    action_cache::MAX_RECORD_BYTES,
+    blob::{Verified, put_blob},
+    results::ResultEvent,
+    words::{digest, key::ActionKey},
+};
+use weir_proto::reapi::ActionResult;
+
+use super::{ANSWER_BYTES, ActionResults, malformed};
+use crate::{
+    access::{Denied, Permit, Right},
+    clock::unix_now,
+    listen::{admission::memory_budget::MemoryPermit, caller::Caller},
+    service::{
+        Error,
+        closure_builder::ClosureError,
+        compression::Content,
+        publish::refuse,
+        record_reads::RECORD_BYTES,
+        result_bytes,
+        result_outputs::{Output, outputs},
+    },
+};
+
+/// Room in a record for all but the result.
+const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// Files, directories and symlinks that any result may have. Decoded, each takes some 200 bytes,
+/// even if it has two on the wire.
+const RESULT_ENTRIES: usize = 100_000;
+
+/// A result may have more entries if they average this many bytes. A digest alone has 70.
+const ENTRY_BYTES: usize = 32;
+
+impl ActionResults {
+    /// Stores the result of an action in the place of the one before it. Returns it with the
+    /// metadata that clients expect, and a large one with the permit for its memory.
+    ///
+    /// The directories in it must be present. Whether files are is found out by whoever asks
+    /// for the result. It is not stored if one of the directories is purged.
+    #[instrument(level = "debug", skip_all, fields(%caller, %action, bytes = result.len()))]
+    pub(crate) async fn update(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        result: Bytes,
+        tool: String,
+    ) -> Result<(Bytes, Option<MemoryPermit>), Error> {
+        check_entries(&result)?;
+        let answer = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
+        let permit = caller.permit(Right::Push);
+        let permit = permit.inspect_err(|_| self.note_refusal(caller, action))?;
+        // With that for the record: no call may wait for memory while it holds some.
+        let memory = match answer.len() > ANSWER_BYTES {
+            true => {
+                let bytes = RECORD_BYTES + answer.len() as u64;
+                Some(self.reads.reserve(caller, bytes).await?)
+            }
+            false => None,
+        };
+        if permit == Permit::Skip {
+            self.note_refusal(caller, action);
+            return Ok((answer, memory));
+        }
+        self.check_size(result.len() as u64)?;
+        ActionResult::decode(result.clone()).map_err(malformed)?;
+        let space = caller.keyspace();
+        let action = action.within(space);
+        let outputs = outputs(&result, space)?;
+        let directories = outputs.iter().filter(|output| output.is_directory);
+        let directories: Vec<_> = directories.map(|output| output.digest).collect();
+        let manifest = match directories.is_empty() {
+            true => None,
+            false => match self.closures.list(space, directories).await {
+                Err(ClosureError::Purged(_)) => return Ok((answer, memory)),
+                Err(ClosureError::TargetAbsent(blob)) => return Err(Error::OutputAbsent(blob)),
+                listed => Some(listed.map_err(|error| refuse(error, caller))?),
+            },
+        };
+        self.store_inline(caller, outputs).await?;
+        let mut record = self.finder.new_record(caller, action, tool);
+        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
+        if result.len() + RECORD_OVERHEAD_BYTES <= MAX_RECORD_BYTES {
+            record.result = result;
+        } else {
+            let blob = put_blob(&*self.finder.store, Verified::of_within(result, space)).await?;
+            record.result_blob = digest::pack(&[blob]).into();
+        }
+        let key = ActionKey::of(caller.instance(), action);
+        let record = self.finder.encode(&record);
+        // An update first reads the record that it replaces.
+        let _record_memory = match memory {
+            Some(_) => None,
+            None => Some(self.reads.reserve(caller, RECORD_BYTES).await?),
+        };
+        self.finder.cache.put(space, key, record).await?;
+        Ok((answer, memory))
+    }
+
+    /// Size of the largest result that is stored.
+    pub(crate) fn max_bytes(&self) -> u64 {
+        self.max_bytes
+    }
+
+    /// Rejects a result that is too large.
+    pub(crate) fn check_size(&self, bytes: u64) -> Result<(), Error> {
+        match bytes > self.max_bytes {
+            true => Err(Error::ResultTooLarge(self.max_bytes)),
+            false => Ok(()),
+        }
+    }
+
+    /// Stores inline contents as blobs too, since other clients read outputs by their digests.
+    async fn store_inline(&self, caller: &Caller, outputs: Vec<Output>) -> Result<(), Error> {
+        let inline = outputs.into_iter().filter(|it| !it.contents.is_empty());
+        let blobs: Vec<_> = inline
+            .map(|output| (output.digest, Content::Plain(output.contents)))
+            .collect();
+        if !blobs.is_empty() {
+            for outcome in self.blobs.store_batch(caller, blobs).await? {
+                outcome?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller may store results, before it sends one.
+    pub(crate) fn check_update(&self, caller: &Caller, action: BlobHash) -> Result<(), Denied> {
+        let checked = caller.check(Right::Push).map(drop);
+        checked.inspect_err(|_| self.note_refusal(caller, action))
+    }
+
+    /// Remembers who could not store a result, to say so to whoever misses it.
+    fn note_refusal(&self, caller: &Caller, action: BlobHash) {
+        let action = ActionKey::of(caller.instance(), action.within(caller.keyspace()));
+        let event = ResultEvent {
+            at: unix_now(),
+            refused: Some(caller.identity()),
+        };
+        self.finder.cache.note(action, event);
+    }
+}
+
+/// Rejects an encoded result that would take too much memory to decode.
+pub(crate) fn check_entries(result: &Bytes) -> Result<(), Error> {
+    let entries = result_bytes::count_fields(result);
+    let limit = RESULT_ENTRIES.max(result.len() / ENTRY_BYTES);
+    if entries > limit {
+        return Err(Error::invalid(format!(
+            "the result has {entries} entries in {} bytes, the limit for that size is {limit}; \
+             put files into directories (output_directories)",
+            result.len()
+        )));
+    }
+    Ok(())
+}
