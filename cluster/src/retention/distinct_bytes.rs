@@ -12,7 +12,7 @@ use crate::Digest;
 /// 70 KB.
 const SAMPLED: usize = 3_500;
 
-/// See the [module](self).
+/// Estimates how many bytes a set of blobs has, counting each blob once.
 #[derive(Default)]
 pub struct DistinctBytes {
     threshold: u64,
