@@ -1,4 +1,4 @@
-# The site of the documents, built by .ci/site.
+# The documentation site, built by .ci/site.
 site_name: Weir
 docs_dir: ../../docs
 site_dir: ../../target/site
@@ -31,45 +31,46 @@ validation:
 not_in_nav: /deploy/
 
 nav:
-- Home: index.md
-- Use:
+- Start:
+  - index.md
   - getting-started.md
+- Clients:
   - clients.md
-  - http.md
+  - buildstream.md
+  - bazel.md
   - key-value.md
-  - operations/action-cache.md
-  - operations/gotchas.md
-- Operate:
-  - operations/cluster.md
+  - http.md
+- Deploy:
+  - operations/machines.md
   - operations/docker.md
   - operations/kubernetes.md
-  - operations/security.md
-  - operations/import.md
+  - operations/tls.md
+  - operations/access.md
+  - Sample files: deploy/index.md
+- Operate:
+  - operations/cluster.md
   - operations/retention.md
-  - operations/dashboard.md
   - operations/monitoring.md
   - operations/alerts.md
   - operations/backup.md
   - operations/disaster-recovery.md
   - operations/upgrade.md
-  - operations/chaos.md
+  - operations/troubleshooting.md
 - Reference:
-  - command-line.md
   - configuration.md
+  - commands.md
+  - metrics.md
   - guarantees.md
   - known-issues.md
   - performance.md
-  - scale.md
-  - glossary.md
-  - release-notes.md
   - changelog.md
+  - glossary.md
   - SECURITY.md
-  - Sample files: deploy/index.md
 - Develop:
   - architecture.md
   - formats.md
-  - contributing.md
   - testing.md
+  - contributing.md
   - Decisions:
     - adr/0001-no-sled-on-the-blob-path.md
     - adr/0002-how-raft-entries-are-made-durable.md
@@ -97,3 +98,4 @@ nav:
     - adr/0024-pins-by-name-and-owner.md
     - adr/0025-each-node-fetches-the-keys-of-issuers.md
     - adr/0026-turborepo-and-nx-below-kv.md
+    - adr/0027-release-build-time.md

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
-    fleet::{Fleet, Options},
-    tree,
+    checkers::tree,
+    harness::fleet::{Fleet, Options},
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
 /// A bound for a hang.

@@ -19,11 +19,15 @@ use anyhow::Result;
 use futures::{TryStreamExt, stream};
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options, PREPARED_BLOB, prepared_uri, row},
-    load::{connection::Connection, content::Digest},
-    runtime::single_threaded,
-    wait::until,
+    harness::{
+        fleet::{Fleet, Options, PREPARED_BLOB, prepared_uri, row},
+        runtime::single_threaded,
+        wait::until,
+    },
+    workloads::{
+        client::BlockingClient,
+        load::{connection::Connection, content::Digest},
+    },
 };
 use weir_proto::asset::PushBlobRequest;
 

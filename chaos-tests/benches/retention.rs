@@ -19,11 +19,15 @@ use futures::{TryStreamExt, stream};
 use prost::Message;
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    load::{connection::Connection, content::Digest},
-    runtime::single_threaded,
-    wait::until,
+    harness::{
+        fleet::{Fleet, Options},
+        runtime::single_threaded,
+        wait::until,
+    },
+    workloads::{
+        client::BlockingClient,
+        load::{connection::Connection, content::Digest},
+    },
 };
 use weir_proto::{
     asset::PushBlobRequest,

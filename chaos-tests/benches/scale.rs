@@ -14,11 +14,15 @@ use std::{thread, time::Duration};
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    load::{connection::Connection, content::Digest},
-    rng,
-    runtime::single_threaded,
+    harness::{
+        fleet::{Fleet, Options},
+        random,
+        runtime::single_threaded,
+    },
+    workloads::{
+        client::BlockingClient,
+        load::{connection::Connection, content::Digest},
+    },
 };
 
 use self::common::{cores, measure, print_head};
@@ -91,7 +95,7 @@ fn measure_calls(fleet: &Fleet, client: &BlockingClient) -> Result<Vec<Digest>> 
         );
         anyhow::Ok(())
     };
-    let content = |number| rng::bytes(number as u64, BLOB_BYTES);
+    let content = |number| random::bytes(number as u64, BLOB_BYTES);
     let uri = |number| format!("urn:scale:{number}");
     let blobs: Vec<_> = (0..CALLS)
         .map(|number| Digest::of(&content(number)))

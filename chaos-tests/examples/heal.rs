@@ -23,20 +23,23 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use weir_chaos_tests::{
     Trial,
-    fleet::{self, Fleet, row},
-    load::{
+    harness::{
+        fleet::{self, Fleet, row},
+        random,
+        runtime::single_threaded,
+    },
+    workloads::load::{
         self, Client, Load, LoadContext, Nodes, Workload,
         connection::{BATCH_BYTES, Connection},
         content::Digest,
         refusal::Refusal,
         verify,
     },
-    rng::{self, Rng},
-    runtime::single_threaded,
 };
 
 const LIMIT: Duration = Duration::from_secs(3600);
@@ -66,7 +69,7 @@ fn main() {
             ..fleet::Options::plain()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        let scene = Scene::fill(trial, fleet, mib, blobs)?;
+        let scene = BusyCluster::fill(trial, fleet, mib, blobs)?;
         match what.as_str() {
             "join" => scene.join(),
             _ => scene.lose(),
@@ -74,7 +77,7 @@ fn main() {
     });
 }
 
-struct Scene {
+struct BusyCluster {
     trial: Trial,
     fleet: Fleet,
     /// The nodes that the foreground asks.
@@ -84,8 +87,8 @@ struct Scene {
     foreground: Foreground,
 }
 
-impl Scene {
-    fn fill(trial: &Trial, mut fleet: Fleet, mib: usize, blobs: usize) -> Result<Scene> {
+impl BusyCluster {
+    fn fill(trial: &Trial, mut fleet: Fleet, mib: usize, blobs: usize) -> Result<BusyCluster> {
         let blob_bytes = (mib << 20) / blobs;
         trial.step(format!("filling: {blobs} blobs of {blob_bytes} bytes"));
         let began = Instant::now();
@@ -126,7 +129,7 @@ impl Scene {
             call_limit: CALL_LIMIT,
             ..load::Options::new(asked.clone(), 77)
         };
-        let scene = Scene {
+        let scene = BusyCluster {
             trial: trial.clone(),
             fleet,
             asked,
@@ -264,7 +267,7 @@ impl Workload for Foreground {
             foreground: self.clone(),
             context,
             kind: if process == 0 { READ } else { WRITE },
-            rng: Rng::new(u64::from(process) + 77),
+            rng: SmallRng::seed_from_u64(u64::from(process) + 77),
             turn: 0,
         }
     }
@@ -274,7 +277,7 @@ struct ForegroundClient {
     foreground: Foreground,
     context: Arc<LoadContext>,
     kind: usize,
-    rng: Rng,
+    rng: SmallRng,
     turn: u64,
 }
 
@@ -292,8 +295,8 @@ impl Client for ForegroundClient {
         self.turn += 1;
         // Of no blob that was there before.
         let fresh = 1 << 40 | self.turn;
-        let seed = self.rng.below(*blobs) as u64;
-        let wanted = Digest::of(&rng::bytes(seed, *blob_bytes));
+        let seed = self.rng.random_range(0..*blobs) as u64;
+        let wanted = Digest::of(&random::bytes(seed, *blob_bytes));
         let began = Instant::now();
         let outcome = match self.kind {
             READ => verify::whole(&node, wanted).await.map(drop),
@@ -309,7 +312,7 @@ impl Client for ForegroundClient {
 /// Uploads the blobs of these seeds, `len` bytes each.
 async fn upload(node: &Connection, seeds: std::ops::Range<u64>, len: usize) -> Result<(), Refusal> {
     let blobs = seeds.map(|seed| {
-        let data = Bytes::from(rng::bytes(seed, len));
+        let data = Bytes::from(random::bytes(seed, len));
         (Digest::of(&data), data)
     });
     let blobs: Vec<_> = blobs.collect();

@@ -1,23 +1,20 @@
-//! Commands in README.md and `docs/`, run as a reader would run them.
+//! Runs the commands in README.md and `docs/` as a reader would.
 //!
-//! Every `sh` block is run, page after page, so that the pages may tell a story; with real
-//! `weir` processes, and a real BuildStream where there is one. A block that cannot be run
-//! needs a comment right above it that says why. Readers do not see these comments:
+//! Every `sh` block runs, page after page, against real `weir` processes and a real BuildStream,
+//! so a page may build on the [earlier ones](FIRST_PAGES). An HTML comment directly above a block
+//! controls how it runs:
 //!
 //! ```text
-//! <!-- on: cache-2 cache-3               where it is run, one after the other
-//! before: stop KILL cache-3              a line that is run first
-//! shows: was removed                     what it has to print -->
+//! <!-- on: cache-2 cache-3               the machines, in this order
+//! before: stop KILL cache-3              a setup command; docs/scripts.rs has helpers
+//! shows: was removed                     text that the output must contain -->
 //!
-//! <!-- not run: it takes an hour -->
-//! <!-- file: weir.toml -->               the block is a file, and not run
+//! <!-- not run: it takes an hour -->     required if the block cannot run
+//! <!-- file: weir.toml -->               write the block to a file instead
 //! ```
 //!
-//! `WEIR_PAGE=docs/operations/docker.md` runs one page alone, which works for those that go on
-//! with nothing of an earlier one.
-//!
-//! Commands in blocks that are not run, or within the text, are checked for words that
-//! `weir`, `chaos` or cargo does not know.
+//! The Docker page needs root and has its own test. Inline commands and blocks that do not run
+//! are checked for arguments that `weir`, `chaos` or cargo would reject.
 
 #[path = "docs/blocks.rs"]
 mod blocks;
@@ -27,11 +24,13 @@ mod machines;
 mod manifests;
 #[path = "docs/samples.rs"]
 mod samples;
+#[path = "docs/scripts.rs"]
+mod scripts;
 #[path = "docs/spelling.rs"]
 mod spelling;
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -39,7 +38,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial, builds,
-    buildstream::{BuildStream, Project, Release, SourceKind},
+    buildstream::{BuildStream, Release},
     docker, program,
     skip::skip,
 };
@@ -52,50 +51,40 @@ use self::{
 
 const LIMIT: Duration = Duration::from_secs(1_200);
 
-/// Pages for a developer's machine; all others are for machines of a cluster.
-const ON_A_LAPTOP: [&str; 2] = ["README.md", "docs/getting-started.md"];
+/// Pages that run first, in this order, with their default machine. They start `weir dev` and
+/// create the cluster. All other pages follow in alphabetical order, on [`FIRST_NODE`].
+const FIRST_PAGES: [(&str, &str); 6] = [
+    ("README.md", LAPTOP),
+    ("docs/getting-started.md", LAPTOP),
+    ("docs/operations/machines.md", FIRST_NODE),
+    ("docs/operations/tls.md", FIRST_NODE),
+    ("docs/operations/access.md", FIRST_NODE),
+    ("docs/operations/cluster.md", FIRST_NODE),
+];
 
-/// The page for a machine with Docker.
+const FIRST_NODE: &str = "cache-1";
+
 const DOCKER_PAGE: &str = "docs/operations/docker.md";
 
-/// The page that makes the cluster which later ones use.
-const CLUSTER: &str = "docs/operations/cluster.md";
+/// The BuildStream project that the pages build.
+const EXAMPLE: &str = "deploy/example";
 
 #[test]
 fn commands_in_the_documents_work() {
-    let has_bst = builds::available();
-    if let Err(why) = &has_bst {
-        skip(&format!("no commands of bst: {why:#}"));
-    }
-    let has_bst = has_bst.is_ok();
-    let has_docker = docker::available();
-    if let Err(why) = &has_docker {
-        skip(&format!("no commands of docker: {why}"));
-    }
-    let has_docker = has_docker.is_ok();
+    let has_bst = builds::available()
+        .inspect_err(|why| skip(&format!("the blocks for the laptop need bst: {why:#}")))
+        .is_ok();
     Trial::run("docs", LIMIT, move |trial| {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let machines = Machines::new(trial, bst.transpose()?)?;
-        if has_bst {
-            write_project(trial, &machines.home(LAPTOP)?)?;
-            write_project(trial, &machines.home(DOCKER)?)?;
-        }
-        copy_files(&root().join("deploy/docker"), &machines.home(DOCKER)?)?;
-        let only = env::var("WEIR_PAGE").ok();
-        for (path, page) in pages()? {
-            if only.as_ref().is_some_and(|only| *only != path) {
-                continue;
-            }
-            let is_for_laptops = ON_A_LAPTOP.contains(&&*path);
-            let here = match &*path {
-                _ if is_for_laptops => LAPTOP,
-                DOCKER_PAGE => DOCKER,
-                _ => "cache-1",
-            };
+        copy_from_checkout(EXAMPLE, &machines.home(LAPTOP)?)?;
+        for (path, page) in pages()?.iter().filter(|(path, _)| path != DOCKER_PAGE) {
+            let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
+            let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
             for block in &page.blocks {
-                let is_possible = (has_bst || !needs_bst(block)) && (has_docker || here != DOCKER);
-                if is_possible {
-                    run(&machines, here, block)?;
+                let on = block.notes("on").next().unwrap_or(default);
+                if has_bst || on != LAPTOP {
+                    run(&machines, on, block)?;
                 }
             }
         }
@@ -103,20 +92,28 @@ fn commands_in_the_documents_work() {
     });
 }
 
-/// `true` if a block calls BuildStream, or has an element that it builds or the cache that it fills.
-fn needs_bst(block: &Block) -> bool {
-    ["bst ", ".bst", ".cache/buildstream"]
-        .iter()
-        .any(|text| block.text.contains(text))
+#[test]
+fn docker_page_commands_work() {
+    Trial::run("docs-docker", LIMIT, |trial| {
+        docker::available()?;
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let machines = Machines::new(trial, Some(bst))?;
+        for directory in [EXAMPLE, "deploy/docker"] {
+            copy_from_checkout(directory, &machines.home(DOCKER)?)?;
+        }
+        for block in &read_page(DOCKER_PAGE)?.blocks {
+            run(&machines, DOCKER, block)?;
+        }
+        Ok(())
+    });
 }
 
-/// Runs a block, or writes it where it is a file.
-fn run(machines: &Machines, here: &str, block: &Block) -> Result<()> {
+/// Runs a block, or writes it to its file, on each of the machines in `on`.
+fn run(machines: &Machines, on: &str, block: &Block) -> Result<()> {
     if block.is_excused() {
         return Ok(());
     }
     let place = &block.place;
-    let on = block.notes("on").next().unwrap_or(here);
     for machine in on.split_whitespace() {
         if let Some(file) = block.notes("file").next() {
             machines.write(machine, file, &block.text)?;
@@ -125,12 +122,12 @@ fn run(machines: &Machines, here: &str, block: &Block) -> Result<()> {
             machines.run(machine, place, line)?;
         }
         if block.is_shell {
-            let said = squeeze(&machines.run(machine, place, &block.text)?);
+            let output = squeeze(&machines.run(machine, place, &block.text)?);
             for text in block.notes("shows") {
                 let text = machines.translate(machine, text)?;
                 ensure!(
-                    said.contains(&text),
-                    "{place} does not print {text:?}: {said}"
+                    output.contains(&text),
+                    "{place} does not print {text:?}: {output}"
                 );
             }
         }
@@ -138,24 +135,22 @@ fn run(machines: &Machines, here: &str, block: &Block) -> Result<()> {
     Ok(())
 }
 
-/// The project of the pages for a laptop, with an element `hello.bst`.
-fn write_project(trial: &Trial, dir: &Path) -> Result<()> {
-    Project::write(trial, dir, Release::Two, SourceKind::Local, 6001)?;
-    let elements = dir.join("elements");
-    fs::rename(elements.join("app.bst"), elements.join("hello.bst"))?;
-    Ok(())
-}
-
-/// Copies the files of a folder.
-fn copy_files(from: &Path, to: &Path) -> Result<()> {
-    for entry in fs::read_dir(from)? {
+/// Copies a directory of the repository to the same relative path in `home`.
+fn copy_from_checkout(directory: &str, home: &Path) -> Result<()> {
+    fs::create_dir_all(home.join(directory))?;
+    for entry in fs::read_dir(root().join(directory))? {
         let entry = entry?;
-        fs::copy(entry.path(), to.join(entry.file_name()))?;
+        let path = format!("{directory}/{}", entry.file_name().to_string_lossy());
+        if entry.file_type()?.is_dir() {
+            copy_from_checkout(&path, home)?;
+        } else {
+            fs::copy(entry.path(), home.join(path))?;
+        }
     }
     Ok(())
 }
 
-/// Text with one blank between two words.
+/// Collapses each run of whitespace into one space.
 fn squeeze(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -178,31 +173,31 @@ fn commands_that_are_not_run_are_spelled_as_the_programs_take_them() {
     });
 }
 
-/// All pages by their paths, in the order in which they are run.
+/// All pages with their paths, in the order in which they run.
 fn pages() -> Result<Vec<(String, Page)>> {
     let root = root();
     let mut paths = vec!["README.md".to_owned()];
-    let mut folders = vec!["docs".to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root.join(&folder))? {
+    let mut directories = vec!["docs".to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
-            let path = format!("{folder}/{}", entry.file_name().to_string_lossy());
+            let path = format!("{directory}/{}", entry.file_name().to_string_lossy());
             match entry.file_type()?.is_dir() {
-                true => folders.push(path),
+                true => directories.push(path),
                 false if path.ends_with(".md") => paths.push(path),
                 false => {}
             }
         }
     }
-    let first = [ON_A_LAPTOP[0], ON_A_LAPTOP[1], CLUSTER];
-    let order = |path: &String| first.iter().position(|first| first == path);
-    paths.sort_by_key(|path| (order(path).unwrap_or(first.len()), path.clone()));
-    let read = |path: String| {
-        let text = fs::read_to_string(root.join(&path)).with_context(|| path.clone())?;
-        let page = Page::parse(&path, &text)?;
-        Ok((path, page))
-    };
+    let order = |path: &String| FIRST_PAGES.iter().position(|(first, _)| first == path);
+    paths.sort_by_key(|path| (order(path).unwrap_or(FIRST_PAGES.len()), path.clone()));
+    let read = |path: String| read_page(&path).map(|page| (path, page));
     paths.into_iter().map(read).collect()
+}
+
+fn read_page(path: &str) -> Result<Page> {
+    let text = fs::read_to_string(root().join(path)).with_context(|| path.to_owned())?;
+    Page::parse(path, &text)
 }
 
 fn root() -> PathBuf {

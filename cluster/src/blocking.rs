@@ -16,6 +16,7 @@ use tokio::{
 
 #[cfg(all(test, tokio_unstable))]
 use crate::entropy;
+use crate::task::spawn_blocking;
 
 /// Runs blocking work on Tokio's pool of threads for it. Fails only if the work
 /// panicked or the runtime shuts down.
@@ -26,7 +27,7 @@ pub(crate) async fn run<T: Send + 'static>(
     if entropy::simulated::is_on() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await
+    spawn_blocking(work).await
 }
 
 /// Runs short work that may wait for the disk on the calling thread; other tasks of

@@ -75,7 +75,7 @@ pub(crate) mod simulated {
 
     pub(super) fn draw<T>(from: impl FnOnce(&mut dyn RngCore) -> T) -> T {
         GENERATOR.with_borrow_mut(|generator| {
-            from(generator.as_mut().expect("asked only where it is on"))
+            from(generator.as_mut().expect("only called where it is enabled"))
         })
     }
 }

@@ -19,7 +19,8 @@ use weir_proto::cluster::{ListRequest, ListResponse, SummariesResponse};
 use crate::{
     Digest, Error, NodeId,
     blob::Version,
-    journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record, disk::Disk},
+    disk::Disk,
+    journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record},
     peer::codec::{self, inventory},
     raft::fuzzing as raft,
     state::{
@@ -27,7 +28,7 @@ use crate::{
         refs::manifest::{self, ArtifactParts},
     },
     testing::{Keep, SimDisk},
-    words::digest::pack,
+    types::digest::pack,
 };
 
 /// A fuzz target with its name.

@@ -1,19 +1,19 @@
-# One cache with TLS: everybody may pull, and CI pushes with a key pair.
+# One node with TLS: anyone may pull, and CI pushes with a client certificate.
 #
 #   NAME=cache.example.com docker compose up --detach
 #
-# NAME is the machine's name in the URLs of clients.
+# NAME is the host name in client URLs.
 
 services:
   weir:
     image: weir
-    # Else the node has another host in each new container, and warns of that.
+    # Otherwise each new container has a different host name, and the node logs a warning.
     hostname: cache
     restart: unless-stopped
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]
-    # The second is the dashboard, for this machine only.
+    # Port 8982 is the dashboard, reachable only from this machine.
     ports: ["8980:8980", "127.0.0.1:8982:8982"]
     environment:
       WEIR_LISTEN__ADMIN: 0.0.0.0:8982
@@ -29,7 +29,7 @@ services:
       certs:
         condition: service_completed_successfully
 
-  # Makes the key pair of CI, and the CA that it is verified by.
+  # Creates the client CA and CI's certificate.
   certs:
     image: weir
     command: certs client ci --keep

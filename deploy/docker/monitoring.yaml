@@ -2,11 +2,13 @@
 #
 #   docker compose --file three-zones.yaml --file monitoring.yaml up --detach
 #
-# Graphs are at http://localhost:3000, alerts at http://localhost:9090/alerts. Neither asks
-# for a password, so only this machine reaches them.
+# Pass both files to every later `up` too. The first one may restart all nodes simultaneously.
+#
+# Grafana is at http://localhost:3000 and alerts are at http://localhost:9090/alerts. Neither
+# requires a password, so both are reachable only from this machine.
 
-# The admin port is opened to the networks of the containers, and not published. By the rules
-# with which these nodes begin, everybody there may look, and nobody may change anything.
+# Opens the admin port to the container networks without publishing it. The initial access
+# rules make it read-only.
 x-scraped: &scraped
   environment: {WEIR_LISTEN__ADMIN: "0.0.0.0:8982"}
 
@@ -35,7 +37,7 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     networks: [monitoring]
     environment:
-      # Everybody may look, and nobody can log in.
+      # Anonymous read-only access; logins are disabled.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_BASIC_ENABLED: "false"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

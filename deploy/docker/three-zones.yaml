@@ -1,10 +1,13 @@
-# A cluster of three nodes in three zones, on one machine: to try it, and as a pattern for
-# three machines.
+# A three-node cluster in three zones on one machine, for evaluation and as a template.
 #
 #   openssl rand -hex 32 > join.secret
 #   docker compose --file three-zones.yaml up --detach
 #
-# User 1000 has to be able to read join.secret. Clients use port 8980, 8983 or 8986.
+# User 1000 must be able to read join.secret. To exclude other users, run
+# `chown 1000 join.secret && chmod 400 join.secret` as root. Clients use port 8980, 8983 or 8986.
+#
+# For three machines, run one service on each. Open port 8981 between them, list their addresses
+# in WEIR_PEERS, and set WEIR_ADVERTISE__PEER to each machine's own entry.
 
 x-node: &node
   image: weir
@@ -14,7 +17,7 @@ x-node: &node
   cap_drop: [ALL]
   secrets: [join]
 
-# The nodes begin the cluster together. The secret is good for nodes that come later, too.
+# The first node in WEIR_PEERS creates the cluster. Later nodes join with the same secret.
 x-cluster: &cluster
   WEIR_PEERS: a:8981,b:8981,c:8981
   WEIR_JOIN_SECRET: /run/secrets/join
@@ -30,7 +33,7 @@ services:
       WEIR_NODE__ZONE: a
       WEIR_ADVERTISE__CLIENT: localhost:8980
       WEIR_LISTEN__ADMIN: 0.0.0.0:8982
-    # The second is the dashboard of the whole cluster, for this machine only.
+    # Port 8982 is the cluster's dashboard, reachable only from this machine.
     ports: ["8980:8980", "127.0.0.1:8982:8982"]
     networks: [backbone, zone-a]
     volumes: ["data-a:/var/lib/weir"]
@@ -70,7 +73,7 @@ services:
     networks: [backbone, zone-b]
     volumes: ["data-e:/var/lib/weir"]
 
-# Nodes talk to each other on the backbone, and to the clients of their zone on its network.
+# Nodes reach each other on the backbone, and their zone's clients on the zone network.
 networks:
   backbone:
     name: weir-backbone

@@ -1,10 +1,10 @@
-# A cluster in three zones: a StatefulSet for each, so that every zone has its own volume.
+# A cluster in three zones: one StatefulSet per zone, so that each volume stays in its zone.
 #
 #   kubectl create secret generic weir-join --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply --filename deploy/kubernetes/three-zones.yaml
 #
-# Before that, set the names of your zones, the image, the size of the volumes, and the namespace
-# of Prometheus. Needs Kubernetes 1.30 or newer.
+# First set your zone names, the image, the volume size and Prometheus's namespace. Requires
+# Kubernetes 1.30 or later.
 
 # The nodes that have a quorum.
 apiVersion: v1
@@ -29,7 +29,7 @@ spec:
   ports:
   - {name: clients, port: 8980}
 ---
-# The nodes find each other by it, also while they start.
+# Peer discovery, including pods that are still starting.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,7 +42,7 @@ spec:
   ports:
   - {name: nodes, port: 8981}
 ---
-# Machines are drained one after the other. This limits evictions, not updates or deletions.
+# Allows one eviction at a time. It does not limit updates or deletions.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -52,7 +52,7 @@ spec:
   selector:
     matchLabels: {app: weir}
 ---
-# Clients reach the client port alone, nodes each other, and Prometheus the admin port.
+# The client port is open to all, the peer port to nodes, and the admin port to Prometheus.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -83,13 +83,13 @@ metadata:
 data:
   WEIR_PEERS: weir-a-0.weir-nodes:8981,weir-b-0.weir-nodes:8981,weir-c-0.weir-nodes:8981
   WEIR_JOIN_SECRET: /run/secrets/weir/secret
-  # For nodes that come later, and for those that have lost their volume.
+  # Lets nodes join later, including after they lose their volume.
   WEIR_JOIN_USES: "1000"
   WEIR_JOIN_VALID: 3650d
   WEIR_ADVERTISE__CLIENT: weir:8980
-  # For /metrics. By the first access rules, whoever reaches it may look, and change nothing.
+  # For /metrics. The initial access rules make this port read-only.
   WEIR_LISTEN__ADMIN: 0.0.0.0:8982
-  # More names for the certificate that the nodes issue themselves.
+  # Additional names for the self-issued certificates.
   WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local
 ---
 apiVersion: apps/v1
@@ -99,7 +99,7 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
@@ -130,7 +130,7 @@ spec:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
         - {name: admin, containerPort: 8982}
-        # A node may wait for its peers or rebuild its index for long: up to a day.
+        # Allows up to a day for waiting on peers or rebuilding the index.
         startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
@@ -151,7 +151,7 @@ spec:
           timeoutSeconds: 5
         lifecycle:
           preStop:
-            # Until no new connection is sent here. Then the node hands over and stops.
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
             sleep: {seconds: 5}
         resources:
           requests: {cpu: "1", memory: 1Gi}
@@ -179,7 +179,7 @@ spec:
       volumes:
       - name: join
         secret: {secretName: weir-join}
-      # A certificate for clients, if there is one (docs/operations/kubernetes.md).
+      # Optional server certificate (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
       - name: tmp
@@ -200,7 +200,7 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
@@ -231,7 +231,7 @@ spec:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
         - {name: admin, containerPort: 8982}
-        # A node may wait for its peers or rebuild its index for long: up to a day.
+        # Allows up to a day for waiting on peers or rebuilding the index.
         startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
@@ -252,7 +252,7 @@ spec:
           timeoutSeconds: 5
         lifecycle:
           preStop:
-            # Until no new connection is sent here. Then the node hands over and stops.
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
             sleep: {seconds: 5}
         resources:
           requests: {cpu: "1", memory: 1Gi}
@@ -280,7 +280,7 @@ spec:
       volumes:
       - name: join
         secret: {secretName: weir-join}
-      # A certificate for clients, if there is one (docs/operations/kubernetes.md).
+      # Optional server certificate (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
       - name: tmp
@@ -301,7 +301,7 @@ metadata:
   labels: {app: weir}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones at once.
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
@@ -332,7 +332,7 @@ spec:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
         - {name: admin, containerPort: 8982}
-        # A node may wait for its peers or rebuild its index for long: up to a day.
+        # Allows up to a day for waiting on peers or rebuilding the index.
         startupProbe:
           exec:
             command: [/usr/bin/weir, ready]
@@ -353,7 +353,7 @@ spec:
           timeoutSeconds: 5
         lifecycle:
           preStop:
-            # Until no new connection is sent here. Then the node hands over and stops.
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
             sleep: {seconds: 5}
         resources:
           requests: {cpu: "1", memory: 1Gi}
@@ -381,7 +381,7 @@ spec:
       volumes:
       - name: join
         secret: {secretName: weir-join}
-      # A certificate for clients, if there is one (docs/operations/kubernetes.md).
+      # Optional server certificate (docs/operations/kubernetes.md).
       - name: tls
         secret: {secretName: weir-tls, optional: true}
       - name: tmp

@@ -1,12 +1,12 @@
 # promtool test rules alerts.test.yaml
 #
-# Series have a value each minute: `1x20` is 1 for 20 minutes, `0+8x20` grows by 8 a minute.
+# Series have one value per minute: `1x20` is 1 for 20 minutes, `0+8x20` grows by 8 a minute.
 # Each test names all alerts that fire.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
-- name: a healthy cluster, busy and full, fires none
+- name: a healthy cluster that is busy and full fires no alert
   interval: 1m
   input_series:
   - &up {series: 'up{job="weir"}', values: 1x1500}
@@ -56,7 +56,7 @@ tests:
     eval_time: 25h
     exp_samples: []
 
-- name: a node that is away for ten minutes and catches up fires none
+- name: a node that is down for ten minutes and catches up fires no alert
   interval: 1m
   input_series:
   - *up

@@ -1,7 +1,8 @@
-# Alerts for Prometheus. They expect the job `weir`, and tell clusters apart by the label
-# `cluster` (prometheus.yaml). Tests: promtool test rules alerts.test.yaml
+# Prometheus alert rules. They expect the job `weir` and a `cluster` label (prometheus.yaml).
+# Prefix each runbook_url with the address of your copy of the repository.
+# Tests: promtool test rules alerts.test.yaml
 groups:
-# Are builds all right?
+# Builds
 - name: weir-builds
   rules:
   - alert: WeirRequestsFail
@@ -15,7 +16,7 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "{{ $value | humanizePercentage }} of the requests of clients fail"
+      summary: "{{ $value | humanizePercentage }} of client requests fail"
       runbook_url: docs/operations/alerts.md#weirrequestsfail
 
   - alert: WeirLookupsFail
@@ -25,7 +26,7 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "Too few nodes answer for {{ $value | humanizePercentage }} of the lookups"
+      summary: "{{ $value | humanizePercentage }} of lookups reach too few nodes"
       runbook_url: docs/operations/alerts.md#weirlookupsfail
 
   - alert: WeirBlobsAreMissing
@@ -35,7 +36,7 @@ groups:
     for: 30m
     labels: {severity: warning}
     annotations:
-      summary: "Lookups miss blobs, though no store evicts"
+      summary: "Entries reference missing blobs although nothing was evicted"
       runbook_url: docs/operations/alerts.md#weirblobsaremissing
 
   - alert: WeirUploadsAreRefused
@@ -43,31 +44,31 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} refuses uploads"
+      summary: "{{ $labels.instance }} rejects uploads"
       runbook_url: docs/operations/alerts.md#weiruploadsarerefused
 
   - alert: WeirPushesAreNotKept
     expr: increase(weir_unkept_pushes_total[15m]) > 0
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} answers pushes and does not keep them"
+      summary: "{{ $labels.instance }} acknowledges pushes but drops them"
       runbook_url: docs/operations/alerts.md#weirpushesarenotkept
 
   - alert: WeirConnectionsAreRefused
     expr: increase(weir_refused_connections_total[15m]) > 0
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} refuses connections on its {{ $labels.port }} port"
+      summary: "{{ $labels.instance }} rejects connections on its {{ $labels.port }} port"
       runbook_url: docs/operations/alerts.md#weirconnectionsarerefused
 
-# Is the data safe?
+# Data safety
 - name: weir-data
   rules:
   - alert: WeirNoCopy
     expr: max by (cluster) (weir_slots{copies="none"}) > 0
     labels: {severity: critical}
     annotations:
-      summary: "{{ $value }} of 16384 slots have no copy on a node that answers"
+      summary: "{{ $value }} of 16384 slots have no reachable copy"
       runbook_url: docs/operations/alerts.md#weirnocopy
 
   - alert: WeirOneCopy
@@ -83,7 +84,7 @@ groups:
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "{{ $labels.instance }} knows no leader"
+      summary: "{{ $labels.instance }} has no leader"
       runbook_url: docs/operations/alerts.md#weirnoleader
 
   - alert: WeirNodeIsOutsideRaft
@@ -91,14 +92,14 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "{{ $labels.instance }} takes no pushes of refs"
+      summary: "{{ $labels.instance }} rejects ref pushes"
       runbook_url: docs/operations/alerts.md#weirnodeisoutsideraft
 
   - alert: WeirStateWasReloaded
     expr: increase(weir_state_reloads_total[6h]) > 0
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} set its state aside and reloaded it from the leader"
+      summary: "{{ $labels.instance }} reloaded its state from the leader"
       runbook_url: docs/operations/alerts.md#weirstatewasreloaded
 
   - alert: WeirNoNodeAnswers
@@ -106,7 +107,7 @@ groups:
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: "Prometheus gets metrics from no node"
+      summary: "Prometheus cannot scrape any node"
       runbook_url: docs/operations/alerts.md#weirnonodeanswers
 
   - alert: WeirNodeIsNotScraped
@@ -114,7 +115,7 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: "Prometheus gets no metrics from {{ $labels.instance }}"
+      summary: "Prometheus cannot scrape {{ $labels.instance }}"
       runbook_url: docs/operations/alerts.md#weirnodeisnotscraped
 
   - alert: WeirMemberIsDown
@@ -162,7 +163,7 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} lacks as many blobs as an hour ago, or more"
+      summary: "The repair backlog of {{ $labels.instance }} has not shrunk for an hour"
       runbook_url: docs/operations/alerts.md#weirrepairfallsbehind
 
   - alert: WeirPromiseIsWeaker
@@ -170,7 +171,7 @@ groups:
     for: 6h
     labels: {severity: warning}
     annotations:
-      summary: "Promise {{ $labels.promise }} ({{ $labels.name }}) is weaker than configured"
+      summary: "Guarantee {{ $labels.promise }} ({{ $labels.name }}) is degraded"
       runbook_url: docs/operations/alerts.md#weirpromiseisweaker
 
   - alert: WeirMoveDoesNotEnd
@@ -178,7 +179,7 @@ groups:
     for: 1d
     labels: {severity: warning}
     annotations:
-      summary: "Blobs have been moving for a day"
+      summary: "Rebalancing has run for a day"
       runbook_url: docs/operations/alerts.md#weirmovedoesnotend
 
   - alert: WeirLeaderChangesOften
@@ -189,7 +190,7 @@ groups:
       summary: "Leaders are elected every few minutes"
       runbook_url: docs/operations/alerts.md#weirleaderchangesoften
 
-# Will it stay so?
+# Capacity and maintenance
 - name: weir-future
   rules:
   - alert: WeirEvictsTooSoon
@@ -205,7 +206,7 @@ groups:
     for: 1h
     labels: {severity: info}
     annotations:
-      summary: "{{ $labels.instance }} is full in {{ $value | humanizeDuration }}"
+      summary: "{{ $labels.instance }} will be full in {{ $value | humanizeDuration }}"
       runbook_url: docs/operations/alerts.md#weirstorefills
 
   - alert: WeirRulesKeepTooMuch
@@ -224,14 +225,14 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: "The disk of {{ $labels.instance }} has no room for the reserve of Raft"
+      summary: "The disk of {{ $labels.instance }} has no space for the Raft reserve"
       runbook_url: docs/operations/alerts.md#weirdiskisfull
 
   - alert: WeirCertificateExpires
     expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400
     labels: {severity: warning}
     annotations:
-      summary: "The certificate of {{ $labels.instance }} has less than 14 days left"
+      summary: "The certificate of {{ $labels.instance }} expires within 14 days"
       runbook_url: docs/operations/alerts.md#weircertificateexpires
 
   - alert: WeirCertificateHasExpired
@@ -245,7 +246,7 @@ groups:
     expr: increase(weir_certificate_failed_reloads_total[1h]) > 0
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} could not use its new TLS files"
+      summary: "{{ $labels.instance }} could not load its new TLS files"
       runbook_url: docs/operations/alerts.md#weircertificateisnotloaded
 
   - alert: WeirClockIsWrong
@@ -268,5 +269,5 @@ groups:
     for: 1d
     labels: {severity: info}
     annotations:
-      summary: "Nodes have had different versions for a day"
+      summary: "Nodes have run different versions for a day"
       runbook_url: docs/operations/alerts.md#weirversionsdiffer

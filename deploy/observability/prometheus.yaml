@@ -1,4 +1,5 @@
-# Prometheus for the nodes of deploy/docker/three-zones.yaml. For yours, change the targets.
+# Prometheus for the nodes of deploy/docker/three-zones.yaml. Change the targets to your nodes,
+# and add your Alertmanager to be notified.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -7,7 +8,7 @@ rule_files: [alerts.yaml]
 
 scrape_configs:
 - job_name: weir
-  # Where not everybody may pull, it needs a token that may:
+  # If anonymous callers may not pull, use a token with that permission:
   # scheme: https
   # tls_config: {ca_file: ca.pem}
   # authorization: {credentials_file: weir.token}

@@ -23,7 +23,7 @@ use tonic::{
 };
 use weir_cluster::{
     BlobHash, Digest, Error, NodeId,
-    blob::{BlobStore, BlobStream, ByteRange, CHUNK_BYTES, Lease, Put, Verified},
+    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Verified},
     testing::{MemoryConsensus, MemoryStore, action_cache},
 };
 use weir_node::{
@@ -46,7 +46,7 @@ impl BlobStore for Zeros {
     }
 
     async fn size_of(&self, _: BlobHash) -> Result<Option<u64>, Error> {
-        Ok(Some(CHUNK_BYTES as u64))
+        Ok(Some(STREAM_BUFFER_BYTES as u64))
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
@@ -54,7 +54,7 @@ impl BlobStore for Zeros {
         let mut rest = (range.end - range.start) as usize;
         let zeros = self.0.clone();
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
-            let length = rest.min(CHUNK_BYTES);
+            let length = rest.min(STREAM_BUFFER_BYTES);
             rest -= length;
             (length > 0).then(|| Ok(zeros.slice(..length)))
         }))))
@@ -263,7 +263,7 @@ fn sha256(c: &mut Criterion) {
 
 fn all(c: &mut Criterion) {
     let runtime = Runtime::new().expect("threads can be made");
-    let zeros = Zeros(Bytes::from(vec![0; CHUNK_BYTES]));
+    let zeros = Zeros(Bytes::from(vec![0; STREAM_BUFFER_BYTES]));
     let channel = runtime.block_on(serve(zeros));
     sha256(c);
     find_missing(c, &runtime, &channel);

@@ -27,7 +27,7 @@ use tokio::runtime::Runtime;
 use weir_cluster::{
     Digest,
     blob::{BlobStore, ByteRange, Lease, Verified, collect, put_bytes},
-    journal::disk::RealDisk,
+    disk::RealDisk,
     testing::sample,
 };
 use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
@@ -63,8 +63,8 @@ fn machine(c: &mut Criterion) {
     group.bench_function("write 64 MiB + fdatasync", |b| {
         b.iter(|| {
             let file = File::create(dir.path().join("large")).unwrap();
-            for (chunk, at) in bytes.chunks(1 << 20).zip((0..).step_by(1 << 20)) {
-                file.write_all_at(chunk, at).unwrap();
+            for (block, at) in bytes.chunks(1 << 20).zip((0..).step_by(1 << 20)) {
+                file.write_all_at(block, at).unwrap();
             }
             file.sync_data().unwrap();
         });
@@ -74,8 +74,8 @@ fn machine(c: &mut Criterion) {
     let mut at = 0;
     group.bench_function("append 4 KiB + fdatasync, 256 times", |b| {
         b.iter(|| {
-            for chunk in bytes.chunks(4096).take(256) {
-                file.write_all_at(chunk, at).unwrap();
+            for block in bytes.chunks(4096).take(256) {
+                file.write_all_at(block, at).unwrap();
                 file.sync_data().unwrap();
                 at += 4096;
             }

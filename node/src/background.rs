@@ -15,6 +15,7 @@ use weir_cluster::{
     repair::{INTERVAL, Repair, RepairParts},
     replication::Replicated,
     state::Command,
+    task::spawn,
 };
 
 use crate::{access::Access, clock::unix_now, status::kept_text, store::LocalStore};
@@ -63,19 +64,19 @@ pub(crate) fn start(
         interval: INTERVAL,
     });
     let repair = Arc::new(repair);
-    tokio::spawn(refetch_damaged(
+    spawn(refetch_damaged(
         Arc::clone(&parts.store),
         Arc::clone(&repair),
     ));
-    tokio::spawn(catch_up_after_stalls(
+    spawn(catch_up_after_stalls(
         Arc::clone(&parts.store),
         Arc::clone(&repair),
     ));
-    tokio::spawn(request_passes_while_full(
+    spawn(request_passes_while_full(
         Arc::clone(&parts.store),
         Arc::clone(&consensus),
     ));
-    tokio::spawn(follow_settings(parts.me, parts.store, consensus));
+    spawn(follow_settings(parts.me, parts.store, consensus));
     (repair, offered)
 }
 
@@ -113,7 +114,7 @@ async fn request_passes_while_full(store: Arc<LocalStore>, consensus: Arc<dyn Co
         let is_wanted = consensus.state().borrow().allows_early_pass(unix_now());
         if is_wanted && store.report().volume == VolumeState::Refusing {
             let outcome = consensus.propose(Command::RequestPass).await;
-            tracing::info!(?outcome, "the store is full: a retention pass is requested");
+            tracing::info!(?outcome, "the store is full: requesting a retention pass");
         }
     }
 }
@@ -143,9 +144,9 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         store.set_scrub_interval(Duration::from_secs(settings.scrub_seconds.into()));
         store.set_lease(Lease::of(settings.lease_seconds));
         if store.lacks_retention() && state.retention.changed == state.retention.covered {
-            tracing::warn!("what retention keeps was lost in a crash: a new pass is requested");
+            tracing::warn!("retention marks were lost in a crash: requesting a new pass");
             if let Err(error) = consensus.propose(Command::RequestPass).await {
-                tracing::info!(%error, "the request is repeated");
+                tracing::info!(%error, "repeating the request");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

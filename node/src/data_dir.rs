@@ -39,7 +39,7 @@ use std::{
 use rustix::fs::FlockOperation;
 use weir_cluster::{
     ClusterId, NodeId,
-    journal::disk::{Disk, RealDisk},
+    disk::{Disk, RealDisk},
 };
 
 pub use boots::Boots;
@@ -62,7 +62,7 @@ const FORMAT: u32 = 2;
 
 /// Longest wait for a lock that another process holds. A process that was killed
 /// holds it until the last of its threads has ended, a moment after it looks gone.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Folder of the blob store.
@@ -283,7 +283,7 @@ fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
-            Err(rustix::io::Errno::WOULDBLOCK) if since.elapsed() < LOCK_PATIENCE => {
+            Err(rustix::io::Errno::WOULDBLOCK) if since.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(LOCK_PAUSE);
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {

@@ -1,5 +1,5 @@
-//! One node of a Weir cluster: the blob store on disk, the services that
-//! clients call by gRPC and HTTP, and the commands of the `weir` binary.
+//! One node of a Weir cluster: the services that clients call by gRPC and HTTP,
+//! and the commands of the `weir` binary.
 //!
 //! [`assemble`] creates every part and connects them: begin to read there.
 
@@ -17,13 +17,14 @@ pub mod grpc;
 pub mod http;
 mod joining;
 pub mod listen;
-mod open_files;
 pub mod readiness;
 pub mod removals;
 pub mod serve;
 mod service;
 pub mod status;
-pub mod store;
 pub mod telemetry;
 mod text_file;
 pub mod tls;
+
+use weir_cluster::disk::open_files;
+pub use weir_store as store;

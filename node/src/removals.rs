@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use weir_cluster::{
     raft::{RemovedRefs, RemovedRefsSink},
     state::RefKey,
+    task::{spawn, spawn_blocking},
 };
 
 use crate::clock::unix_now;
@@ -54,7 +55,7 @@ impl RemovalLog {
     pub fn open(dir: PathBuf) -> (Self, RemovedRefsSink) {
         let log = Self { dir: dir.into() };
         let (sender, removals) = mpsc::channel(WAITING);
-        tokio::spawn(log.clone().write(removals));
+        spawn(log.clone().write(removals));
         let sink = Arc::new(move |removal| drop(sender.try_send(removal)));
         (log, sink)
     }
@@ -63,9 +64,9 @@ impl RemovalLog {
         let mut batch = Vec::new();
         while removals.recv_many(&mut batch, WAITING).await > 0 {
             let (log, batch) = (self.clone(), std::mem::take(&mut batch));
-            let written = tokio::task::spawn_blocking(move || log.append(batch, FILE_BYTES));
+            let written = spawn_blocking(move || log.append(batch, FILE_BYTES));
             if let Ok(Err(error)) = written.await {
-                tracing::warn!(%error, "cannot write down which refs were removed");
+                tracing::warn!(%error, "cannot record which refs were removed");
             }
         }
     }

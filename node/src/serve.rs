@@ -12,6 +12,7 @@ use futures::future::{join_all, try_join_all};
 use tokio::signal::unix::{SignalKind, signal};
 use tower::Layer;
 use tracing::{error, info, warn};
+use weir_cluster::task::spawn;
 
 use crate::{
     access::{Access, AccessSource},
@@ -52,9 +53,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let issue = |names| data.ca()?.issue_for_clients(names);
     let tls = Tls::load(&config.tls, names.map(issue).transpose()?)?;
     let listeners = Listeners::bind(&config, tls.as_ref()).await?;
-    let (node, routes, starting) = Node::start(&config, &data, tls.clone()).await?;
+    let (node, routes, raft) = Node::start(&config, &data, tls.clone()).await?;
     if let Some(tls) = tls {
-        tokio::spawn(tls.follow());
+        spawn(tls.follow());
     }
     // Peers first: this node may have to take part in an election before it
     // can serve anybody.
@@ -81,15 +82,15 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         admin = %config.listen.admin,
         "serving"
     );
-    let mut taking_part = node.take_part(starting);
+    let mut raft = spawn(raft.run());
     let barred = tokio::select! {
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
-        barred = &mut taking_part => Some(barred?),
+        barred = &mut raft => Some(barred?),
     };
-    taking_part.abort();
+    raft.abort();
     if let Some(error) = &barred {
-        error!(%error, "this node may not take part in the cluster");
+        error!(%error, "this node may not participate in the cluster");
     }
     info!("stopping");
     let clients = join_all(clients.into_iter().map(RunningServer::stop));

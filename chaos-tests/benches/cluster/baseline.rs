@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use weir_chaos_tests::{Trial, fleet::Options};
+use weir_chaos_tests::{Trial, harness::fleet::Options};
 
 use super::{
     servers::{Server, nodes},

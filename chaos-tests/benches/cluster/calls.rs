@@ -1,6 +1,6 @@
 //! The calls that are measured, each with a check of its answer.
 //!
-//! Those of `weir_chaos_tests::load` keep and compare what they read, on the cores of the server.
+//! Those of `weir_chaos_tests::workloads::load` keep and compare what they read, on the cores of the server.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream;
 use tokio::runtime::Builder;
 use tonic::transport::{Channel, Endpoint};
-use weir_chaos_tests::load::content::Digest;
+use weir_chaos_tests::workloads::load::content::Digest;
 use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,

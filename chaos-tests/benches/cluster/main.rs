@@ -22,7 +22,11 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
-use weir_chaos_tests::{Trial, fleet::Options, invariants::bounds::sample, program};
+use weir_chaos_tests::{
+    Trial,
+    checkers::invariants::bounds::sample,
+    harness::{fleet::Options, program},
+};
 
 use self::{
     latency::{far_away, p99_beside},
@@ -86,15 +90,15 @@ impl Topic {
     fn measure(self, trial: &Trial) -> Result<Table> {
         let mut table = Table::new(match self {
             Self::Throughput => &[
-                "one node",
-                "to casd",
-                "CPU to casd's",
-                "three nodes to one",
-                "their CPU to one's",
-                "one node to the limit",
+                "1 node",
+                "÷ casd",
+                "CPU ÷ casd",
+                "3 nodes ÷ 1",
+                "CPU, 3 ÷ 1",
+                "÷ ceiling",
             ],
-            Self::Latency => &["one node", "with a window of 32 MiB", "three nodes", "casd"],
-            Self::Tls => &["clients with TLS to without", "peers with TLS to without"],
+            Self::Latency => &["1 node", "32 MiB window", "3 nodes", "casd"],
+            Self::Tls => &["Client TLS ÷ plaintext", "Peer TLS ÷ plaintext"],
         });
         for round in 0..ROUNDS {
             trial.step(format!("{self:?}: round {} of {ROUNDS}", round + 1));
@@ -163,18 +167,18 @@ fn latency(trial: &Trial, table: &mut Table) -> Result<()> {
         let figures: Result<Vec<_>> = servers.iter().map(measure).collect();
         figures.map(|figures| table.add(name, figures))
     };
-    row("resident memory of an idle process, MiB", &|server| {
+    row("Idle memory, MiB", &|server| {
         Ok(sample(server.pids[0]).context("it has ended")?.rss_bytes as f64 / MIB as f64)
     })?;
     let large = Workload::new(Call::Write, 1, 64 * MIB, 1);
     let blobs = large.make_blobs();
-    row("p99 of Read 1 KiB, ms", &|server| p99_beside(server, &[]))?;
-    row("the same beside uploads of 64 MiB, ms", &|server| {
+    row("Read 1 KiB, p99, ms", &|server| p99_beside(server, &[]))?;
+    row("The same during 64 MiB uploads", &|server| {
         p99_beside(server, &blobs)
     })?;
     for workload in [large, Workload::new(Call::BatchUpdate, 100, 4 * KIB, 8)] {
         let blobs = workload.make_blobs();
-        row(&format!("25 ms away: {workload}"), &|server| {
+        row(&format!("25 ms RTT: {workload}"), &|server| {
             Ok(workload.run(&far_away(server)?, &blobs)?.rate)
         })?;
     }

@@ -14,11 +14,13 @@ use tokio::runtime::Runtime;
 use tonic::transport::Endpoint;
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Release},
-    fleet::{Fleet, Options},
-    ports,
-    process::Process,
-    wait::until,
+    harness::{
+        fleet::{Fleet, Options},
+        ports,
+        process::Process,
+        wait::until,
+    },
+    workloads::buildstream::{BuildStream, Release},
 };
 
 const START_LIMIT: Duration = Duration::from_secs(60);

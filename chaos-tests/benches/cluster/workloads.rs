@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use futures::{StreamExt, TryStreamExt, stream};
-use weir_chaos_tests::process::processor_seconds;
+use weir_chaos_tests::harness::process::processor_seconds;
 
 use self::Call::{BatchRead, BatchUpdate, Fetch, FindMissing, Push, Read, Write};
 use super::{
@@ -171,6 +171,6 @@ impl fmt::Display for Workload {
             FindMissing => write!(f, "{call:?} of {blobs}"),
             Push | Fetch => write!(f, "{call:?}Blob"),
         }?;
-        write!(f, ", {at_once} at once, {}", self.unit().0)
+        write!(f, ", concurrency {at_once}, {}", self.unit().0)
     }
 }

@@ -11,7 +11,8 @@ use std::{
 
 use anyhow::Result;
 use weir_chaos_tests::{
-    client::BlockingClient, fleet::Fleet, load::content::Digest, process::processor_seconds,
+    harness::{fleet::Fleet, process::processor_seconds},
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 
 /// Between two pushes that are measured.

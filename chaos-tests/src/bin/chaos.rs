@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    weir_chaos_tests::cli::main()
+    weir_chaos_tests::chaos::cli::main()
 }

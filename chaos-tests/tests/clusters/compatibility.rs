@@ -8,7 +8,7 @@ mod surface;
 use std::{env, fs};
 
 use anyhow::ensure;
-use weir_chaos_tests::{Trial, program};
+use weir_chaos_tests::{Trial, harness::program};
 
 /// Bounds a hang.
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(300);

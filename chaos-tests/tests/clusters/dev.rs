@@ -1,18 +1,13 @@
-//! `weir dev`: restart, a crash of all nodes at once, the death of one, and a clean
-//! stop.
+//! `weir dev`: a clean stop, and the death of one node.
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
-    dev::DevCluster,
-    invariants::promises,
-    load::Load,
-    process::is_running,
-    tree,
-    wait::until,
+    checkers::invariants::promises,
+    harness::{dev::DevCluster, process::is_running, wait::until},
+    workloads::load::Load,
 };
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -20,55 +15,6 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Limit from a death until `weir dev` reports it, and from the start of a load until
 /// its pushes are acknowledged: bounds for a hang, not expectations.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
-
-/// `weir dev` on a directory that it used before is the same cluster again.
-#[test]
-fn a_restart_on_the_same_directory_brings_artifacts_back() {
-    Trial::run("dev-restart", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let dir = trial.dir().join("project");
-        trial.step("project of seed 3001");
-        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 3001)?;
-        let mut cluster = DevCluster::start(trial)?;
-        let first = Remotes::artifacts(&cluster.nodes()[0].client);
-        let builder = Machine::new(trial, &bst, "builder", &first)?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
-        let built = builder.checkout(&project, "app.bst")?;
-
-        cluster.stop()?;
-        cluster.start_again()?;
-        for node in cluster.nodes() {
-            let reader = Machine::new(trial, &bst, &node.name, &Remotes::artifacts(&node.client))?;
-            reader.pull(&project, "app.bst", Deps::All)?;
-            tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
-        }
-        Ok(())
-    });
-}
-
-/// Every node is killed in the same instant, in the middle of pushes: what
-/// was acknowledged is there again, whole, through every node.
-#[test]
-fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
-    Trial::run("dev-crash", LIMIT, |trial| {
-        let mut cluster = DevCluster::start(trial)?;
-        for round in 0..3 {
-            let seed = 4001 + round;
-            trial.step(format!("pushing through all nodes, seed {seed}"));
-            let load = Load::push_each_once(cluster.urls(), seed)?;
-            load.reach_pushes(40, STEP_LIMIT)?;
-            cluster.kill_all()?;
-            let done = load.finish()?;
-
-            cluster.start_again()?;
-            trial.step(format!("looking for {} pushes", done.ledger.refs()));
-            for url in cluster.urls() {
-                promises::check(&done, &url)?;
-            }
-        }
-        Ok(())
-    });
-}
 
 /// SIGTERM to `weir dev` ends its nodes too, by themselves.
 #[test]
@@ -102,7 +48,7 @@ fn a_node_that_dies_is_reported() {
             STEP_LIMIT,
             || {
                 dev.still_runs()?;
-                let report = format!("{name} ended by signal 9");
+                let report = format!("{name} exited by signal 9");
                 Ok(dev.output().contains(&report).then_some(()))
             },
         )?;

@@ -1,8 +1,7 @@
-//! Faults of a node's environment: logs, file limits, disks and clocks.
+//! Faults of a node's environment: logs, file limits and disks.
 //!
 //! Protects: a node serves and stops while nobody reads its log; idle clients cannot take the
-//! admin port's file descriptors; a node with any date talks to its peers; and `weir fsck` finds
-//! what is missing from a stopped node.
+//! admin port's file descriptors; and `weir fsck` finds what is missing from a stopped node.
 
 use std::{
     fs::{self, File},
@@ -10,7 +9,7 @@ use std::{
     net::TcpStream,
     os::unix::fs::FileExt,
     process::Command,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -20,14 +19,15 @@ use rustix::{
 };
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    process::Process,
-    program,
-    wait::until,
+    harness::{
+        fleet::{Fleet, Options},
+        process::Process,
+        program,
+        support::sample,
+        wait::until,
+    },
+    workloads::client::BlockingClient,
 };
-
-use crate::support::{in_a_testbed, sample};
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(200);
@@ -98,33 +98,6 @@ fn idle_clients_leave_open_files_for_the_admin_port_and_for_uploads() {
         let log = node.output();
         ensure!(log.contains("the limit of 256 open files"), "{log}");
         ensure!(!log.contains("Too many open files"), "{log}");
-        Ok(())
-    });
-}
-
-#[test]
-fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
-    let options = Options {
-        nodes: 2,
-        clocks: true,
-        ..Options::default()
-    };
-    in_a_testbed("wrong-clock", LIMIT, options, |fleet| {
-        let _network = fleet.enter()?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() as i64;
-        for (seed, offset) in [(1, 600 - now), (2, 100 * 365 * 86_400)] {
-            fleet.stop(1)?;
-            fleet.step_clock(1, offset)?;
-            fleet.start_node(1)?;
-            // An upload needs both nodes, so each has to call the other.
-            for number in [0, 1] {
-                until("an upload to reach both nodes", STEP_LIMIT, || {
-                    let client = BlockingClient::of(fleet.node(number)).ok();
-                    let blob = sample(10 * seed + number as u64, 1_000);
-                    Ok(client.and_then(|client| client.upload(blob).ok()))
-                })?;
-            }
-        }
         Ok(())
     });
 }

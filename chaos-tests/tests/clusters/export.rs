@@ -7,10 +7,12 @@ use std::{fs, time::Duration};
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    load::content::Digest,
-    runtime::single_threaded,
+    harness::{
+        fleet::{Fleet, Options},
+        runtime::single_threaded,
+        support::{ask, one_node, sample},
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 use weir_cluster::{DigestFunction, Keyspace};
 use weir_proto::{
@@ -19,11 +21,6 @@ use weir_proto::{
         self, BatchUpdateBlobsRequest, batch_update_blobs_request,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
-};
-
-use crate::{
-    support::{ask, sample},
-    tls::one_node,
 };
 
 /// Bounds for a hang.

@@ -5,29 +5,25 @@
 //! content is checked only in the archives that have it. The CA keys in them are of clusters that
 //! never served anybody.
 
-mod format1;
-
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use bytes::Bytes;
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    load::content::Digest,
-    process::run,
-    program,
-    wait::until,
+    harness::{
+        archives::{LIVES, SNAPSHOT_ENTRIES, content, pack, refs, unpack},
+        fleet::{Fleet, Options},
+        program,
+        support::{ask, one_node},
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
-
-use crate::{support::ask, tls::one_node};
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -36,13 +32,6 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// Environment variable that has an archive written, if there is none yet: 1 for that of this
 /// version, or the name of a commit whose program is given as `WEIR_PROGRAM`.
 const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
-
-/// Refs of each of the node's two lives: more than [`SNAPSHOT_ENTRIES`].
-const REFS: usize = 30;
-const SNAPSHOT_ENTRIES: usize = 20;
-
-/// Runs of the node, by their ends: a stop leaves a checkpoint, `kill -9` the tails of the logs.
-const LIVES: [&str; 2] = ["stopped", "killed"];
 
 const ACCESS: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
 const RETENTION: &str = "[[rule]]\nname = \"releases\"\nkeep_last = 3\n";
@@ -80,21 +69,6 @@ fn data_directories_of_all_versions_are_opened() {
         }
         Ok(())
     });
-}
-
-/// Bytes that compress well, so that an archive is small.
-fn content(name: &str, len: usize) -> Bytes {
-    name.bytes().cycle().take(len).collect()
-}
-
-/// URI and blob of each ref of a life. The first blob is large enough for a file of its own.
-fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
-    (0..REFS).map(move |number| {
-        let uri = format!("urn:formats:{life}:{number}");
-        let len = if number == 0 { 3 << 19 } else { number * 100 };
-        let blob = content(&uri, len);
-        (uri, blob)
-    })
 }
 
 /// Action and result of a life.
@@ -180,21 +154,4 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     // A stop would wait for its connection.
     drop(client);
     fleet.stop(node)
-}
-
-fn pack(trial: &Trial, data: &Path, archive: &Path) -> Result<()> {
-    tar(trial, data, archive, &["--create", "--sparse", "."])
-}
-
-fn unpack(trial: &Trial, archive: &Path, data: &Path) -> Result<()> {
-    fs::create_dir_all(data)?;
-    tar(trial, data, archive, &["--extract", "--no-same-owner"])
-}
-
-fn tar(trial: &Trial, folder: &Path, archive: &Path, words: &[&str]) -> Result<()> {
-    let mut tar = Command::new("tar");
-    tar.current_dir(folder).arg("--gzip").arg("--file");
-    tar.arg(archive).args(words);
-    let log = trial.dir().join("tar.log");
-    run(trial, "tar", tar, &log, COMMAND_LIMIT).map(drop)
 }

@@ -8,11 +8,12 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
+    harness::{
+        fleet::{Fleet, Options},
+        support::sample,
+    },
+    workloads::client::BlockingClient,
 };
-
-use crate::support::sample;
 
 /// A bound for a hang, for trials as for single commands.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -61,7 +62,7 @@ fn a_join_token_admits_one_node() {
         fleet.join_with(second, &[token])?;
         fleet.start_node(second)?;
         refuses(&fleet, third, &[token], "was used already")?;
-        refuses(&fleet, third, &["secret"], "this is no join token")?;
+        refuses(&fleet, third, &["secret"], "this is not a join token")?;
         let address = token.split_once('@').context("no address")?.1;
         let forged = format!("{}@{address}", "x".repeat(32));
         refuses(&fleet, third, &[&forged], "not known here")?;

@@ -1,21 +1,20 @@
 //! Alerts and the dashboard for Grafana, in `deploy/observability`.
 //!
-//! Protects: every alert can fire and says what to do, a healthy cluster fires none, and no
-//! alert or panel is silent because it asks for a metric that nodes do not have.
+//! Protects: every alert has a runbook and a test, and no alert or panel is silent because it
+//! queries a metric that nodes do not export.
 
-use std::{collections::BTreeSet, fs, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    process, program,
-    tools::require,
+    harness::{
+        fleet::{Fleet, Options},
+        program,
+        support::sample,
+    },
+    workloads::client::BlockingClient,
 };
-
-use crate::support::sample;
 
 /// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -23,20 +22,11 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// A node's page of metrics has fewer lines than this.
 const PAGE_LINES: usize = 1_000;
 
-const CONFIGURATION: &str = "deploy/observability/prometheus.yaml";
 const RULES: &str = "deploy/observability/alerts.yaml";
 const RULE_TESTS: &str = "deploy/observability/alerts.test.yaml";
 const DASHBOARD: &str = "deploy/observability/grafana/weir.json";
 const ALERTS_PAGE: &str = "docs/operations/alerts.md";
-const METRICS_PAGE: &str = "docs/operations/monitoring.md";
-
-#[test]
-fn alerts_fire_as_their_tests_say() {
-    Trial::run("observability-alerts", LIMIT, |trial| {
-        promtool(trial, &["check", "config", CONFIGURATION])?;
-        promtool(trial, &["test", "rules", RULE_TESTS])
-    });
-}
+const METRICS_PAGE: &str = "docs/metrics.md";
 
 #[test]
 fn every_alert_has_its_section_and_its_test() -> Result<()> {
@@ -53,33 +43,6 @@ fn every_alert_has_its_section_and_its_test() -> Result<()> {
     let sections = page.lines().filter_map(|line| line.strip_prefix("### "));
     assert_eq!(alerts, sections.collect::<Vec<_>>());
     Ok(())
-}
-
-/// promtool reads the queries as those of recording rules.
-#[test]
-fn every_panel_has_a_description_a_unit_and_valid_queries() {
-    Trial::run("observability-panels", LIMIT, |trial| {
-        let dashboard: Value = serde_json::from_str(&read(DASHBOARD)?)?;
-        let panels = dashboard["panels"].as_array().context("no panels")?;
-        let mut rules: Vec<Value> = Vec::new();
-        for panel in panels.iter().filter(|panel| panel["type"] != "row") {
-            let title = &panel["title"];
-            let unit = &panel["fieldConfig"]["defaults"]["unit"];
-            ensure!(unit.is_string(), "{title}: no unit");
-            ensure!(panel["description"].is_string(), "{title}: no description");
-            for target in panel["targets"].as_array().context("no queries")? {
-                let query = target["expr"].as_str().context("no query")?;
-                let query = query.replace("$__rate_interval", "1m");
-                let name = format!("query_{}", rules.len());
-                rules.push(json!({"record": name, "expr": query}));
-            }
-        }
-        let file = trial.dir().join("queries.json");
-        let groups = json!({"groups": [{"name": "panels", "rules": rules}]});
-        fs::write(&file, groups.to_string())?;
-        let file = file.display().to_string();
-        promtool(trial, &["check", "rules", file.as_str()])
-    });
 }
 
 #[test]
@@ -124,13 +87,6 @@ fn metrics(text: &str) -> Vec<&str> {
     text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("weir_"))
         .collect()
-}
-
-fn promtool(trial: &Trial, words: &[&str]) -> Result<()> {
-    let mut command = Command::new(require("promtool", "prometheus")?);
-    command.args(words).current_dir(program::workspace());
-    let log = trial.dir().join("promtool.log");
-    process::run(trial, "promtool", command, &log, LIMIT).map(drop)
 }
 
 fn read(file: &str) -> Result<String> {

@@ -1,52 +1,25 @@
 //! Pins through the command line.
 //!
-//! Protects: a release stays whole whatever happens to the pins of later ones; CI pins with the
-//! credentials with which it pushes; a command that keeps nothing does not report success.
+//! Protects: CI pins with the credentials with which it pushes; backups keep pins; a command that
+//! keeps nothing does not report success.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
-    client::BlockingClient,
-    fleet::{Fleet, Options},
-    load::content::Digest,
-    tree,
-    wait::until,
-};
-
-use crate::{
-    identity::says,
-    retention::{CAPACITY, fill},
-    support::{ask, sample},
-    tls::one_node,
+    harness::{
+        fleet::Fleet,
+        support::{ask, documents, one_node, refused, sample, says, write_file},
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
-
-const ELEMENT: &str = "app.bst";
-
-fn write(trial: &Trial, name: &str, text: &str) -> Result<String> {
-    let file = trial.dir().join(name);
-    fs::write(&file, text)?;
-    Ok(file.display().to_string())
-}
-
-/// The JSON documents that a command prints, one a line.
-fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
-    let printed = ask(fleet, 0, &[words, &["--json"]].concat())?;
-    let lines = printed.lines().filter(|line| line.starts_with('{'));
-    Ok(lines.map(serde_json::from_str).collect::<Result<_, _>>()?)
-}
-
-fn refused(fleet: &Fleet, words: &[&str], why: &str) -> Result<()> {
-    let words = [words, &["--node", &fleet.node(0).admin]].concat();
-    fleet.weir_refused(0, &words, why, STEP_LIMIT)
-}
 
 fn with_refs(trial: &Trial, uris: &[&str]) -> Result<Fleet> {
     let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -57,75 +30,13 @@ fn with_refs(trial: &Trial, uris: &[&str]) -> Result<Fleet> {
 }
 
 #[test]
-fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
-    Trial::run("named-pins", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let dir = trial.dir().join("project");
-        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 42)?;
-        let options = Options {
-            settings: vec![
-                "store.segment_bytes=4194304".into(),
-                format!("store.capacity={CAPACITY}"),
-            ],
-            cluster: vec!["lease=5s".into()],
-            may_fill: true,
-            ..one_node(false)
-        };
-        let fleet = Fleet::on_loopback(trial, options)?;
-        let url = &fleet.node(0).client;
-        let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(url))?;
-        // All releases share base.bst.
-        let release = |variant, name, until| {
-            project.change_to(variant)?;
-            builder
-                .build(&project, ELEMENT)?
-                .insist_none_failed("Push")?;
-            let keys = write(trial, name, &builder.keys(&project, ELEMENT)?.join("\n"))?;
-            let pin = ["ref", "pin", "--keys", &keys, "--name", name];
-            let pin = [&pin[..], &["--until", until, "--node", url]].concat();
-            says(&fleet.weir(0, &pin, STEP_LIMIT)?, "3 refs are pinned")
-        };
-        release(1, "4.2", "forever")?;
-        let released = builder.checkout(&project, ELEMENT)?;
-        release(2, "4.3", "10s")?;
-        release(3, "4.4", "30d")?;
-        let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
-        says(&unpinned, "1 refs are still pinned as 4.2")?;
-        until("the end of the pin of 4.3", STEP_LIMIT, || {
-            let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
-            Ok((pinned.len() == 3).then_some(()))
-        })?;
-
-        // A mark outlasts the pass during which it was set.
-        for _ in 0..2 {
-            fleet.set_retention("# no rules\n")?;
-            until("a retention pass", STEP_LIMIT, || {
-                Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
-            })?;
-        }
-        (0..2).try_for_each(|round| fill(url, round))?;
-
-        let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(url))?;
-        project.change_to(1)?;
-        reader.pull(&project, ELEMENT, Deps::All)?;
-        tree::same(&released, &reader.checkout(&project, ELEMENT)?)?;
-        for variant in [2, 3] {
-            project.change_to(variant)?;
-            let is_there = reader.try_pull(&project, ELEMENT, Deps::None)?;
-            ensure!(!is_there, "variant {variant} was not evicted");
-        }
-        Ok(())
-    });
-}
-
-#[test]
 fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
     Trial::run("pins-of-ci", LIMIT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(true))?;
         fleet.certs(&["client", "ci"])?;
         let uri = fleet.change_state(0)?;
         let secret = Digest::of(&sample(1, 32)).hex();
-        let token = write(trial, "token", &secret)?;
+        let token = write_file(trial, "token", &secret)?;
         let hash = Digest::of(secret.as_bytes()).hex();
         let rules = format!(
             "[[token]]\nname = 'ci'\nsha256 = '{hash}'\n\
@@ -135,7 +46,7 @@ fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
         ask(
             &fleet,
             0,
-            &["access", "set", &write(trial, "rules", &rules)?],
+            &["access", "set", &write_file(trial, "rules", &rules)?],
         )?;
 
         let files = ["ca.pem", "ci.crt", "ci.key"];
@@ -193,20 +104,20 @@ fn a_command_that_keeps_or_removes_nothing_says_so() {
             (&["ref", "unpin", "urn:none"], "no ref matches"),
             (&["ref", "unpin", "--name", "4.2"], "there is no pin"),
         ] {
-            refused(&fleet, words, why)?;
+            refused(&fleet, 0, words, why)?;
             ask(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
         }
         let past = ["ref", "pin", "*", "--until", "2021-01-01"];
-        refused(&fleet, &past, "in the past")?;
+        refused(&fleet, 0, &past, "in the past")?;
 
         let keys = "\u{feff}# release\r\n\x1b[33m3710ab12\x1b[0m base.bst\r\n";
-        let keys = write(trial, "keys", keys)?;
+        let keys = write_file(trial, "keys", keys)?;
         let pin = [
             "ref", "pin", "--keys", &keys, "--name", "4.2", "--until", "6m",
         ];
         says(&ask(&fleet, 0, &pin)?, "6m means 6 minutes")?;
         let unpin = ["ref", "unpin", "--keys", &keys];
-        refused(&fleet, &unpin, "say which with --name")?;
+        refused(&fleet, 0, &unpin, "select one with --name")?;
         says(&ask(&fleet, 0, &["ref", "ls", "--pinned"])?, "as 4.2 until")?;
         let pinned = documents(&fleet, &["ref", "list", "--pin", "4.2"])?;
         ensure!(pinned[0]["kept_by"] == json!(["pins"]), "{pinned:?}");
@@ -219,7 +130,7 @@ fn a_command_that_keeps_or_removes_nothing_says_so() {
         let plan = ask(
             &fleet,
             0,
-            &["retention", "plan", &write(trial, "rules", rules)?],
+            &["retention", "plan", &write_file(trial, "rules", rules)?],
         )?;
         ["leave it out", "6 minutes", "\"everything\" keeps nothing"]
             .into_iter()

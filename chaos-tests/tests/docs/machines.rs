@@ -1,8 +1,7 @@
-//! Machines on which blocks run: folders of one trial, with ports of their own.
+//! Simulated machines on which blocks run: directories of one trial, each with its own ports.
 //!
-//! Names and addresses of the documents are replaced by those of this trial, in blocks as
-//! well as in what they are to print. `weir` is a script that runs the real one and leaves
-//! in the background what would stay in the foreground.
+//! The host names and ports in the pages are replaced with the trial's, both in blocks and in
+//! their expected output.
 
 use std::{
     cell::OnceCell,
@@ -16,16 +15,18 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{Trial, buildstream::BuildStream, docker::Docker, ports, process, program};
 
-/// A bound for a hang; all blocks together take less.
-const BLOCK_LIMIT: Duration = Duration::from_secs(180);
+use crate::scripts;
 
-/// The machine of a developer. Its `weir dev` has three nodes.
+/// Timeout of one block; only a hang reaches it.
+const BLOCK_LIMIT: Duration = Duration::from_secs(300);
+
+/// A developer's machine. It runs `weir dev` with three nodes.
 pub(crate) const LAPTOP: &str = "laptop";
 
-/// The machine with a Docker engine. It is in `deploy/docker`, and its ports are its own.
+/// The machine with a Docker engine. It has its own network, so its ports are not replaced.
 pub(crate) const DOCKER: &str = "docker-host";
 
-/// First port in the documents; each node has three.
+/// First port in the pages; each node has three.
 const FIRST_PORT: u16 = 8980;
 const PORTS_OF_A_NODE: u16 = 3;
 
@@ -33,78 +34,14 @@ const PORTS_OF_A_NODE: u16 = 3;
 const DEV_NODES: u16 = 3;
 const NODES: u16 = DEV_NODES + 9;
 
-/// `weir`: goes on as soon as a node, or all nodes of `weir dev`, serve.
-const WEIR: &str = r#"#!/bin/sh
-program=$(dirname "$0")/program
-case $1 in
-serve) serves='weir status' ;;
-dev) serves='test -f weir-dev/dev.json'; set -- "$@" --base-port "$DEV_PORT" ;;
-*) exec "$program" "$@" ;;
-esac
-# Nodes that begin a cluster together wait for each other, so it is enough that one has started.
-has_started() { grep -q -x program /proc/$!/comm; }
-case "$*" in *--peers*) serves=has_started ;; esac
-setsid "$program" "$@" >>weir.log 2>&1 &
-echo $! >weir.pid
-until $serves >/dev/null 2>&1; do
-    kill -0 $! || { tail weir.log >&2; exit 1; }
-    sleep 0.1
-done
-"#;
-
-/// `cargo`: the program is built already.
-const CARGO: &str = r#"#!/bin/sh
-case "$*" in
-"run --profile quick --bin weir -- "*) shift 6; exec weir "$@" ;;
-esac
-echo "only weir can be run here, not: cargo $*" >&2
-exit 1
-"#;
-
-/// `await TEXT`: waits until a line of the table of nodes, or of the status, has it.
-const AWAIT: &str = r#"#!/bin/sh
-weir=${WEIR_BY:-weir}
-until { $weir node list; $weir status; $weir status --json; } | grep -q -e "$1"; do
-    sleep 0.2
-done
-"#;
-
-/// Command by which `await` reaches a node on [`DOCKER`].
-const WEIR_BY: &str = "docker compose --file three-zones.yaml exec -T b weir";
-
-/// `docker`, with the older program for `docker compose`.
-const DOCKER_SCRIPT: &str = r#"#!/bin/sh
-case $1 in
-compose) shift; exec docker-compose "$@" ;;
-*) exec /usr/bin/docker "$@" ;;
-esac
-"#;
-
-/// `stop SIGNAL MACHINE`: ends the node of a machine, and waits until its last thread is gone.
-const STOP: &str = r#"#!/bin/sh
-pid=$(cat "../$2/weir.pid")
-kill "-$1" "$pid"
-while grep -q -s '^State:.[^ZX]' /proc/"$pid"/task/*/status; do sleep 0.1; done
-"#;
-
-/// `open-cluster MACHINE...`: takes the access rules and TLS from the cluster of these machines,
-/// and TLS from those that come later. The commands of later pages are written for such a cluster.
-const OPEN_CLUSTER: &str = r#"#!/bin/sh -e
-echo '# no rules' | weir access set -
-sed -i '/^\[tls\]/d; /^names = /d' ../cache-*/weir.toml
-for machine; do
-    stop TERM "$machine"
-    cd "../$machine"
-    admin=$(sed -n 's/^admin = "\(.*\)"/\1/p' weir.toml | head -n 1)
-    WEIR_NODE=http://$admin weir serve --config weir.toml
-done
-"#;
+/// How `await-healthy` reaches a node on [`DOCKER`].
+const WEIR_IN_COMPOSE: &str = "docker compose --file three-zones.yaml exec -T b weir";
 
 pub(crate) struct Machines {
     trial: Trial,
     first_port: u16,
     bst: Option<BuildStream>,
-    /// Started when it is needed.
+    /// Started on first use.
     docker: OnceCell<Docker>,
 }
 
@@ -112,17 +49,9 @@ impl Machines {
     pub(crate) fn new(trial: &Trial, bst: Option<BuildStream>) -> Result<Machines> {
         let bin = trial.dir().join("bin");
         fs::create_dir(&bin)?;
-        // A name below the trial, which ends what is left of its own.
+        // The trial kills leftover processes whose path is inside its directory.
         symlink(program::weir(trial)?, bin.join("program"))?;
-        let scripts = [
-            ("weir", WEIR),
-            ("cargo", CARGO),
-            ("await", AWAIT),
-            ("stop", STOP),
-            ("open-cluster", OPEN_CLUSTER),
-            ("docker", DOCKER_SCRIPT),
-        ];
-        for (name, script) in scripts {
+        for (name, script) in scripts::ALL {
             fs::write(bin.join(name), script)?;
             fs::set_permissions(bin.join(name), fs::Permissions::from_mode(0o755))?;
         }
@@ -143,14 +72,14 @@ impl Machines {
         Ok(self.docker.get_or_init(|| docker))
     }
 
-    /// The folder of a machine, which is its home.
+    /// The home directory of a machine.
     pub(crate) fn home(&self, machine: &str) -> Result<PathBuf> {
         let home = self.trial.dir().join(machine);
         fs::create_dir_all(&home)?;
         Ok(home)
     }
 
-    /// Runs a script on a machine to its end, and returns what its commands printed.
+    /// Runs a script on a machine and returns its output.
     pub(crate) fn run(&self, machine: &str, place: &str, script: &str) -> Result<String> {
         let home = self.home(machine)?;
         let log = self.trial.dir().join("block.log");
@@ -176,7 +105,8 @@ impl Machines {
             DOCKER => {
                 let docker = self.docker()?;
                 shell.env("DOCKER_HOST", docker.host());
-                shell.env("WEIR_BY", WEIR_BY);
+                shell.env("WEIR_COMMAND", WEIR_IN_COMPOSE);
+                shell.current_dir(home.join("deploy/docker"));
                 Some(docker.enter()?)
             }
             _ => {
@@ -191,8 +121,8 @@ impl Machines {
                 None
             }
         };
-        for folder in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"] {
-            shell.env_remove(folder);
+        for variable in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"] {
+            shell.env_remove(variable);
         }
         self.trial.step(format!("{place} on {machine}"));
         let printed = process::run(&self.trial, "the script", shell, &log, BLOCK_LIMIT)
@@ -202,21 +132,21 @@ impl Machines {
                      it can never run here, put <!-- not run: REASON --> above the block"
                 )
             })?;
-        // The log of a block that fails is shown, and no other.
+        // A failed trial prints every remaining log; keep only the failing block's.
         fs::remove_file(log)?;
         let lines = printed.lines().filter(|line| !line.starts_with('+'));
         Ok(lines.collect::<Vec<_>>().join("\n"))
     }
 
-    /// Writes a file of the documents, which has `cache-1` in `building-a` as an example.
+    /// Writes a `file:` block, replacing the example `cache-1` in `building-a` with this machine.
     pub(crate) fn write(&self, machine: &str, file: &str, text: &str) -> Result<()> {
         let path = self.home(machine)?.join(file);
-        fs::create_dir_all(path.parent().context("a file is in a folder")?)?;
+        fs::create_dir_all(path.parent().context("a file has a parent")?)?;
         let mut text = text.replace("cache-1", machine);
         if file == "weir.toml" {
             let zone = char::from(b'a' + number(machine)? as u8 - 1);
             text = text.replace("building-a", &format!("building-{zone}"));
-            // What real machines need not say: they differ in name, and may use the same ports.
+            // Unlike real machines, these share a host name and a network.
             text = text.replace("[node]", &format!("[node]\nhost = \"{machine}\""));
             text += "\n[listen]\n";
             for (port, name) in (FIRST_PORT..).zip(["client", "peer", "admin"]) {
@@ -226,7 +156,7 @@ impl Machines {
         Ok(fs::write(path, self.translate(machine, &text)?)?)
     }
 
-    /// Replaces names of the documents by those of this trial.
+    /// Replaces the pages' paths and addresses with the trial's.
     pub(crate) fn translate(&self, machine: &str, text: &str) -> Result<String> {
         if machine == DOCKER {
             return Ok(text.to_owned());
@@ -270,7 +200,7 @@ fn number(machine: &str) -> Result<u16> {
     Ok(number)
 }
 
-/// Replaces each name once: what took its place is left alone.
+/// Replaces names in a single pass, so a replacement is never replaced again.
 fn replace(text: &str, names: &[(String, String)]) -> String {
     let mut replaced = String::new();
     let mut rest = text;

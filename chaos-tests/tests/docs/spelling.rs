@@ -53,17 +53,28 @@ impl Programs {
         let program = match name {
             "cargo" => return self.check_cargo(words),
             "bash" => {
-                let script = words.first().context("bash is to run a script")?;
+                // Alone it is the name of a shell, as in `weir completions`.
+                let Some(script) = words.first() else {
+                    return Ok(());
+                };
                 ensure!(self.root.join(script).is_file(), "there is no {script}");
                 return Ok(());
             }
             "weir" => &*self.weir,
             _ => Path::new(env!("CARGO_BIN_EXE_chaos")),
         };
-        // Arguments are read up to the last one, and then nothing is done.
+        // With `--help` last, the program parses all arguments and runs nothing.
         let output = Command::new(program).args(words).arg("--help").output()?;
         let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{}", complaint.trim());
+        // Prose may end a command with an option and omit its value.
+        let omits_value = words
+            .last()
+            .is_some_and(|last| complaint.contains(&format!("a value is required for '{last} ")));
+        ensure!(
+            output.status.success() || omits_value,
+            "{}",
+            complaint.trim()
+        );
         Ok(())
     }
 

@@ -1,8 +1,21 @@
-//! Clusters of real processes that take minutes. `.ci/long clusters clients` runs them; `.ci/run`
-//! only compiles them.
+//! Third tier, run by `.ci/long` with optimised nodes: tests that are slow, or that need a browser,
+//! proxies or further build tools. `.ci/run` only lints them.
 
+mod addresses;
+mod binary;
 mod clients;
+mod dashboard;
+mod dev;
+mod exclusive;
+mod lifecycle;
 mod membership;
+mod memory;
 mod nemesis;
 mod oidc;
+mod pins;
+mod prometheus;
+mod purge;
+mod retention;
+mod samples;
+mod status;
 mod upgrade;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    fleet::Fleet,
-    scene::{BUILD_LIMIT, Scene},
+    harness::fleet::Fleet,
+    workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
 };
 
 /// A trial, with an unoptimised program on a busy machine. Bounds a hang.
@@ -18,50 +18,50 @@ const LIMIT: Duration = Duration::from_secs(900);
 #[test]
 fn nodes_join_drain_are_replaced_and_all_are_killed() {
     Trial::run("life-members", LIMIT, |trial| {
-        let mut scene = Scene::start(trial)?;
-        scene.add("a")?;
-        scene.add("b")?;
-        scene.fleet.wait_settled()?;
-        scene.builds.more(1, BUILD_LIMIT)?;
+        let mut cluster = BusyCluster::start(trial)?;
+        cluster.add("a")?;
+        cluster.add("b")?;
+        cluster.fleet.wait_settled()?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
 
         for replicas in ["replicas=2", "replicas=3"] {
-            scene.fleet.set(replicas)?;
-            scene.fleet.wait_settled()?;
+            cluster.fleet.set(replicas)?;
+            cluster.fleet.wait_settled()?;
         }
 
         for _ in 0..2 {
-            let mut old = scene.fleet.members();
+            let mut old = cluster.fleet.members();
             old.retain(|number| *number < 3);
-            let leaver = scene.pick(&old);
-            scene.leave(leaver)?;
+            let leaver = cluster.pick(&old);
+            cluster.leave(leaver)?;
         }
-        scene.fleet.wait_settled()?;
-        scene.builds.more(1, BUILD_LIMIT)?;
+        cluster.fleet.wait_settled()?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
 
-        let replaced = scene.pick(&scene.fleet.members());
-        let before = id(&scene.fleet, replaced)?;
-        scene.lose(replaced)?;
-        scene.fleet.join(replaced)?;
-        scene.fleet.start_all(&[replaced])?;
-        scene.fleet.wait_settled()?;
+        let replaced = cluster.pick(&cluster.fleet.members());
+        let before = id(&cluster.fleet, replaced)?;
+        cluster.lose(replaced)?;
+        cluster.fleet.join(replaced)?;
+        cluster.fleet.start_all(&[replaced])?;
+        cluster.fleet.wait_settled()?;
         ensure!(
-            id(&scene.fleet, replaced)? != before,
+            id(&cluster.fleet, replaced)? != before,
             "the old id came back"
         );
-        scene.gate.open(&scene.client(replaced));
+        cluster.gate.open(&cluster.client(replaced));
 
-        let members = scene.fleet.members();
+        let members = cluster.fleet.members();
         for number in &members {
-            scene.gate.close(&scene.client(*number), BUILD_LIMIT)?;
+            cluster.gate.close(&cluster.client(*number), BUILD_LIMIT)?;
         }
-        scene.fleet.kill_all(&members)?;
-        scene.fleet.start_all(&members)?;
-        scene.fleet.wait_settled()?;
+        cluster.fleet.kill_all(&members)?;
+        cluster.fleet.start_all(&members)?;
+        cluster.fleet.wait_settled()?;
         for number in &members {
-            scene.gate.open(&scene.client(*number));
+            cluster.gate.open(&cluster.client(*number));
         }
-        scene.builds.more(1, BUILD_LIMIT)?;
-        scene.finish()
+        cluster.builds.more(1, BUILD_LIMIT)?;
+        cluster.finish()
     });
 }
 

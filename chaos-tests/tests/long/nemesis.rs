@@ -9,12 +9,18 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    drill::DRILLS,
-    fleet::{Fleet, Options, clock},
-    nemesis::{KINDS, Script},
-    rig::{self, Backing, faultdisk},
-    scenario::{self, SMOKE},
-    skip::skip,
+    chaos::{
+        drill::DRILLS,
+        scenario::{self, SMOKE},
+    },
+    faults::{
+        nemesis::{KINDS, Script},
+        rig::{self, Backing, faultdisk},
+    },
+    harness::{
+        fleet::{Fleet, Options, clock},
+        skip::skip,
+    },
 };
 
 const LIMIT: Duration = Duration::from_secs(900);

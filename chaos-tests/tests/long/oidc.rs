@@ -3,21 +3,18 @@
 //! Protects: a build that outlives its token still pushes. It takes more than a minute, since
 //! BuildStream reads the file of the token at most once a minute.
 
-#[allow(dead_code, reason = "the tests of `clusters` use the rest")]
-#[path = "../clusters/rights/issuer.rs"]
-mod issuer;
-
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
 use anyhow::ensure;
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
-    fleet::{Fleet, Options},
-    program,
+    harness::{
+        fleet::{Fleet, Options},
+        oidc_issuer::Issuer,
+        program,
+    },
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
-
-use self::issuer::Issuer;
 
 /// Bounds a hang.
 const LIMIT: Duration = Duration::from_secs(600);

@@ -6,10 +6,8 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    fleet::Options,
-    last_release, next_version, program,
-    scene::{BUILD_LIMIT, Scene},
-    wait::until,
+    harness::{fleet::Options, last_release, next_version, program, wait::until},
+    workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
 };
 
 /// A trial builds a program, and starts nine nodes one after the other.
@@ -25,35 +23,35 @@ const NODES: [usize; 3] = [0, 1, 2];
 
 /// Upgrades a node as an operator does: waits until `weir status` calls it safe to stop, and starts
 /// it again with another program.
-fn change(scene: &mut Scene, number: usize, weir: Option<&Path>) -> Result<()> {
-    let name = scene.fleet.node(number).name.clone();
+fn change(cluster: &mut BusyCluster, number: usize, weir: Option<&Path>) -> Result<()> {
+    let name = cluster.fleet.node(number).name.clone();
     until(format!("{name} is safe to stop"), SAFE_LIMIT, || {
-        let status = scene.fleet.status(number)?;
+        let status = cluster.fleet.status(number)?;
         let safe = status["safe_to_stop"].as_array().context("no list")?;
         Ok(safe.iter().any(|one| *one == *name).then_some(()))
     })?;
-    let client = scene.client(number);
-    scene.gate.close(&client, BUILD_LIMIT)?;
-    scene.fleet.stop(number)?;
-    scene.fleet.set_program(number, weir);
-    scene.fleet.start_all(&[number])?;
-    scene.gate.open(&client);
+    let client = cluster.client(number);
+    cluster.gate.close(&client, BUILD_LIMIT)?;
+    cluster.fleet.stop(number)?;
+    cluster.fleet.set_program(number, weir);
+    cluster.fleet.start_all(&[number])?;
+    cluster.gate.open(&client);
     Ok(())
 }
 
 /// Runs a command on the machine of the first node.
-fn weir(scene: &Scene, words: &[&str]) -> Result<String> {
-    let admin = scene.fleet.node(0).admin.clone();
-    scene
+fn weir(cluster: &BusyCluster, words: &[&str]) -> Result<String> {
+    let admin = cluster.fleet.node(0).admin.clone();
+    cluster
         .fleet
         .weir(0, &[words, &["--node", &admin]].concat(), COMMAND_LIMIT)
 }
 
 /// The same, and insists that it is refused for this reason.
-fn refused(scene: &Scene, words: &[&str], why: &str) -> Result<()> {
-    let admin = scene.fleet.node(0).admin.clone();
+fn refused(cluster: &BusyCluster, words: &[&str], why: &str) -> Result<()> {
+    let admin = cluster.fleet.node(0).admin.clone();
     let words = [words, &["--node", &admin]].concat();
-    scene.fleet.weir_refused(0, &words, why, COMMAND_LIMIT)
+    cluster.fleet.weir_refused(0, &words, why, COMMAND_LIMIT)
 }
 
 /// Node by node to the next version and back, forth again, and for good. A new format is used
@@ -62,36 +60,36 @@ fn refused(scene: &Scene, words: &[&str], why: &str) -> Result<()> {
 fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
     Trial::run("upgrade", LIMIT, |trial| {
         let next = next_version::build(trial)?;
-        let mut scene = Scene::start(trial)?;
+        let mut cluster = BusyCluster::start(trial)?;
 
-        change(&mut scene, 0, Some(&next))?;
-        scene.builds.more(1, BUILD_LIMIT)?;
-        refused(&scene, &["finalize"], "upgrade all nodes first")?;
+        change(&mut cluster, 0, Some(&next))?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
+        refused(&cluster, &["finalize"], "upgrade all nodes first")?;
         for number in [1, 2] {
-            change(&mut scene, number, Some(&next))?;
+            change(&mut cluster, number, Some(&next))?;
         }
         let greet = ["settings", "set", "greeting=hello"];
-        refused(&scene, &greet, "needs cluster version")?;
-        scene.builds.more(1, BUILD_LIMIT)?;
+        refused(&cluster, &greet, "needs cluster version")?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
 
         trial.step("back again");
         for number in NODES {
-            change(&mut scene, number, None)?;
+            change(&mut cluster, number, None)?;
         }
-        scene.builds.more(1, BUILD_LIMIT)?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
 
         trial.step("for good");
         for number in NODES {
-            change(&mut scene, number, Some(&next))?;
+            change(&mut cluster, number, Some(&next))?;
         }
-        let status = weir(&scene, &["status"])?;
+        let status = weir(&cluster, &["status"])?;
         ensure!(status.contains("weir finalize"), "{status}");
-        weir(&scene, &["finalize"])?;
-        weir(&scene, &greet)?;
-        scene.builds.more(1, BUILD_LIMIT)?;
+        weir(&cluster, &["finalize"])?;
+        weir(&cluster, &greet)?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
 
-        shut_out_older_program(&mut scene, &next)?;
-        scene.finish()
+        shut_out_older_program(&mut cluster, &next)?;
+        cluster.finish()
     });
 }
 
@@ -104,14 +102,15 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
             program: Some(last_release::program(trial)?),
             ..Options::plain()
         };
-        let mut scene = Scene::start_with(trial, options)?;
+        let mut cluster = BusyCluster::start_with(trial, options)?;
         weir(
-            &scene,
+            &cluster,
             &["ref", "pin", "--element", "app.bst", "--note", "a release"],
         )?;
-        let version =
-            |scene: &Scene| anyhow::Ok(scene.fleet.status(0)?["cluster_version"].as_u64());
-        let released = version(&scene)?;
+        let version = |cluster: &BusyCluster| {
+            anyhow::Ok(cluster.fleet.status(0)?["cluster_version"].as_u64())
+        };
+        let released = version(&cluster)?;
 
         for (step, program) in [
             ("forward", Some(&*present)),
@@ -120,37 +119,37 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
         ] {
             trial.step(step);
             for number in NODES {
-                change(&mut scene, number, program)?;
-                scene.builds.more(1, BUILD_LIMIT)?;
+                change(&mut cluster, number, program)?;
+                cluster.builds.more(1, BUILD_LIMIT)?;
             }
             ensure!(
-                version(&scene)? == released,
+                version(&cluster)? == released,
                 "the cluster version has changed"
             );
         }
-        weir(&scene, &["finalize"])?;
-        scene.builds.more(1, BUILD_LIMIT)?;
-        let pinned = weir(&scene, &["ref", "show", "--pinned"])?;
+        weir(&cluster, &["finalize"])?;
+        cluster.builds.more(1, BUILD_LIMIT)?;
+        let pinned = weir(&cluster, &["ref", "show", "--pinned"])?;
         ensure!(pinned.contains("a release"), "{pinned}");
 
         // Unless this version adds nothing that needs a cluster version.
-        if version(&scene)? != released {
-            shut_out_older_program(&mut scene, &present)?;
+        if version(&cluster)? != released {
+            shut_out_older_program(&mut cluster, &present)?;
         }
-        scene.finish()
+        cluster.finish()
     });
 }
 
 /// Checks that the program with which the fleet began is refused, and goes on with `newer`.
-fn shut_out_older_program(scene: &mut Scene, newer: &Path) -> Result<()> {
-    let client = scene.client(1);
-    scene.gate.close(&client, BUILD_LIMIT)?;
-    scene.fleet.stop(1)?;
-    scene.fleet.set_program(1, None);
-    let log = scene.fleet.start_refused(1)?;
+fn shut_out_older_program(cluster: &mut BusyCluster, newer: &Path) -> Result<()> {
+    let client = cluster.client(1);
+    cluster.gate.close(&client, BUILD_LIMIT)?;
+    cluster.fleet.stop(1)?;
+    cluster.fleet.set_program(1, None);
+    let log = cluster.fleet.start_refused(1)?;
     ensure!(log.contains("start a newer one"), "{log}");
-    scene.fleet.set_program(1, Some(newer));
-    scene.fleet.start_all(&[1])?;
-    scene.gate.open(&client);
+    cluster.fleet.set_program(1, Some(newer));
+    cluster.fleet.start_all(&[1])?;
+    cluster.gate.open(&client);
     Ok(())
 }

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use super::ActionCache;
 use crate::{
     NodeId,
-    results::{self, FoundResult, ResultEvent, ResultPage},
+    action_records::{self, FoundResult, ResultEvent, ResultPage},
     state::ResultFilter,
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// A part of the results in the cluster that fit a filter.
@@ -27,7 +27,7 @@ impl ActionCache {
         let parts = &self.parts;
         let asked = self.members().into_iter().map(async |node| {
             let page = match node == parts.me {
-                true => results::find(&*parts.local, filter, after).await,
+                true => action_records::find(&*parts.local, filter, after).await,
                 false => parts.peers.find_results(node, filter, after).await,
             };
             (node, page)
@@ -37,7 +37,7 @@ impl ActionCache {
             match page {
                 Ok(page) => pages.push(page),
                 Err(error) => {
-                    tracing::debug!(%node, %error, "a node does not say which results it has");
+                    tracing::debug!(%node, %error, "a node did not list its results");
                     silent.push(node);
                 }
             }

@@ -38,31 +38,28 @@ pub use self::find::ClusterPage;
 use self::quorum::JointQuorum;
 use crate::{
     Epoch, Error, Keyspace, NodeId,
+    action_records::{ResultEvents, version_of},
     blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
     peer::{EpochFenced, Peers},
     placement::{
         NODE_LIMIT,
         view::{self, View},
     },
-    replication::{doubt, shortfall},
-    results::{ResultEvents, version_of},
-    words::key::{ActionKey, RECORD_HEAD_BYTES},
+    replication::{EpochRetry, VIEW_TIMEOUT, indeterminate_error, quorum_error},
+    task::spawn,
+    types::key::{ActionKey, RECORD_HEAD_BYTES},
 };
 
 /// Largest record, without what names it.
 pub const MAX_RECORD_BYTES: usize = SMALL_BLOB_BYTES as usize - RECORD_HEAD_BYTES;
 
-/// Views of a call, each newer than the one before, until it is given up.
-const VIEWS: usize = 4;
-/// Wait for a newer view when a node refuses this one as old.
-const VIEW_PATIENCE: Duration = Duration::from_millis(500);
 /// Wait of an update for the owners beyond a quorum. One of them may have a record that the
 /// others have evicted: numbered without it, the update would lose to it.
-const REST_PATIENCE: Duration = Duration::from_millis(100);
+const REST_TIMEOUT: Duration = Duration::from_millis(100);
 /// Wait of a read for owners that did not respond to their last call. They may be back.
-const UNREACHABLE_PATIENCE: Duration = Duration::from_millis(200);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Wait of a read for the copies that it makes. They go on in the background after that.
-const WRITE_BACK_PATIENCE: Duration = Duration::from_millis(500);
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The action cache of a cluster. Cheap to clone.
 #[derive(Clone)]
@@ -111,9 +108,9 @@ impl Parts {
     }
 }
 
-/// Answers of the owners of an action.
+/// The newest record among the responses of an action's owners.
 #[derive(Default)]
-struct Found {
+struct NewestRecord {
     newest: Option<Verified>,
     /// Nodes that hold the newest record.
     holders: Vec<NodeId>,
@@ -174,43 +171,45 @@ impl ActionCache {
         new: Option<Bytes>,
     ) -> Result<Option<Verified>, Error> {
         let mut views = self.parts.view.clone();
-        let mut least = Epoch(1);
-        let mut stale = None;
-        for _ in 0..VIEWS {
-            if !view::at_least(&mut views, least, VIEW_PATIENCE).await {
-                break;
-            }
-            let view = views.borrow_and_update().clone();
-            let quorum = JointQuorum::of(&view, action.slot());
-            let asking = self.ask(&view, &quorum, space, action, new.is_some());
-            let found = if new.is_none() && self.parts.needs_unreachable(&quorum) {
-                let silence = |_| Err(shortfall("read action result", 1, 0, Vec::new()));
-                let found = timeout(UNREACHABLE_PATIENCE, asking).await;
-                found.unwrap_or_else(silence)
-            } else {
-                asking.await
-            };
-            let mut stored = match found {
-                Ok(found) => {
-                    self.settle(&view, &quorum, space, action, found, &new)
-                        .await
-                }
-                Err(error) => Err(error),
-            };
-            let is_small = quorum.write() < view.state().settings.write_quorum as usize;
-            if stored.is_ok() && is_small {
-                let unchanged = self.check_growth(&view, &quorum, space, action).await;
-                stored = unchanged.and(stored);
-            }
-            match stored {
-                Err(error @ Error::StaleEpoch { ours, .. }) => {
-                    least = ours;
-                    stale = Some(error);
+        // A node that has just started has no placement yet.
+        if !view::at_least(&mut views, Epoch(1), VIEW_TIMEOUT).await {
+            return Err(quorum_error("query the action cache", 1, 0, Vec::new()));
+        }
+        let mut view = views.borrow().clone();
+        let mut retry = EpochRetry::default();
+        loop {
+            match self.exchange_under(&view, space, action, &new).await {
+                Err(stale @ Error::StaleEpoch { ours, .. }) => {
+                    view = retry.next_view(&views, ours).await.ok_or(stale)?;
                 }
                 outcome => return outcome,
             }
         }
-        Err(stale.unwrap_or_else(|| shortfall("ask the action cache", 1, 0, Vec::new())))
+    }
+
+    /// One attempt of [`Self::exchange`], under one view.
+    async fn exchange_under(
+        &self,
+        view: &View,
+        space: Keyspace,
+        action: ActionKey,
+        new: &Option<Bytes>,
+    ) -> Result<Option<Verified>, Error> {
+        let quorum = JointQuorum::of(view, action.slot());
+        let asking = self.ask(view, &quorum, space, action, new.is_some());
+        let found = if new.is_none() && self.parts.needs_unreachable(&quorum) {
+            let silence = |_| Err(quorum_error("read action result", 1, 0, Vec::new()));
+            let found = timeout(UNREACHABLE_TIMEOUT, asking).await;
+            found.unwrap_or_else(silence)?
+        } else {
+            asking.await?
+        };
+        let stored = self.settle(view, &quorum, space, action, found, new);
+        let stored = stored.await?;
+        if quorum.write() < view.state().settings.write_quorum as usize {
+            self.check_growth(view, &quorum, space, action).await?;
+        }
+        Ok(stored)
     }
 
     /// Refuses what was done in a cluster of fewer nodes than W, if it has grown meanwhile: by
@@ -241,7 +240,7 @@ impl ActionCache {
         space: Keyspace,
         action: ActionKey,
         is_update: bool,
-    ) -> Result<Found, Error> {
+    ) -> Result<NewestRecord, Error> {
         let epoch = view.epoch();
         let mut asking: Calls<Option<Verified>> = quorum
             .nodes()
@@ -257,7 +256,8 @@ impl ActionCache {
                 })
             })
             .collect();
-        let (mut found, mut answered, mut causes) = (Found::default(), Vec::new(), Vec::new());
+        let (mut found, mut answered, mut causes) =
+            (NewestRecord::default(), Vec::new(), Vec::new());
         while let Some((node, answer)) = next(&mut asking).await {
             match answer {
                 Ok(record) => {
@@ -265,7 +265,7 @@ impl ActionCache {
                     found.add(node, record);
                     if quorum.is_met_by(&answered) {
                         if is_update {
-                            let _ = timeout(REST_PATIENCE, found.add_all(&mut asking)).await;
+                            let _ = timeout(REST_TIMEOUT, found.add_all(&mut asking)).await;
                         }
                         return Ok(found);
                     }
@@ -275,7 +275,7 @@ impl ActionCache {
             }
         }
         let needed = answered.len() + 1;
-        Err(shortfall(
+        Err(quorum_error(
             "read action result",
             needed,
             answered.len(),
@@ -291,10 +291,10 @@ impl ActionCache {
         quorum: &JointQuorum,
         space: Keyspace,
         action: ActionKey,
-        found: Found,
+        found: NewestRecord,
         new: &Option<Bytes>,
     ) -> Result<Option<Verified>, Error> {
-        let Found { newest, holders } = found;
+        let NewestRecord { newest, holders } = found;
         if let Some(bytes) = new {
             let version = newest.map_or(0, |newest| version_of(&newest.digest()));
             let record = record(space, action, version.saturating_add(1), bytes);
@@ -303,10 +303,10 @@ impl ActionCache {
         }
         if let Some(record) = &newest {
             let copying = self.write(view, quorum, record, holders, false);
-            match timeout(WRITE_BACK_PATIENCE, copying).await {
+            match timeout(WRITE_BACK_TIMEOUT, copying).await {
                 Ok(Ok(())) => {}
                 Ok(Err(stale @ Error::StaleEpoch { .. })) => return Err(stale),
-                outcome => tracing::debug!(?outcome, "a record stays below its write quorum"),
+                outcome => tracing::debug!(?outcome, "a record did not reach its write quorum"),
             }
         }
         Ok(newest)
@@ -338,7 +338,7 @@ impl ActionCache {
                         }
                         false => parts.peers.store(node, epoch).put_batch(vec![record]).await,
                     };
-                    let none = || Err(Error::Internal("a record got no answer".into()));
+                    let none = || Err(Error::Internal("a record got no response".into()));
                     stored.into_iter().next().unwrap_or_else(none)
                 })
             })
@@ -359,15 +359,15 @@ impl ActionCache {
         let (needed, got) = (quorum.write(), holders.len());
         // One owner with room is enough for a later read to find the update (promise P12).
         let error = if is_update && got > 0 {
-            doubt
+            indeterminate_error
         } else {
-            shortfall
+            quorum_error
         };
         Err(error("write action result", needed, got, causes))
     }
 }
 
-impl Found {
+impl NewestRecord {
     async fn add_all(&mut self, asking: &mut Calls<Option<Verified>>) {
         while let Some((node, answer)) = next(asking).await {
             self.add(node, answer.ok().flatten());
@@ -402,7 +402,7 @@ fn call<T: Send + 'static>(
     if is_alone {
         return answer.map(Some).boxed();
     }
-    tokio::spawn(answer).map(Result::ok).boxed()
+    spawn(answer).map(Result::ok).boxed()
 }
 
 async fn next<T>(calls: &mut Calls<T>) -> Option<(NodeId, Result<T, Error>)> {

@@ -2,8 +2,8 @@
 //!
 //! Pure. A record is written to W owners of each live epoch, and looked for on so many owners of
 //! each that every W of them are met. So a reader meets each write that was acknowledged, though
-//! one of both has not heard of the newest epoch yet. Stand-ins do not count: nobody could ask
-//! all of them.
+//! one of both has not heard of the newest epoch yet. Fallback replicas do not count: nobody
+//! could ask all of them.
 
 use crate::{NodeId, Slot, placement::view::View};
 

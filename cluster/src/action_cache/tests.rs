@@ -114,7 +114,7 @@ async fn silent_owners_delay_only_the_first_miss() {
     };
     (2..=3).for_each(|id| network.fault(node(id), silent));
     cache.get(space, ACTION).await.unwrap_err();
-    let second = timeout(2 * UNREACHABLE_PATIENCE, cache.get(space, ACTION)).await;
+    let second = timeout(2 * UNREACHABLE_TIMEOUT, cache.get(space, ACTION)).await;
     assert!(matches!(second, Ok(Err(Error::NoQuorum(_)))), "{second:?}");
     network.peers.heal();
     assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
@@ -131,8 +131,11 @@ async fn an_update_is_refused_only_if_no_owner_had_room() {
     assert!(matches!(refused, Err(Error::Exhausted(_))), "{refused:?}");
     limit(1, None);
     assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
-    let in_doubt = cache.put(space, ACTION, "b".into()).await;
-    assert!(matches!(in_doubt, Err(Error::NoQuorum(_))), "{in_doubt:?}");
+    let indeterminate = cache.put(space, ACTION, "b".into()).await;
+    assert!(
+        matches!(indeterminate, Err(Error::NoQuorum(_))),
+        "{indeterminate:?}"
+    );
 }
 
 fn faults(rng: &mut StdRng) -> Faults {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::{BlobStore, BlobStream, Put, Verified};
 use crate::{
     Digest, Error, Keyspace, Slot,
-    words::{
+    types::{
         ids::SLOTS,
         key::{ActionKey, BlobKind},
     },
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::{
         Keyspace,
-        words::{digest::DigestFunction, key::BlobKind},
+        types::{digest::DigestFunction, key::BlobKind},
     };
 
     #[test]

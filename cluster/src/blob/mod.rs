@@ -4,6 +4,7 @@
 //! Three verbs: `find_missing`, `get`, `put`, the latter two also for batches
 //! of small blobs. Beside them `size_of`, for clients that know a blob by its hash alone,
 //! and three questions whose answers differ only in a replicated store that is degraded.
+//! [`ClusterBlobs`] adds what retention needs, and is the seam for layers above replication.
 //!
 //! Invariants every implementation keeps (`testing::conformance` checks them):
 //!
@@ -21,13 +22,18 @@ use futures::Stream;
 
 use crate::{BlobHash, Digest, Error, Keyspace};
 
+mod cluster;
 mod copies;
+mod copy_stream;
 mod gather;
 pub mod inventory;
 pub mod listing;
 pub mod stage;
 
+pub(crate) use cluster::batches_by_size;
+pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence};
 pub use copies::Copies;
+pub use copy_stream::{CopyError, copy_stream};
 pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
@@ -37,14 +43,16 @@ pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};
 /// is streamed and lives in a file of its own.
 pub const SMALL_BLOB_BYTES: u64 = 1 << 20;
 
-/// Largest piece of a stream. Well under the 4 MiB that gRPC clients accept.
-pub const CHUNK_BYTES: usize = 1 << 20;
+/// Largest buffer of a stream. Well under the 4 MiB that gRPC clients accept.
+pub const STREAM_BUFFER_BYTES: usize = 1 << 20;
+#[doc(hidden)]
+pub use STREAM_BUFFER_BYTES as CHUNK_BYTES;
 
 /// First bytes of a streamed upload that are kept in memory, to send them again
 /// to another node. A longer upload keeps none of them once it is past this.
 pub const REPLAY_BYTES: usize = 4 << 20;
 
-/// The bytes of a blob as a stream of non-empty pieces of at most [`CHUNK_BYTES`].
+/// The bytes of a blob as a stream of non-empty buffers of at most [`STREAM_BUFFER_BYTES`].
 /// It ends with an error if the rest cannot be had; it never ends early with none.
 pub type BlobStream = Pin<Box<dyn Stream<Item = Result<Bytes, Error>> + Send>>;
 
@@ -125,7 +133,7 @@ pub trait BlobStore: Send + Sync + 'static {
 pub trait Upload: Send {
     /// Hands over the next bytes. Returns when they are accepted into a bounded
     /// buffer. After an error the upload is over.
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error>;
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error>;
 
     /// Ends the upload: all bytes were handed over. When it returns OK the
     /// bytes matched and the blob is durable and visible.
@@ -188,8 +196,8 @@ pub async fn collect(mut stream: BlobStream) -> Result<Bytes, Error> {
     let mut all = Vec::with_capacity(first.len() + second.len());
     all.extend_from_slice(&first);
     all.extend_from_slice(&second);
-    while let Some(chunk) = stream.next().await.transpose()? {
-        all.extend_from_slice(&chunk);
+    while let Some(buffer) = stream.next().await.transpose()? {
+        all.extend_from_slice(&buffer);
     }
     Ok(all.into())
 }
@@ -230,8 +238,8 @@ pub async fn put_verified(put: Put, blob: Verified) -> Result<(), Error> {
     };
     let mut rest = blob.into_bytes();
     while !rest.is_empty() {
-        let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
-        upload.write(chunk).await?;
+        let buffer = rest.split_to(rest.len().min(STREAM_BUFFER_BYTES));
+        upload.write(buffer).await?;
     }
     upload.commit().await
 }

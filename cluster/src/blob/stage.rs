@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Gathered;
 use crate::{
     Digest, Error, Keyspace,
-    words::{error::Mismatch, hasher::Hasher, key::RECORD_HEAD_BYTES},
+    types::{error::Mismatch, hasher::Hasher, key::RECORD_HEAD_BYTES},
 };
 
 /// Hasher for the bytes of an upload.
@@ -223,8 +223,8 @@ mod tests {
         let digest = Digest::of(b"weir");
         assert!(Verified::check(digest, Bytes::from_static(b"weir")).is_ok());
         for (bytes, why) in [
-            (&b"wei"[..], "only 3 bytes came"),
-            (b"weirs", "more bytes came"),
+            (&b"wei"[..], "only 3 bytes were received"),
+            (b"weirs", "more bytes were received"),
             (b"wire", "they hash to"),
         ] {
             let error = Verified::check(digest, Bytes::from_static(bytes)).unwrap_err();

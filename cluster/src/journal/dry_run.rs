@@ -5,7 +5,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use super::disk::{DirEntry, Disk, DiskFile};
+use crate::disk::{DirEntry, Disk, DiskFile};
 
 /// Reads from a disk. Changes succeed and have no effect, not even on later reads.
 pub(crate) struct DryRun(pub(crate) Arc<dyn Disk>);

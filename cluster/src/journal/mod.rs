@@ -37,7 +37,6 @@
 //!   kind. The latest of each is repeated at the head of every segment, so that
 //!   old segments can be removed whole.
 
-pub mod disk;
 pub(crate) mod dry_run;
 mod record;
 mod recover;
@@ -61,7 +60,9 @@ use tokio::sync::{Semaphore, mpsc};
 
 pub use record::{FIRST_MARK, Position, Record};
 
-use disk::{Disk, DiskFile};
+#[doc(hidden)]
+pub use crate::disk;
+use crate::disk::{Disk, DiskFile};
 use writer::{Command, Writer};
 
 /// Largest payload. The log's largest entry (one client message) is far below.
@@ -103,7 +104,7 @@ impl JournalConfig {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum JournalError {
     /// A write or sync failed, now or earlier; nothing will be written again.
-    #[error("the journal is out of use since an I/O error ({doing})")]
+    #[error("the journal is unusable after an I/O error ({doing})")]
     Fenced {
         doing: &'static str,
         #[source]
@@ -112,8 +113,8 @@ pub enum JournalError {
     /// Synced data is missing, or is not as it was written. The file is relative
     /// to the disk.
     #[error(
-        "{} is damaged at offset {offset}: {what}. What this node had made durable, votes \
-         among it, is lost, so it must not go on with this data",
+        "{} is damaged at offset {offset}: {what}. Durable state, including votes, is lost, so \
+         this node must not continue with this data",
         file.display()
     )]
     Damaged {
@@ -184,14 +185,14 @@ pub struct Journal {
 }
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<JournalState>,
     // Both are taken in drop only.
     commands: Option<mpsc::UnboundedSender<Command>>,
     writer: Option<thread::JoinHandle<()>>,
 }
 
 /// State that handles and the writer thread share.
-struct Shared {
+struct JournalState {
     disk: Arc<dyn Disk>,
     config: JournalConfig,
     segments: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
@@ -212,7 +213,7 @@ impl Journal {
     ) -> Result<Self, JournalError> {
         config.segment_bytes = config.segment_bytes.min(MAX_SEGMENT_BYTES);
         let recovered = recover::recover(&*disk, &config, replay)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(JournalState {
             disk,
             config,
             segments: RwLock::new(recovered.segments),
@@ -323,7 +324,7 @@ impl Journal {
             // The writer ends only when the journal is dropped, or by a panic in a callback.
             Some(Err(_)) | None => Err(JournalError::Fenced {
                 doing: "write",
-                source: Arc::new(io::Error::other("the writer has ended")),
+                source: Arc::new(io::Error::other("the writer has stopped")),
             }),
         }
     }
@@ -338,7 +339,7 @@ fn cost(records: &[Record]) -> u32 {
     bytes.sum::<usize>().min(QUEUE_BYTES) as u32
 }
 
-impl Shared {
+impl JournalState {
     fn io(&self, doing: &'static str, file: &std::path::Path, error: io::Error) -> JournalError {
         JournalError::Io {
             doing,

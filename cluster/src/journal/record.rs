@@ -48,7 +48,7 @@ impl Position {
 }
 
 /// A record read from a segment, whole by its checksum.
-pub(super) struct Found<'a> {
+pub(super) struct ParsedRecord<'a> {
     pub(super) kind: u8,
     /// Offset of the batch that it was written in.
     pub(super) batch: u32,
@@ -76,7 +76,7 @@ pub(super) fn header(segment: u64, offset: u32, batch: u32, record: &Record) -> 
 
 /// Reads the record at the start of `bytes`, if it is one that was written at
 /// `offset` of that segment.
-pub(super) fn check(segment: u64, offset: u32, bytes: &[u8]) -> Option<Found<'_>> {
+pub(super) fn check(segment: u64, offset: u32, bytes: &[u8]) -> Option<ParsedRecord<'_>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
     let (len, sum, batch, kind) = (word(0), word(4), word(8), header[12]);
@@ -88,7 +88,7 @@ pub(super) fn check(segment: u64, offset: u32, bytes: &[u8]) -> Option<Found<'_>
     if padding.iter().any(|byte| *byte != 0) {
         return None;
     }
-    (checksum(segment, offset, header, payload) == sum).then_some(Found {
+    (checksum(segment, offset, header, payload) == sum).then_some(ParsedRecord {
         kind,
         batch,
         payload,

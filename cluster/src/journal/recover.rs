@@ -8,12 +8,11 @@ use std::{
 };
 
 use super::{
-    BadRecord, JournalConfig, JournalError, Replay,
-    disk::{Disk, DiskFile, read_exact_at, write_zeros},
-    record,
+    BadRecord, JournalConfig, JournalError, Replay, record,
     segment::{self, Header, HeaderFound},
     tail::{self, Marks, Tail},
 };
+use crate::disk::{Disk, DiskFile, read_exact_at, write_zeros};
 
 /// Longest segment that is accepted. One is at most as long as configured plus a
 /// record.
@@ -46,7 +45,7 @@ pub(super) fn recover(
     for (index, sequence) in sequences.iter().enumerate() {
         let follows = index.checked_sub(1).map(|before| sequences[before] + 1);
         if follows.is_some_and(|follows| follows != *sequence) {
-            let what = "the segment before it is missing";
+            let what = "the previous segment is missing";
             return Err(recovery.damaged(*sequence, 0, what));
         }
         recovery.read_segment(*sequence, index + 1 == sequences.len())?;
@@ -124,7 +123,7 @@ impl Recovery<'_> {
                 return self.remove(path);
             }
             HeaderFound::Bad => {
-                return Err(self.damaged(sequence, 0, "the segment's header is not whole"));
+                return Err(self.damaged(sequence, 0, "the segment's header is incomplete"));
             }
         };
         self.check_place(&header, sequence)?;
@@ -166,12 +165,12 @@ impl Recovery<'_> {
             batch = found.batch as usize;
         }
         if is_last && segment::is_damage(sequence, &bytes, end) {
-            let what = "the record is not whole, and records written after it are";
+            let what = "the record is incomplete, but later records are intact";
             return Err(self.damaged(sequence, end, what));
         }
         // Whatever a crash tore was made zeros before a next segment was begun.
         if !is_last && bytes[end..].iter().any(|byte| *byte != 0) {
-            let what = "the record is not whole, and a later segment was begun";
+            let what = "the record is incomplete, but a later segment exists";
             return Err(self.damaged(sequence, end, what));
         }
         self.last = Some(Last {

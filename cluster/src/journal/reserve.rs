@@ -31,7 +31,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::disk::{DirEntry, Disk, DiskFile, is_full, is_open_file_limit};
+use crate::disk::{DirEntry, Disk, DiskFile, is_full, is_open_file_limit};
 
 /// Bytes released at a time: twice the zeros that a journal writes ahead, so that one
 /// step is enough to go on.
@@ -89,7 +89,7 @@ impl ReservedDisk {
         if lacking > 0 {
             tracing::warn!(
                 lacking,
-                "the disk has no room for the whole reserve of raft"
+                "the disk has too little free space for raft's whole reserve"
             );
         }
         Ok(this)
@@ -119,13 +119,10 @@ impl ReservedDisk {
         match file.allocate(*full_bytes) {
             Ok(()) => {
                 bytes.store(*full_bytes, Relaxed);
-                tracing::info!(
-                    bytes = full_bytes,
-                    "raft has its reserve of room on the disk"
-                );
+                tracing::info!(bytes = full_bytes, "raft's disk space is reserved");
             }
             Err(error) => {
-                tracing::debug!(%error, "no room for the reserve yet");
+                tracing::debug!(%error, "no free space for the reserve yet");
                 // Releases the bytes that a failed attempt took.
                 let _ = file.set_len(bytes.load(Relaxed));
             }
@@ -148,7 +145,7 @@ impl Reserve {
         self.bytes.store(left, Relaxed);
         tracing::warn!(
             left,
-            "the disk is full; raft goes on with the room kept for it"
+            "the disk is full; raft continues with its reserved space"
         );
         true
     }

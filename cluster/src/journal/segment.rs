@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{
     Position,
-    record::{self, ALIGNMENT, Found},
+    record::{self, ALIGNMENT, ParsedRecord},
 };
 
 /// Bytes before the first record.
@@ -80,7 +80,7 @@ impl Header {
 pub(super) fn records(
     sequence: u64,
     segment: &[u8],
-) -> impl Iterator<Item = (Position, Found<'_>)> {
+) -> impl Iterator<Item = (Position, ParsedRecord<'_>)> {
     let mut at = HEADER_BYTES;
     std::iter::from_fn(move || {
         let found = at_offset(sequence, segment, at)?;
@@ -99,7 +99,7 @@ pub(super) fn is_damage(sequence: u64, segment: &[u8], bad: usize) -> bool {
         .any(|(_, found)| found.batch as usize > bad)
 }
 
-fn at_offset(sequence: u64, segment: &[u8], at: usize) -> Option<(Position, Found<'_>)> {
+fn at_offset(sequence: u64, segment: &[u8], at: usize) -> Option<(Position, ParsedRecord<'_>)> {
     let offset = u32::try_from(at).ok()?;
     let found = record::check(sequence, offset, segment.get(at..)?)?;
     let position = Position {

@@ -7,12 +7,8 @@ use std::{
     path::Path,
 };
 
-use super::{
-    JournalConfig, Record,
-    disk::{Disk, DiskFile, write_zeros},
-    record,
-    segment::Header,
-};
+use super::{JournalConfig, Record, record, segment::Header};
+use crate::disk::{Disk, DiskFile, write_zeros};
 
 /// Bytes of zeros written ahead of the records. Every so many bytes a sync writes
 /// the file's length as well; more would make that sync slow.

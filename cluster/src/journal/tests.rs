@@ -8,10 +8,8 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
-use super::{
-    FIRST_MARK, Journal, JournalConfig, JournalError, Position, Record,
-    disk::{Disk, RealDisk},
-};
+use super::{FIRST_MARK, Journal, JournalConfig, JournalError, Position, Record};
+use crate::disk::{Disk, RealDisk};
 use crate::testing::{Keep, SimDisk};
 
 const DIR: &str = "raft/log";
@@ -348,7 +346,11 @@ async fn damage_in_the_middle_is_refused_wherever_it_is() {
                 matches!(&error, JournalError::Damaged { file, .. } if *file == path),
                 "{name} at {offset}: {error}"
             );
-            assert!(error.to_string().contains("must not go on with this data"));
+            assert!(
+                error
+                    .to_string()
+                    .contains("must not continue with this data")
+            );
             assert_eq!(damaged.operations(), before, "nothing is changed");
         }
     }
@@ -376,7 +378,7 @@ async fn a_missing_segment_or_another_version_is_refused() {
     let disk = SimDisk::new();
     drop(open(&disk, 64).unwrap());
     let file = disk.open(&Path::new(DIR).join(&names[0])).unwrap();
-    let mut header = super::disk::read_exact_at(&*file, 40, 0).unwrap();
+    let mut header = crate::disk::read_exact_at(&*file, 40, 0).unwrap();
     header[8] = 7;
     let sum = crc32c::crc32c(&header[..32]);
     header[32..36].copy_from_slice(&sum.to_le_bytes());

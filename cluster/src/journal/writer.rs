@@ -9,12 +9,12 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::{
-    Done, JournalError, MAX_SEGMENT_BYTES, Position, Record, Shared,
-    disk::{DiskFile, ZEROS, is_shortage},
+    Done, JournalError, JournalState, MAX_SEGMENT_BYTES, Position, Record,
     record::{self, ALIGNMENT},
     segment,
     tail::{Marks, Tail, begin_segment},
 };
+use crate::disk::{DiskFile, ZEROS, is_shortage};
 #[cfg(all(test, tokio_unstable))]
 use crate::entropy;
 
@@ -50,7 +50,7 @@ struct Batch {
 }
 
 pub(super) struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<JournalState>,
     tail: Tail,
     marks: Marks,
     batch: Batch,
@@ -59,7 +59,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, tail: Tail, marks: Marks) -> Self {
+    pub(super) fn new(shared: Arc<JournalState>, tail: Tail, marks: Marks) -> Self {
         Self {
             roll_at: shared.config.segment_bytes,
             shared,
@@ -77,7 +77,7 @@ impl Writer {
     ) -> io::Result<Option<thread::JoinHandle<()>>> {
         #[cfg(all(test, tokio_unstable))]
         if entropy::simulated::is_on() {
-            tokio::spawn(self.run_simulated(queue));
+            crate::task::spawn(self.run_simulated(queue));
             return Ok(None);
         }
         let builder = thread::Builder::new().name("journal".into());
@@ -211,7 +211,7 @@ impl Writer {
             Err(error)
                 if is_shortage(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES =>
             {
-                tracing::warn!(%error, sequence, "cannot create another segment; the last one goes on");
+                tracing::warn!(%error, sequence, "cannot create another segment; continuing with the last one");
                 self.roll_at = self.tail.end + OVERLONG_BYTES;
                 return Ok(());
             }
@@ -271,7 +271,7 @@ impl Writer {
             return Err(error.clone());
         }
         act(self).map_err(|error| {
-            tracing::error!(%error, doing, "journal is out of use after an i/o error");
+            tracing::error!(%error, doing, "journal is unusable after an i/o error");
             let error = JournalError::Fenced {
                 doing,
                 source: Arc::new(error),

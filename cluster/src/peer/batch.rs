@@ -7,7 +7,7 @@ use super::codec::error::item_code;
 use crate::{Digest, Error, blob::Verified, blocking};
 
 /// Bytes of blobs in one message of the answer to a batch read.
-const ANSWER_BYTES: usize = 4 << 20;
+const RESPONSE_BYTES: usize = 4 << 20;
 /// Batches above this are hashed on a thread for blocking work: some hundred
 /// microseconds of hashing would delay everything else on this one.
 const HASH_INLINE_BYTES: usize = 256 << 10;
@@ -42,7 +42,7 @@ pub(super) fn messages_of(blobs: Vec<Result<Bytes, Error>>) -> Vec<GetBatchRespo
             Ok(data) => (data, String::new()),
             Err(error) => (Bytes::new(), error.to_string()),
         };
-        if bytes + data.len() > ANSWER_BYTES && !message.items.is_empty() {
+        if bytes + data.len() > RESPONSE_BYTES && !message.items.is_empty() {
             messages.push(std::mem::take(&mut message));
             bytes = 0;
         }

@@ -28,7 +28,7 @@ use crate::{
     Digest, Epoch, Error, Keyspace, NodeId,
     blob::{BlobStream, Lease, Verified},
     state::ClusterState,
-    words::digest::pack,
+    types::digest::pack,
 };
 
 /// Kind of traffic of a call, which decides its connection.
@@ -132,7 +132,7 @@ impl GrpcPeers {
         let cluster = self.state.borrow().cluster;
         let cluster = cluster.ok_or_else(|| Error::Unreachable {
             node: to,
-            cause: "the cluster has not begun".into(),
+            cause: "the cluster has not been initialized".into(),
         })?;
         let mut connection = match traffic {
             Traffic::Questions => link.for_questions(&self.dial).await?,
@@ -159,7 +159,7 @@ impl GrpcPeers {
         }
     }
 
-    /// Reads one blob as a stream. The deadline is for its beginning, and for each chunk.
+    /// Reads one blob as a stream. The deadline is for its beginning, and for each buffer.
     pub(super) async fn stream(
         &self,
         to: NodeId,
@@ -173,7 +173,7 @@ impl GrpcPeers {
             |mut client, request| async move { client.get(request).await },
         );
         let answers = with_deadline(deadline, to, opened).await?;
-        let chunks = stream::unfold(Some(answers), move |answers| async move {
+        let buffers = stream::unfold(Some(answers), move |answers| async move {
             let mut answers = answers?;
             loop {
                 match with_deadline(deadline, to, next_of(to, &mut answers)).await {
@@ -184,7 +184,7 @@ impl GrpcPeers {
                 }
             }
         });
-        Ok(chunks.boxed())
+        Ok(buffers.boxed())
     }
 
     /// Reads whole blobs, with one answer for each, or the error of the whole call.
@@ -237,7 +237,7 @@ fn client(connection: &Connection) -> PeerClient<Channel> {
 
 pub(super) fn miscounted(node: NodeId, got: usize, asked: usize) -> Error {
     Error::Internal(format!(
-        "node {node} gave {got} answers to {asked} questions"
+        "node {node} returned {got} results for {asked} requests"
     ))
 }
 
@@ -250,6 +250,6 @@ pub(super) async fn next_of<T>(
 }
 
 pub(super) fn cut_short(node: NodeId) -> Error {
-    let cause = "its answer ended early".to_owned();
+    let cause = "its response ended early".to_owned();
     Error::Unreachable { node, cause }
 }

@@ -29,12 +29,12 @@ use super::{
 };
 use crate::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
+    action_records::{self, ResultEvent, ResultPage},
     blob::{
         BlobStore, BlobStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified, Version,
     },
-    results::{self, ResultEvent, ResultPage},
     state::ResultFilter,
-    words::{digest::pack, key::ActionKey},
+    types::{digest::pack, key::ActionKey},
 };
 
 #[async_trait]
@@ -86,7 +86,7 @@ impl Peers for GrpcPeers {
         match record.digest().hash.starts_with(&action.0) {
             true => Ok(Some(record)),
             false => Err(Error::Internal(format!(
-                "node {to} gave the result of another action"
+                "node {to} returned the result of another action"
             ))),
         }
     }
@@ -97,11 +97,11 @@ impl Peers for GrpcPeers {
         filter: &ResultFilter,
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error> {
-        let message = results::codec::question(filter, after);
+        let message = action_records::codec::question(filter, after);
         let asked = self.question(to, message, |mut client, request| async move {
             client.find_results(request).await
         });
-        results::codec::page_of(asked.await?)
+        action_records::codec::page_of(asked.await?)
     }
 
     async fn result_events(
@@ -115,7 +115,7 @@ impl Peers for GrpcPeers {
         let asked = self.question(to, message, |mut client, request| async move {
             client.result_events(request).await
         });
-        Ok(results::codec::events_of(asked.await?))
+        Ok(action_records::codec::events_of(asked.await?))
     }
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {

@@ -15,13 +15,13 @@ use tokio::{sync::oneshot, task::yield_now};
 use tracing::Span;
 
 use super::trace_context;
-use crate::Error;
+use crate::{Error, task::spawn};
 
 /// Most bytes of a group. From here on the bytes cost more than the call.
 const GROUP_BYTES: u64 = 128 << 10;
 
 /// One answer for each item of a call, in order.
-type Answers<A> = Result<Vec<A>, Error>;
+type Responses<A> = Result<Vec<A>, Error>;
 
 /// Open groups of calls with items `I` and answers `A`. Calls with equal keys may go as one.
 pub(super) struct Coalescer<K, I, A> {
@@ -33,7 +33,7 @@ struct Group<I, A> {
     items: Vec<I>,
     bytes: u64,
     /// Each caller, with the number of its items.
-    callers: Vec<(usize, oneshot::Sender<Answers<A>>)>,
+    callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
 }
 
 impl<K, I, A> Default for Coalescer<K, I, A> {
@@ -57,9 +57,9 @@ where
         items: Vec<I>,
         bytes: u64,
         send: impl FnOnce(Vec<I>) -> F + Send + 'static,
-    ) -> Answers<A>
+    ) -> Responses<A>
     where
-        F: Future<Output = Answers<A>> + Send,
+        F: Future<Output = Responses<A>> + Send,
     {
         let (answer, answered) = oneshot::channel();
         match self.join(key, items, bytes, answer) {
@@ -67,7 +67,7 @@ where
             Joined::Later => {}
             Joined::First => {
                 let this = Arc::clone(self);
-                tokio::spawn(async move {
+                spawn(async move {
                     yield_now().await;
                     let group = this.open.lock().remove(&key);
                     if let Some(Group { items, callers, .. }) = group {
@@ -76,7 +76,7 @@ where
                 });
             }
         }
-        let lost = |_| Err(Error::Internal("the node stops".into()));
+        let lost = |_| Err(Error::Internal("the node is stopping".into()));
         answered.await.unwrap_or_else(lost)
     }
 
@@ -85,7 +85,7 @@ where
         key: K,
         items: Vec<I>,
         bytes: u64,
-        answer: oneshot::Sender<Answers<A>>,
+        answer: oneshot::Sender<Responses<A>>,
     ) -> Joined<I> {
         // A call can continue one trace only.
         if bytes > GROUP_BYTES / 2 || trace_context::is_exported(&Span::current()) {
@@ -120,8 +120,8 @@ enum Joined<I> {
 
 /// Gives each caller its part of the answers to a group.
 async fn hand_out<A>(
-    call: impl Future<Output = Answers<A>>,
-    mut callers: Vec<(usize, oneshot::Sender<Answers<A>>)>,
+    call: impl Future<Output = Responses<A>>,
+    mut callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
 ) {
     let all_gone = join_all(callers.iter_mut().map(|(_, caller)| caller.closed()));
     let mut answers = tokio::select! {
@@ -150,7 +150,7 @@ mod tests {
     type Echo = Arc<Coalescer<char, u8, (u8, usize)>>;
 
     /// Answers each item with itself and the number of items that went with it.
-    async fn echo(calls: &Echo, key: char, items: &[u8], bytes: u64) -> Answers<(u8, usize)> {
+    async fn echo(calls: &Echo, key: char, items: &[u8], bytes: u64) -> Responses<(u8, usize)> {
         let send = |items: Vec<u8>| async move {
             match items.contains(&0) {
                 true => Err(Error::Internal("zero".into())),

@@ -13,7 +13,7 @@ use crate::{Error, NodeId};
 /// Deadline of an answer from memory: a starved but living node was seen to need
 /// some seconds, and clients notice more as a hang.
 pub(crate) const QUESTION_DEADLINE: Duration = Duration::from_secs(5);
-/// Deadline of each step that needs a disk: to begin, to take or give a chunk, to
+/// Deadline of each step that needs a disk: to begin, to take or give a buffer, to
 /// commit. A busy node has its callers wait, and clients usually grant twice as
 /// much. Other calls find out whether a silent node lives.
 pub(crate) const STEP_DEADLINE: Duration = Duration::from_secs(30);
@@ -27,7 +27,7 @@ pub(crate) async fn with_deadline<T>(
     call: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     timeout(deadline, call).await.unwrap_or_else(|_| {
-        let cause = format!("silent for {deadline:?}");
+        let cause = format!("no response for {deadline:?}");
         Err(Error::Unreachable { node, cause })
     })
 }

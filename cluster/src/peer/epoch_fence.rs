@@ -40,11 +40,11 @@ use crate::{
         SlotQuery, Summaries, Upload, Verified, Version, listing,
     },
     placement::view::{self, View},
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// Wait for this node's view if a request comes under a newer epoch.
-const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The store of a node, as it is used under an epoch.
 pub(crate) struct EpochFenced<S: ?Sized> {
@@ -86,7 +86,7 @@ impl Fence {
     /// time.
     async fn is_reached(&self) -> bool {
         let mut views = self.view.clone();
-        view::at_least(&mut views, self.epoch, VIEW_PATIENCE).await
+        view::at_least(&mut views, self.epoch, VIEW_TIMEOUT).await
     }
 
     /// Refuses an older epoch. A newer one is served also if the node does not see it in
@@ -185,8 +185,8 @@ struct FencedUpload {
 
 #[async_trait]
 impl Upload for FencedUpload {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        self.inner.write(chunk).await
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        self.inner.write(buffer).await
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
@@ -239,7 +239,7 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
     }
 
     /// Gives a verdict on each blob that another node offers to this one, an owner.
-    pub(crate) async fn judge(&self, offered: &[Held]) -> Result<Vec<OfferVerdict>, Error> {
+    pub(crate) async fn check_offer(&self, offered: &[Held]) -> Result<Vec<OfferVerdict>, Error> {
         self.fence.reach().await?;
         self.fence.check_epoch()?;
         let here = self.store.hold(offered).await;

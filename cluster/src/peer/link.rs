@@ -36,7 +36,7 @@ pub(crate) struct Link {
     turn: AtomicUsize,
     opened: AtomicUsize,
     // A blocking mutex: held for short synchronous sections.
-    refusal: Mutex<Refusal>,
+    refusal: Mutex<ConnectBackoff>,
 }
 
 /// A connection out of the pool.
@@ -53,7 +53,7 @@ pub(crate) struct Connection {
 
 /// Failed attempts to connect, and when the next one is allowed.
 #[derive(Default)]
-struct Refusal {
+struct ConnectBackoff {
     times: u32,
     until: Option<Instant>,
     cause: String,
@@ -115,7 +115,7 @@ impl Link {
         self.fail_fast()?;
         let cause = match dial(self.address.clone()).await {
             Ok(channel) => {
-                *self.refusal.lock() = Refusal::default();
+                *self.refusal.lock() = ConnectBackoff::default();
                 let opened = Connection {
                     channel,
                     place,

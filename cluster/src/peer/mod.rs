@@ -35,7 +35,9 @@ pub(crate) use codec::{
 };
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
-pub use report::{CertificateReport, RepairReport, Report, ScrubReport, Usage, VolumeState};
+#[doc(hidden)]
+pub use report::Usage;
+pub use report::{CertificateReport, RepairReport, Report, ScrubReport, StoreUsage, VolumeState};
 pub use traffic::Traffic;
 
 use std::sync::Arc;
@@ -45,12 +47,12 @@ use bytes::Bytes;
 
 use crate::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
+    action_records::{ResultEvent, ResultPage},
     blob::{
         BlobStore, BlobStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified, Version,
     },
-    results::{ResultEvent, ResultPage},
     state::ResultFilter,
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// Client interface to the other nodes of the cluster.
@@ -61,7 +63,7 @@ pub trait Peers: Send + Sync + 'static {
 
     /// As [`crate::blob::Inventory::idle`], in one message. Answered only by a
     /// node that is at this epoch: no copy has moved for another one there.
-    /// On the wire it is `Lacking`.
+    /// On the wire it is `MissingReplica`.
     async fn idle(
         &self,
         to: NodeId,
@@ -79,7 +81,7 @@ pub trait Peers: Send + Sync + 'static {
         action: ActionKey,
     ) -> Result<Option<Verified>, Error>;
 
-    /// As [`results::find`](crate::results::find).
+    /// As [`action_records::find`](crate::action_records::find).
     async fn find_results(
         &self,
         to: NodeId,
@@ -87,7 +89,7 @@ pub trait Peers: Send + Sync + 'static {
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error>;
 
-    /// Events of an action's result on a node ([`ResultEvents`](crate::results::ResultEvents)).
+    /// Events of an action's result on a node ([`crate::action_records::ResultEvents`]).
     async fn result_events(&self, to: NodeId, action: ActionKey)
     -> Result<Vec<ResultEvent>, Error>;
 

@@ -21,12 +21,12 @@ use super::{
 };
 use crate::{
     BlobHash, Digest, Epoch, Error, NodeId,
-    blob::{BlobStore, BlobStream, ByteRange, CHUNK_BYTES, Lease, Put, Upload, Verified},
-    words::digest::pack,
+    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Upload, Verified},
+    types::digest::pack,
 };
 
-/// Chunks of an upload that wait to be written to the socket.
-const CHUNKS_AHEAD: usize = 4;
+/// Messages of an upload that wait to be written to the socket.
+const MESSAGES_AHEAD: usize = 4;
 
 /// The store of a node under an epoch. Each verb is one call, which small ones share
 /// ([`super::coalesce`]).
@@ -87,7 +87,7 @@ impl BlobStore for RemoteStore {
             ..PutRequest::default()
         };
         let begin = |mut client: PeerClient<Channel>, request: Request<PutRequest>| async move {
-            let (messages, queue) = mpsc::channel(CHUNKS_AHEAD);
+            let (messages, queue) = mpsc::channel(MESSAGES_AHEAD);
             let queue = ReceiverStream::new(queue);
             let ahead = request.map(|start| stream::once(ready(start)).chain(queue));
             let answer = client.put(ahead).await?;
@@ -197,7 +197,7 @@ impl RemoteUpload {
             biased;
             answer = next_of(self.node, &mut self.answers) => return match answer? {
                 Some(_) => Err(Error::Internal(format!(
-                    "node {} answered before the end of an upload", self.node
+                    "node {} responded before the end of an upload", self.node
                 ))),
                 None => Err(cut_short(self.node)),
             },
@@ -213,9 +213,9 @@ impl RemoteUpload {
 
 #[async_trait]
 impl Upload for RemoteUpload {
-    async fn write(&mut self, mut chunk: Bytes) -> Result<(), Error> {
-        while !chunk.is_empty() {
-            let data = chunk.split_to(chunk.len().min(CHUNK_BYTES));
+    async fn write(&mut self, mut buffer: Bytes) -> Result<(), Error> {
+        while !buffer.is_empty() {
+            let data = buffer.split_to(buffer.len().min(STREAM_BUFFER_BYTES));
             let message = PutRequest {
                 data,
                 ..PutRequest::default()

@@ -57,7 +57,7 @@ impl PeerService {
         if request.slots.len() > LIST_SLOTS {
             let asked = request.slots.len();
             return Err(Error::Invalid(format!(
-                "{asked} slots asked at once, at most {LIST_SLOTS} are listed"
+                "{asked} slots requested, the limit is {LIST_SLOTS}"
             )));
         }
         let asked: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
@@ -75,9 +75,9 @@ impl PeerService {
 
     /// Gives a verdict on each offered blob, and queues those that are wanted for
     /// repair. What finds no room in the queue is offered again.
-    pub(super) async fn judge_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
+    pub(super) async fn handle_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
         let blobs = unpack_held(request.held.as_ref())?;
-        let verdicts = self.store(request.epoch).judge(&blobs).await?;
+        let verdicts = self.store(request.epoch).check_offer(&blobs).await?;
         for (blob, verdict) in blobs.into_iter().zip(&verdicts) {
             if *verdict == OfferVerdict::Wants {
                 let _ = self.offered.try_send(blob.digest);

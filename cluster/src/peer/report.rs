@@ -19,14 +19,14 @@ pub struct Report {
     pub why: String,
     /// Age of the oldest write or sync that has not returned; 0 if there is none.
     pub oldest_write_ms: u64,
-    pub usage: Usage,
+    pub usage: StoreUsage,
     /// Bytes missing from the disk space that is reserved for Raft, so that it can
     /// go on when the disk is full.
     pub raft_lacking_bytes: u64,
     /// Pushes of refs since the start that were answered OK but not kept, as there
     /// was no room for their blobs.
     pub unkept_pushes: u64,
-    /// Refs that this node withdrew since the start because their blobs were gone.
+    /// Refs that this node removed since the start because their blobs were gone.
     pub withdrawn_refs: u64,
     /// Reason why it takes no part in Raft: it takes no pushes of refs, and may not vote.
     /// Empty if it does.
@@ -86,7 +86,7 @@ pub enum VolumeState {
 /// enough.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Usage {
+pub struct StoreUsage {
     /// Bytes in use, overhead included.
     pub used_bytes: u64,
     /// Bytes above which it evicts.
@@ -108,6 +108,9 @@ pub struct Usage {
     /// while it does not grow.
     pub full_in_seconds: Option<u64>,
 }
+
+#[doc(hidden)]
+pub use StoreUsage as Usage;
 
 impl VolumeState {
     /// `true` unless the volume has failed or hangs. A full volume works.

@@ -37,10 +37,10 @@ use super::{
 };
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
+    action_records::{self, ResultEvents},
     blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, Verified, batch_outcome},
     membership::{CheckIn, Start},
     placement::view::View,
-    results::{self, ResultEvents},
 };
 
 /// Bytes of blobs in the answer to one batch; senders ask for a quarter of it.
@@ -169,7 +169,11 @@ impl PeerService {
         let stored = self.store(request.epoch).put_batch(good).await;
         let mut stored = batch_outcome(stored)?.into_iter();
         for answer in answers.iter_mut().filter(|answer| answer.is_ok()) {
-            let left_out = || Err(Error::Internal("a blob of the batch got no answer".into()));
+            let left_out = || {
+                Err(Error::Internal(
+                    "a blob of the batch got no response".into(),
+                ))
+            };
             *answer = stored.next().unwrap_or_else(left_out);
         }
         Ok(answers)
@@ -182,7 +186,8 @@ impl PeerService {
             .fold(0, |sum: u64, d| sum.saturating_add(d.size));
         if digests.len() > BATCH_DIGESTS || bytes > BATCH_BYTES {
             return Err(Error::Invalid(format!(
-                "a batch is {BATCH_DIGESTS} blobs of {BATCH_BYTES} bytes at most, asked {} of {bytes}",
+                "a batch is limited to {BATCH_DIGESTS} blobs and {BATCH_BYTES} bytes, requested \
+                 {} blobs and {bytes} bytes",
                 digests.len()
             )));
         }
@@ -219,14 +224,14 @@ async fn receive(
     Err(Status::cancelled("the upload ended without commit"))
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl peer_server::Peer for PeerService {
-    type GetStream = Answers<GetResponse>;
-    type GetBatchStream = Answers<GetBatchResponse>;
-    type PutStream = Answers<PutResponse>;
-    type ListStream = Answers<ListResponse>;
+    type GetStream = Responses<GetResponse>;
+    type GetBatchStream = Responses<GetBatchResponse>;
+    type PutStream = Responses<PutResponse>;
+    type ListStream = Responses<ListResponse>;
 
     async fn find_missing(
         &self,
@@ -261,8 +266,8 @@ impl peer_server::Peer for PeerService {
                 }
             }
         };
-        let chunks = opened.await.map_err(|error| status_of(&error))?;
-        let answers = chunks.map(|chunk| match chunk {
+        let buffers = opened.await.map_err(|error| status_of(&error))?;
+        let answers = buffers.map(|buffer| match buffer {
             Ok(data) => Ok(GetResponse { data }),
             Err(error) => Err(status_of(&error)),
         });
@@ -335,21 +340,21 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<FindResultsResponse>, Status> {
         let request = self.authorize(request)?;
         let found = async {
-            let (filter, after) = results::codec::asked(request)?;
-            results::find(&*self.local, &filter, after).await
+            let (filter, after) = action_records::codec::asked(request)?;
+            action_records::find(&*self.local, &filter, after).await
         };
         let page = found.await.map_err(|error| status_of(&error))?;
-        Ok(Response::new(results::codec::page_message(page)))
+        Ok(Response::new(action_records::codec::page_message(page)))
     }
 
     async fn result_events(
         &self,
         request: Request<ResultEventsRequest>,
     ) -> Result<Response<ResultEventsResponse>, Status> {
-        let action = results::codec::action_key(&self.authorize(request)?.action);
+        let action = action_records::codec::action_key(&self.authorize(request)?.action);
         let events = self.results.of(action.map_err(|error| status_of(&error))?);
         Ok(Response::new(ResultEventsResponse {
-            events: results::codec::event_messages(events),
+            events: action_records::codec::event_messages(events),
         }))
     }
 
@@ -392,7 +397,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<OfferRequest>,
     ) -> Result<Response<OfferResponse>, Status> {
-        let answer = self.judge_offer(self.authorize(request)?).await;
+        let answer = self.handle_offer(self.authorize(request)?).await;
         Ok(Response::new(answer.map_err(|error| status_of(&error))?))
     }
 
@@ -403,7 +408,7 @@ impl peer_server::Peer for PeerService {
         // One that was removed may ask: the answer is that it was.
         identity::check(request.metadata(), self.cluster, self.me)?;
         let answer = self.answer_check_in(request.into_inner());
-        let starting = || Status::aborted("this node has just started itself");
+        let starting = || Status::aborted("this node has just started");
         Ok(Response::new(answer.ok_or_else(starting)?))
     }
 

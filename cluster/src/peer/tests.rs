@@ -16,6 +16,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
+    action_records::ResultEvents,
     blob::{BlobStore, ByteRange, Lease, Put, Upload, Verified, collect, put_bytes},
     membership::CheckIn,
     peer::{
@@ -27,7 +28,6 @@ use crate::{
     },
     placement::view::View,
     replication::Replicated,
-    results::ResultEvents,
     state::{ClusterState, ClusterVersion, EpochPlan, Member, MemberStatus, Share},
     testing::{MemoryStore, conformance, sample},
 };

@@ -1,7 +1,7 @@
 //! Owner selection, slot by slot.
 
 use super::{PlacedNode, Placement, start_position};
-use crate::{Slot, words::ids::SLOTS};
+use crate::{Slot, types::ids::SLOTS};
 
 /// Rules for two nodes that hold copies of one slot, strictest first.
 const SPREADS: [fn(&PlacedNode, &PlacedNode) -> bool; 3] = [

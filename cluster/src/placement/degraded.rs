@@ -57,7 +57,7 @@ impl View {
             return vec![Degraded::new(
                 "begin",
                 "P1, P3",
-                "no node takes part yet: nothing can be stored",
+                "the cluster has no active node yet: nothing can be stored",
                 "the first nodes have joined",
             )];
         };
@@ -85,7 +85,7 @@ impl View {
         }
         if quorum > width {
             let what = format!(
-                "uploads are answered at {} instead of {quorum}: the cluster has {}",
+                "uploads are acknowledged at {} instead of {quorum}: the cluster has {}",
                 plural(width, "copy"),
                 plural(nodes, "node"),
             );
@@ -121,8 +121,8 @@ impl View {
         }
         if self.placements().len() > 1 {
             let what = format!(
-                "blobs move, since nodes or settings changed: some have fewer than {} on the nodes \
-                 where they belong",
+                "blobs are moving after a change of nodes or settings: some have fewer than {} on \
+                 their owners",
                 plural(width, "copy"),
             );
             degraded.push(Degraded::new(MOVING, "P2", what, "blobs have moved"));
@@ -159,7 +159,7 @@ impl View {
             self.epoch(),
             plural(current.width(), "copy"),
         );
-        let until = "a node has taken their place";
+        let until = "another node has replaced them";
         (gone > 0).then(|| Degraded::new("gone", "P1, P2", what, until))
     }
 

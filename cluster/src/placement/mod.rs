@@ -43,7 +43,7 @@ use crate::{
     Epoch, NodeId, Slot,
     ring::{Ring, WEIGHT_LIMIT},
     state::{EpochPlan, Share},
-    words::ids::SLOTS,
+    types::ids::SLOTS,
 };
 
 /// Most copies of a blob that placement gives; a larger R counts as this. Bounds
@@ -55,7 +55,7 @@ pub const REPLICA_LIMIT: usize = 7;
 pub const NODE_LIMIT: usize = 4_096;
 
 /// Nodes that may hold a blob under one placement, counted from its first
-/// owner: writers look no further for stand-ins, and so readers need not
+/// owner: writers look no further for fallback replicas, and so readers need not
 /// either. More than that many nodes down at once is no quorum.
 pub const REACH: usize = 32;
 
@@ -75,9 +75,9 @@ pub struct Placement {
     /// for three copies, where ids would take four times as much.
     table: Vec<u16>,
     ring: Ring,
-    /// Numbers of the stand-ins of each slot, once they were needed: 1.5 MB for all
+    /// Numbers of the fallback replicas of each slot, once they were needed: 1.5 MB for all
     /// slots. Reads of many absent blobs need thousands.
-    stand_ins: Vec<OnceLock<Box<[u16]>>>,
+    fallbacks: Vec<OnceLock<Box<[u16]>>>,
 }
 
 /// A node that takes part in a placement.
@@ -104,7 +104,7 @@ impl Placement {
             nodes,
             zones,
             ring,
-            stand_ins: vec![OnceLock::new(); SLOTS],
+            fallbacks: vec![OnceLock::new(); SLOTS],
         };
         placement.table = placement.choose_all();
         placement
@@ -131,15 +131,20 @@ impl Placement {
     /// The nodes that hold a slot's blobs for owners that are down, first to
     /// last: nodes in zones without an owner before the others, each in ring
     /// order, and no further than [`REACH`]. Readers and writers use the same order.
-    pub fn stand_ins(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
-        let known = &self.stand_ins[slot.index()];
-        let numbers = known.get_or_init(|| self.find_stand_ins(slot));
+    pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
+        let known = &self.fallbacks[slot.index()];
+        let numbers = known.get_or_init(|| self.find_fallbacks(slot));
         numbers
             .iter()
             .map(|number| self.nodes[usize::from(*number)].id)
     }
 
-    fn find_stand_ins(&self, slot: Slot) -> Box<[u16]> {
+    #[doc(hidden)]
+    pub fn stand_ins(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
+        self.fallbacks(slot)
+    }
+
+    fn find_fallbacks(&self, slot: Slot) -> Box<[u16]> {
         let owners = self.owner_numbers(slot);
         let zone_of = |number: &u16| self.nodes[usize::from(*number)].zone;
         let zones: Vec<u16> = owners.iter().map(zone_of).collect();

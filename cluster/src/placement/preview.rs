@@ -15,7 +15,7 @@ use crate::{
         ClusterState, Command, EpochPlan, Member, MemberStatus, RefRows, Response, Settings, apply,
         refs::{Ref, RefKey},
     },
-    words::ids::SLOTS,
+    types::ids::SLOTS,
 };
 
 /// A change to preview.
@@ -92,7 +92,7 @@ pub fn preview(
     let newcomer = matches!(change, Change::Join { .. }).then(|| fresh_id(state));
     let mut after = state.clone();
     for command in commands(change, newcomer) {
-        let effects = apply(&mut after, &NoRows, 0, command)?;
+        let effects = apply(&mut after, &NoRefs, 0, command)?;
         if let Response::Refused { reason } = effects.response {
             return Err(Error::Invalid(reason));
         }
@@ -254,9 +254,9 @@ fn ideal(before: &Placement, after: &Placement) -> u64 {
 }
 
 /// Empty refs: no change that is previewed reads them.
-struct NoRows;
+struct NoRefs;
 
-impl RefRows for NoRows {
+impl RefRows for NoRefs {
     fn get(&self, _: &RefKey) -> Result<Option<Ref>, Error> {
         Ok(None)
     }

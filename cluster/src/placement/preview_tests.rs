@@ -14,7 +14,7 @@ use crate::{
     Error, NodeId,
     state::{ClusterState, Command, apply},
     testing::states::{epoch_of, node, state_of},
-    words::ids::SLOTS,
+    types::ids::SLOTS,
 };
 
 const KIB: u64 = 1 << 10;
@@ -78,9 +78,9 @@ fn a_drain_moves_what_the_node_owned_to_the_others() {
 fn what_would_be_refused_is_refused_with_the_same_words() {
     let state = state_of(&["a"], 1, 1);
     let refusal = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
-    assert!(matches!(&refusal, Error::Invalid(why) if why.contains("last that owns blobs")));
+    assert!(matches!(&refusal, Error::Invalid(why) if why.contains("last one that owns blobs")));
     let unknown = preview(&state, &Change::Remove(node(9)), &BTreeMap::new()).unwrap_err();
-    assert!(unknown.to_string().contains("no member"));
+    assert!(unknown.to_string().contains("not a member"));
 }
 
 #[test]

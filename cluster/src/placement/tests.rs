@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::words::digest::hex;
+use crate::types::digest::hex;
 
 /// Nodes as (id, zone, host, weight).
 fn plan(replicas: u32, nodes: &[(u64, &str, &str, u32)]) -> EpochPlan {
@@ -131,19 +131,19 @@ fn a_node_more_or_less_moves_little_more_than_it_must() {
 }
 
 #[test]
-fn stand_ins_are_the_other_nodes_with_fresh_zones_first() {
+fn fallbacks_are_the_other_nodes_with_fresh_zones_first() {
     let placement = Placement::compute(&even(3, &[2, 2, 2, 1]));
     for slot in Slot::all().step_by(97) {
         let owners: Vec<_> = placement.owners(slot).collect();
-        let stand_ins: Vec<_> = placement.stand_ins(slot).collect();
-        assert_eq!(owners.len() + stand_ins.len(), 7);
-        assert!(stand_ins.iter().all(|node| !owners.contains(node)));
+        let fallbacks: Vec<_> = placement.fallbacks(slot).collect();
+        assert_eq!(owners.len() + fallbacks.len(), 7);
+        assert!(fallbacks.iter().all(|node| !owners.contains(node)));
         let fresh = |node: &NodeId| {
             let zone = placement.zone(*node);
             !owners.iter().any(|owner| placement.zone(*owner) == zone)
         };
-        assert!(fresh(&stand_ins[0]), "the fourth zone has a node");
-        assert!(stand_ins.is_sorted_by_key(|node| !fresh(node)));
+        assert!(fresh(&fallbacks[0]), "the fourth zone has a node");
+        assert!(fallbacks.is_sorted_by_key(|node| !fresh(node)));
     }
 }
 
@@ -152,7 +152,7 @@ fn no_nodes_and_absurd_settings_are_no_panic() {
     let none = Placement::compute(&plan(3, &[]));
     assert_eq!(none.width(), 0);
     assert_eq!(Slot::all().map(|s| none.owners(s).len()).sum::<usize>(), 0);
-    assert_eq!(none.stand_ins(Slot::all().next().unwrap()).count(), 0);
+    assert_eq!(none.fallbacks(Slot::all().next().unwrap()).count(), 0);
     let odd = Placement::compute(&plan(u32::MAX, &[(1, "", "", 0), (2, "", "", u32::MAX)]));
     assert_eq!(odd.width(), 2);
     let zero = Placement::compute(&plan(0, &[(1, "", "", 1), (2, "", "", 1)]));

@@ -37,9 +37,9 @@ pub struct Holders {
     /// Owners in older epochs only, newer epochs first: they hold the blob until
     /// the handoff is done.
     pub former: Vec<NodeId>,
-    /// Nodes that may stand in for owners, and last the members that own nothing
-    /// in this view: a newer epoch, not seen here yet, may have made them owners.
-    pub stand_ins: Vec<NodeId>,
+    /// Fallback replicas, which take the copies of unavailable owners, and last the members that
+    /// own nothing in this view: a newer epoch, not seen here yet, may have made them owners.
+    pub fallbacks: Vec<NodeId>,
     /// `true` if an owner, current or former, has left for good: with it went a
     /// copy that the write quorum of some blobs counted on.
     pub owner_left: bool,
@@ -145,10 +145,16 @@ impl View {
 
     /// Nodes that take a blob's writes when owners are down, first to last.
     #[must_use]
-    pub fn stand_ins(&self, digest: Digest) -> Vec<NodeId> {
+    pub fn fallbacks(&self, digest: Digest) -> Vec<NodeId> {
         let current = self.current().into_iter();
-        let stand_ins = current.flat_map(|current| current.stand_ins(digest.slot()));
-        stand_ins.collect()
+        let fallbacks = current.flat_map(|current| current.fallbacks(digest.slot()));
+        fallbacks.collect()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stand_ins(&self, digest: Digest) -> Vec<NodeId> {
+        self.fallbacks(digest)
     }
 
     /// Owners of a blob that are members still. A node that was replaced stays an
@@ -160,7 +166,7 @@ impl View {
 
     /// All members that may hold a blob: for reads that the owners could not serve.
     /// Nodes that left for good are not among them: waiting for their answer would
-    /// turn every miss into a doubt.
+    /// make every miss indeterminate.
     #[must_use]
     pub fn holders(&self, digest: Digest) -> Holders {
         let slot = digest.slot();
@@ -174,15 +180,15 @@ impl View {
                 }
             }
         }
-        let mut stand_ins = Vec::new();
+        let mut fallbacks = Vec::new();
         let mut add = |node: NodeId| {
-            let known = [&owners, &former, &stand_ins];
+            let known = [&owners, &former, &fallbacks];
             if !known.iter().any(|list| list.contains(&node)) {
-                stand_ins.push(node);
+                fallbacks.push(node);
             }
         };
         for placement in &self.placements {
-            let reached = placement.stand_ins(slot);
+            let reached = placement.fallbacks(slot);
             reached.filter(is_member).for_each(&mut add);
         }
         let placed = |node: &NodeId| self.placements.iter().any(|p| p.contains(*node));
@@ -192,7 +198,7 @@ impl View {
         Holders {
             owners,
             former,
-            stand_ins,
+            fallbacks,
             owner_left: ever.any(|owner| !is_member(&owner)),
         }
     }

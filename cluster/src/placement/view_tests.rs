@@ -38,7 +38,7 @@ fn what_is_weaker_than_configured_is_named() {
         weaker(&view),
         [
             "blobs have 1 copy instead of 3: the cluster has 1 node (P1, P2)",
-            "uploads are answered at 1 copy instead of 2: the cluster has 1 node (P1)",
+            "uploads are acknowledged at 1 copy instead of 2: the cluster has 1 node (P1)",
         ]
     );
     check_weaker(
@@ -52,7 +52,7 @@ fn what_is_weaker_than_configured_is_named() {
     let view = View::from_state(node(1), &Arc::default(), None);
     assert_eq!(
         weaker(&view),
-        ["no node takes part yet: nothing can be stored (P1, P3)"]
+        ["the cluster has no active node yet: nothing can be stored (P1, P3)"]
     );
 }
 
@@ -99,7 +99,7 @@ fn holders_are_owners_then_former_owners_then_the_rest_each_once() {
                     .any(|owner| owner == *node)
             );
         }
-        let mut all = [holders.owners, holders.former, holders.stand_ins].concat();
+        let mut all = [holders.owners, holders.former, holders.fallbacks].concat();
         all.sort_unstable();
         assert_eq!(all, (1..=5).map(node).collect::<Vec<_>>());
     }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 use super::view::View;
-use crate::{Epoch, NodeId, blocking, state::ClusterState};
+use crate::{Epoch, NodeId, blocking, state::ClusterState, task::spawn};
 
 /// Keeps a view up to date with the agreed state. The task behind it ends when
 /// the state's sender or the last receiver of the view is gone.
@@ -16,7 +16,7 @@ pub fn watch(
 ) -> watch::Receiver<Arc<View>> {
     let first = states.borrow_and_update().clone();
     let (sender, receiver) = watch::channel(Arc::new(View::from_state(me, &first, None)));
-    tokio::spawn(async move {
+    spawn(async move {
         loop {
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },

@@ -5,10 +5,9 @@ use std::{io, sync::Arc};
 use openraft::storage::RaftLogStorage;
 
 use super::{LogConfig, LogStore, snapshot::Snapshots};
-use crate::journal::{
-    JournalError,
+use crate::{
     disk::{Disk, is_process_limit},
-    dry_run::DryRun,
+    journal::{JournalError, dry_run::DryRun},
 };
 
 /// Reads the Raft files of a stopped node, and returns one line for each damage. What a crash

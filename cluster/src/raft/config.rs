@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, raft::consensus::QUEUE_LIMIT, words::units::deserialize::milliseconds};
+use crate::{NodeId, raft::consensus::QUEUE_LIMIT, types::units::deserialize::milliseconds};
 
 /// Timing and snapshots of Raft. Use the same values on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -39,7 +39,7 @@ use crate::{
         types::{LogId, Proposal, TypeConfig},
     },
     state::{ClusterState, Command, Ref, RefKey, RequestId, Response},
-    words::error::Shortfall,
+    types::error::QuorumError,
 };
 
 /// Most proposals that are queued; beyond it callers wait.
@@ -54,7 +54,7 @@ pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Shortest wait of a call. With less than a round takes nothing would be agreed any more, not
 /// even a longer patience.
-const LEAST_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The next step when a majority does not respond.
 pub(crate) const IF_LOST: &str = "if the majority is permanently lost, see `weir recover --help`";
@@ -182,7 +182,7 @@ impl RaftConsensus {
 
     fn patience(&self) -> Duration {
         let patience_ms = self.machine.state().borrow().settings.ref_patience_ms;
-        Duration::from_millis(patience_ms.into()).max(LEAST_PATIENCE)
+        Duration::from_millis(patience_ms.into()).max(MIN_TIMEOUT)
     }
 
     /// The leader, or else any other node, which may know it. A node whose address
@@ -215,7 +215,7 @@ impl RaftConsensus {
         let deadline = Instant::now() + self.patience();
         let stopped = || Error::Unreachable {
             node: self.me,
-            cause: "raft on this node has stopped; start the node again, or ask another".into(),
+            cause: "raft on this node has stopped; restart the node, or use another".into(),
         };
         // Nothing is applied here any more, so there is nothing to wait for.
         if self.metrics().running_state.is_err() {
@@ -235,12 +235,12 @@ impl RaftConsensus {
         let voters: Vec<_> = metrics.membership_config.membership().voter_ids().collect();
         let cause = match leader_of(&metrics) {
             Some(id) if id != self.me.0 => {
-                format!("the leader, node {}, does not answer", NodeId(id))
+                format!("the leader, node {}, does not respond", NodeId(id))
             }
-            Some(_) => "it leads, but a majority of voters does not answer".to_owned(),
+            Some(_) => "it is the leader, but a majority of voters does not respond".to_owned(),
             None => "it knows no leader; is a majority of voters up?".to_owned(),
         };
-        Error::NoQuorum(Shortfall {
+        Error::NoQuorum(QuorumError {
             doing,
             needed: voters.len() / 2 + 1,
             got: usize::from(voters.contains(&self.me.0)),
@@ -255,7 +255,7 @@ impl Consensus for RaftConsensus {
         let bytes = command.text_bytes();
         if bytes > PROPOSAL_BYTES {
             return Err(Error::Invalid(format!(
-                "keys of {bytes} bytes in one change, at most {PROPOSAL_BYTES} are taken"
+                "keys of {bytes} bytes in one change, at most {PROPOSAL_BYTES} are allowed"
             )));
         }
         if let Err(reason) = self.machine.state().borrow().check_version(&command) {
@@ -263,12 +263,12 @@ impl Consensus for RaftConsensus {
         }
         if !command.is_about_refs() && relay::is_needed(self) {
             let relayed = timeout(self.patience(), relay::propose(self, command));
-            let doing = "agree on a change through other nodes";
+            let doing = "commit a change through other nodes";
             return relayed.await.map_err(|_| self.no_quorum(doing));
         }
         let request = RequestId(entropy::random());
         let proposal = Proposal { request, command };
-        self.ask("agree on a change", &self.proposals, |answer| Pending {
+        self.ask("commit a change", &self.proposals, |answer| Pending {
             proposal,
             answer,
             span: Span::current(),

@@ -32,7 +32,7 @@ pub struct DeferredConsensus {
 }
 
 impl DeferredConsensus {
-    pub(crate) const OPENING: &str = "this node has just started and still opens its refs";
+    pub(crate) const OPENING: &str = "this node has just started and is still opening its refs";
 
     /// Creates it for a node on which Raft is then started with the same `state_cache`.
     #[must_use]
@@ -136,7 +136,7 @@ impl Consensus for DeferredConsensus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClusterId, raft::rows::tests::key, testing::SimDisk};
+    use crate::{ClusterId, raft::ref_store::tests::key, testing::SimDisk};
 
     /// A node whose refs take longer to open than callers wait.
     #[tokio::test(start_paused = true)]
@@ -158,7 +158,7 @@ mod tests {
             early.applied_ref(&key(1)).unwrap_err(),
         ];
         for error in errors {
-            assert!(error.to_string().contains("still opens"), "{error}");
+            assert!(error.to_string().contains("still opening"), "{error}");
         }
     }
 }

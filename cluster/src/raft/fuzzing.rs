@@ -6,14 +6,14 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotRespon
 
 use super::{
     codec::{Codec, decode, encode},
-    rows::{Position, decode_key, encode_key},
+    ref_store::{Position, decode_key, encode_key},
     snapshot::{SnapshotHeader, Snapshots},
-    state_machine::AgreedState,
-    transport::messages::{ForwardAnswer, ReadIndexAnswer, StreamHeader},
+    state_machine::CommittedState,
+    transport::messages::{ForwardResponse, ReadIndexResponse, StreamHeader},
     types::{Entry, Proposal, SnapshotMeta, TypeConfig, Vote},
 };
 use crate::{
-    journal::disk::Disk,
+    disk::Disk,
     state::{Ref, RefKey},
 };
 
@@ -34,9 +34,9 @@ pub(crate) fn value(input: &[u8]) {
         8 => check::<Vec<(RefKey, Ref)>>,
         9 => check::<StreamHeader>,
         10 => check::<Proposal>,
-        11 => check::<AgreedState>,
-        12 => check::<ForwardAnswer>,
-        _ => check::<ReadIndexAnswer>,
+        11 => check::<CommittedState>,
+        12 => check::<ForwardResponse>,
+        _ => check::<ReadIndexResponse>,
     };
     check(bytes);
 }

@@ -19,12 +19,13 @@ use openraft::{
 use super::{
     LogConfig, LogStore,
     codec::{self, Codec},
-    rows,
-    snapshot::{SnapshotHeader, Snapshots},
+    ref_store,
+    snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
     types,
 };
 use crate::{
-    journal::{Journal, JournalConfig, JournalError, Replay, disk::Disk, dry_run::DryRun},
+    disk::Disk,
+    journal::{Journal, JournalConfig, JournalError, Replay, dry_run::DryRun},
     state::{ClusterState, Command, Ref, RefKey, RequestId},
 };
 
@@ -161,26 +162,15 @@ pub fn write_snapshot(
     header: Header,
     refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
 ) -> io::Result<u64> {
-    let membership_entry = header.membership_entry.map(LogId::into_raft);
-    let membership = header.membership.into_raft()?;
-    let header = SnapshotHeader {
-        position: rows::Position {
-            last: header.last.map(LogId::into_raft),
-            membership: types::StoredMembership::new(membership_entry, membership),
-            checksum: None,
-        },
-        state: header.state,
-        recent: header.recent,
-    };
+    let header = header.into_raft()?;
     let snapshots = Snapshots::open(disk)?;
-    let mut writer = snapshots.write(&header)?;
     let mut written = Checksum::default();
-    for row in refs {
-        let row = row?;
-        written.add(&row);
-        writer.push(row.0, row.1)?;
-    }
-    let file = snapshots.publish(&header.position, writer.finish()?)?;
+    let refs = refs.inspect(|row| {
+        if let Ok(row) = row {
+            written.add(row);
+        }
+    });
+    let file = publish_snapshot(&snapshots, &header, refs)?;
 
     let (read_header, frames) = snapshots.read(&file)?;
     let (mut read, mut previous, mut is_sorted) = (Checksum::default(), None, true);
@@ -194,6 +184,20 @@ pub fn write_snapshot(
     let is_same = read == written && read_header == header;
     verified(is_same && is_sorted, "snapshot")?;
     Ok(read.values)
+}
+
+/// Writes a snapshot durably, without reading it back. Blocks.
+pub(super) fn publish_snapshot(
+    snapshots: &Snapshots,
+    header: &SnapshotHeader,
+    refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
+) -> io::Result<SnapshotFile> {
+    let mut writer = snapshots.write(header)?;
+    for row in refs {
+        let (key, value) = row?;
+        writer.push(key, value)?;
+    }
+    snapshots.publish(&header.position, writer.finish()?)
 }
 
 fn verified(is_same: bool, what: &str) -> io::Result<()> {
@@ -218,8 +222,24 @@ impl Checksum {
     }
 }
 
+impl Header {
+    pub(super) fn into_raft(self) -> io::Result<SnapshotHeader> {
+        let membership_entry = self.membership_entry.map(LogId::into_raft);
+        let membership = self.membership.into_raft()?;
+        Ok(SnapshotHeader {
+            position: ref_store::Position {
+                last: self.last.map(LogId::into_raft),
+                membership: types::StoredMembership::new(membership_entry, membership),
+                checksum: None,
+            },
+            state: self.state,
+            recent: self.recent,
+        })
+    }
+}
+
 impl LogId {
-    fn into_raft(self) -> types::LogId {
+    pub(super) fn into_raft(self) -> types::LogId {
         types::LogId::new(types::CommittedLeaderId::new(self.term), self.index)
     }
 }

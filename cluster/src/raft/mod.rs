@@ -31,7 +31,7 @@ mod log;
 mod membership;
 mod proposals;
 pub mod recovery;
-mod rows;
+mod ref_store;
 #[cfg(test)]
 mod seeded_runtime;
 mod snapshot;
@@ -57,7 +57,7 @@ pub use membership::{
     gate::CatchUp,
 };
 #[cfg(all(test, tokio_unstable))]
-pub(crate) use rows::memory::{Applied, MemoryRows};
+pub(crate) use ref_store::memory::{Applied, MemoryRefStore};
 pub use startup::{Setup, Standing, StartError};
 pub use state_machine::{RemovedRefs, RemovedRefsSink, StateCache};
 pub use transport::{Located, Reply, locate};

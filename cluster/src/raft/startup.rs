@@ -5,6 +5,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
+use futures::{FutureExt, future::BoxFuture};
 use openraft::{async_runtime::WatchReceiver, errors::Fatal, storage::RaftLogStorage};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -14,7 +15,7 @@ use tokio::{
 
 use crate::{
     ClusterId, Error, NodeId,
-    journal::disk::Disk,
+    disk::Disk,
     peer::{dial::Dial, identity::RemovalNotice},
     raft::{
         Consensus, Divergence, LogStore, Raft,
@@ -36,6 +37,7 @@ use crate::{
         types::{LogId, RaftNode, TypeConfig},
     },
     state::{ClusterVersion, Command, Member, Response, Settings},
+    task::spawn,
 };
 
 /// Longest election timeouts without a majority after which a leader is not reported
@@ -54,7 +56,7 @@ pub enum StartError {
     Log(#[source] io::Error),
     #[error("raft cannot start: {0}")]
     Raft(#[from] Box<Fatal<TypeConfig>>),
-    #[error("raft settings do not fit: {0}")]
+    #[error("invalid raft settings: {0}")]
     Config(String),
     #[error("threads for raft cannot be started")]
     Threads(#[source] io::Error),
@@ -129,7 +131,15 @@ async fn history(setup: &Setup, log: &mut LogStore) -> Result<LogHistory, StartE
 impl RaftConsensus {
     /// Starts Raft on this node. The peer listener has to serve [`Self::service`] for
     /// others to reach it.
-    pub async fn start(setup: Setup, mut log: LogStore) -> Result<Arc<Self>, StartError> {
+    pub fn start(setup: Setup, log: LogStore) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
+        // An `async fn` is compiled in each crate that awaits it, and all of openraft with this one.
+        Self::start_on_own_threads(setup, log).boxed()
+    }
+
+    async fn start_on_own_threads(
+        setup: Setup,
+        mut log: LogStore,
+    ) -> Result<Arc<Self>, StartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("weir-raft")
@@ -158,7 +168,7 @@ impl RaftConsensus {
     #[cfg(all(test, tokio_unstable))]
     pub(crate) async fn start_simulated(
         setup: Setup,
-        rows: Arc<super::MemoryRows>,
+        rows: Arc<super::MemoryRefStore>,
         mut log: LogStore,
     ) -> Result<Arc<Self>, StartError> {
         let history = history(&setup, &mut log).await?;
@@ -219,9 +229,9 @@ impl RaftConsensus {
         wait_for_log_metrics(&raft, ended.last_log_id).await;
         // It may not have been read since it was written, perhaps for months.
         machine.snapshots().request_check();
-        tokio::spawn(repair::run(machine.clone()));
-        tokio::spawn(machine.clone().keep_compact());
-        tokio::spawn(machine.clone().persist_state());
+        spawn(repair::run(machine.clone()));
+        spawn(machine.clone().keep_compact());
+        spawn(machine.clone().persist_state());
         network.attach_metrics(raft.metrics());
         let has_nothing_to_ask = is_unused || is_alone(&raft, &machine, me);
         let (proposals, queued) = mpsc::channel(QUEUE_LIMIT);
@@ -251,12 +261,12 @@ impl RaftConsensus {
         if stage == Stage::CheckingIn && has_nothing_to_ask {
             this.set_stage(Stage::Open);
         }
-        tokio::spawn(proposals::run(Arc::clone(&this), queued));
-        tokio::spawn(read_index::run(Arc::clone(&this), asked));
-        tokio::spawn(reconciler::run(Arc::clone(&this)));
-        tokio::spawn(compaction::run(Arc::clone(&this), log, snapshot_entries));
-        tokio::spawn(search::run(Arc::clone(&this)));
-        tokio::spawn(relay::run(Arc::clone(&this)));
+        spawn(proposals::run(Arc::clone(&this), queued));
+        spawn(read_index::run(Arc::clone(&this), asked));
+        spawn(reconciler::run(Arc::clone(&this)));
+        spawn(compaction::run(Arc::clone(&this), log, snapshot_entries));
+        spawn(search::run(Arc::clone(&this)));
+        spawn(relay::run(Arc::clone(&this)));
         Ok(this)
     }
 

@@ -24,7 +24,7 @@ const LISTED_AT_ONCE: usize = 8;
 type Lists = BTreeMap<NodeId, Vec<Held>>;
 
 impl Worker {
-    /// Compares the slots owned here, chunk by chunk, and fetches what is
+    /// Compares the slots owned here, batch by batch, and fetches what is
     /// lacking. Ends early when the own store takes no more or the epoch passes.
     pub(super) async fn compare_and_fetch(
         &mut self,
@@ -33,12 +33,12 @@ impl Worker {
         round: &mut Round,
     ) {
         round.unsettled = plan.len();
-        for chunk in plan::chunks(plan, Comparison::entries) {
+        for batch in plan::batches(plan, Comparison::entries) {
             if self.is_superseded(view) {
                 round.superseded = true;
                 break;
             }
-            if let Err(error) = self.compare_and_fetch_chunk(view, &chunk, round).await {
+            if let Err(error) = self.compare_and_fetch_batch(view, &batch, round).await {
                 round.trouble(|| error.to_string());
                 break;
             }
@@ -47,23 +47,23 @@ impl Worker {
     }
 
     /// Compares and fetches some slots. Fails if the own store does.
-    async fn compare_and_fetch_chunk(
+    async fn compare_and_fetch_batch(
         &mut self,
         view: &Arc<View>,
-        chunk: &[Comparison],
+        batch: &[Comparison],
         round: &mut Round,
     ) -> Result<(), Error> {
-        let slots: Vec<Slot> = chunk.iter().map(|comparison| comparison.slot).collect();
+        let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
         let own = self.local.list(&slots).await?;
-        let (lists, theirs) = self.lists(view, chunk, &own).await;
+        let (lists, theirs) = self.lists(view, batch, &own).await;
         for list in lists.values() {
             self.progress
                 .observe_sizes(list.iter().map(|blob| blob.digest.size));
         }
         let local = Arc::clone(&self.local);
-        let found = plan::compare_lists(view, chunk, &own, &lists, |blob| local.declines(blob));
+        let found = plan::compare_lists(view, batch, &own, &lists, |blob| local.declines(blob));
         let is_listed = |members: &[NodeId]| members.iter().all(|id| lists.contains_key(id));
-        let listed = chunk.iter().filter(|slot| is_listed(&slot.members));
+        let listed = batch.iter().filter(|slot| is_listed(&slot.members));
         self.progress.listed(
             listed.map(|comparison| comparison.lacking).sum(),
             found.wanted.iter().map(|wanted| wanted.blob.digest.size),
@@ -81,7 +81,7 @@ impl Worker {
             }
         }
         let ours = summaries(own.iter().chain(&outcome.adopted));
-        for Comparison { slot, members, .. } in chunk {
+        for Comparison { slot, members, .. } in batch {
             let is_open = open.get(slot).is_some_and(|left| *left > 0);
             if is_open || !is_listed(members) {
                 round.incomplete += 1;
@@ -118,13 +118,13 @@ impl Worker {
     async fn lists(
         &self,
         view: &View,
-        chunk: &[Comparison],
+        batch: &[Comparison],
         own: &[Held],
     ) -> (Lists, HashMap<(NodeId, Slot), Summary>) {
-        let slots: Vec<Slot> = chunk.iter().map(|comparison| comparison.slot).collect();
+        let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
         let asked = listing::queries(&slots, own);
         let mut questions: BTreeMap<NodeId, Vec<SlotQuery>> = BTreeMap::new();
-        for (Comparison { members, .. }, asked) in chunk.iter().zip(&asked) {
+        for (Comparison { members, .. }, asked) in batch.iter().zip(&asked) {
             for member in members {
                 questions.entry(*member).or_default().push(asked.clone());
             }

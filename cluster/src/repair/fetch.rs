@@ -14,7 +14,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use futures::{StreamExt, future::join_all};
+use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Error, NodeId,
-    blob::{Held, Inventory, Put, SMALL_BLOB_BYTES, Verified},
+    blob::{CopyError, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified, copy_stream},
     blocking,
     peer::Peers,
 };
@@ -160,13 +160,13 @@ impl<'a> Fetcher<'a> {
         bytes
     }
 
-    /// Fetches one large blob, with a rest after each chunk. `since` is the end of the last.
+    /// Fetches one large blob, with a rest after each buffer. `since` is the end of the last.
     async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
         let too_large = self.outcome().no_room.as_ref().map(|(size, _)| *size);
         if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
             return;
         }
-        let mut upload = match self.local.adopt(wanted.blob).await {
+        let upload = match self.local.adopt(wanted.blob).await {
             Ok(Put::Upload(upload)) => upload,
             Ok(Put::Present) => {
                 self.adopted(wanted.blob);
@@ -177,46 +177,25 @@ impl<'a> Fetcher<'a> {
                 return;
             }
         };
-        let mut chunks = match self.peers.read(from, wanted.blob.digest).await {
-            Ok(chunks) => chunks,
+        let source = match self.peers.read(from, wanted.blob.digest).await {
+            Ok(source) => source,
             Err(error) => {
                 self.blob_failed(from, &error, wanted);
                 return;
             }
         };
-        while let Some(chunk) = chunks.next().await {
-            let chunk = match chunk {
-                Ok(chunk) => chunk,
-                Err(error) => {
-                    self.blob_failed(from, &error, wanted);
-                    return;
-                }
-            };
-            let size = chunk.len() as u64;
-            if let Err(error) = upload.write(chunk).await {
-                self.upload_failed(from, error, wanted);
-                return;
-            }
-            self.throttle.rest(size, since.elapsed()).await;
-            *since = Instant::now();
-        }
-        match upload.commit().await {
+        match copy_stream(self.throttle.pace(source, since), upload).await {
             Ok(()) => self.adopted(wanted.blob),
-            Err(error) => self.upload_failed(from, error, wanted),
+            Err(CopyError::Read(error) | CopyError::Write(error @ Error::Mismatch { .. })) => {
+                self.blob_failed(from, &error, wanted);
+            }
+            Err(CopyError::Write(error)) => self.store_failed(wanted.blob, error),
         }
     }
 
     fn adopted(&self, blob: Held) {
         self.outcome().adopted.push(blob);
         self.progress.fetched(1, blob.digest.size);
-    }
-
-    /// Blames the source for a mismatch, and the own store for all else.
-    fn upload_failed(&self, from: NodeId, error: Error, wanted: Wanted) {
-        match error {
-            Error::Mismatch { .. } => self.blob_failed(from, &error, wanted),
-            error => self.store_failed(wanted.blob, error),
-        }
     }
 
     fn blob_failed(&self, from: NodeId, error: &Error, mut wanted: Wanted) {
@@ -241,7 +220,7 @@ impl<'a> Fetcher<'a> {
     fn store_failed(&self, blob: Held, error: Error) {
         match error {
             Error::Exhausted(_) if blob.lease_seconds == 0 && blob.pass == 0 => {
-                tracing::debug!(digest = %blob.digest, %error, "no room for a blob without a lease");
+                tracing::debug!(digest = %blob.digest, %error, "no space for a blob without a lease");
             }
             Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
                 self.outcome().no_room = Some((blob.digest.size, error));

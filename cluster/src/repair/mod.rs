@@ -9,7 +9,7 @@
 //! ```
 //!
 //! One loop on each node, which knows of none of these, covers joins, drains,
-//! removals, replacements, a node that returns, bit rot and stand-ins: an owner
+//! removals, replacements, a node that returns, bit rot and fallback replicas: an owner
 //! fetches what it lacks, and a node that is no owner drops what every owner holds
 //! or has declined. Promised:
 //!
@@ -38,8 +38,8 @@ mod backlog;
 pub mod budget;
 mod compare;
 mod fetch;
-mod nudge;
 mod offer;
+mod owner_notifier;
 pub mod peer_summaries;
 pub mod plan;
 mod progress;
@@ -65,7 +65,8 @@ use crate::{
     peer::{Foreground, Peers, RepairReport},
     placement::view::View,
     raft::Consensus,
-    replication::Lacking,
+    replication::MissingReplica,
+    task::spawn,
 };
 
 /// Interval between rounds while there is nothing to do: a round costs a small
@@ -84,7 +85,7 @@ pub struct RepairParts {
     /// Blobs that other nodes offer to this one.
     pub offers: mpsc::Receiver<Digest>,
     /// Blobs that owners were seen to lack.
-    pub lacking: mpsc::Receiver<Lacking>,
+    pub lacking: mpsc::Receiver<MissingReplica>,
     /// Counts client requests, to which repair yields.
     pub foreground: Foreground,
     /// See [`INTERVAL`].
@@ -104,9 +105,9 @@ impl Repair {
     pub fn start(parts: RepairParts) -> Self {
         let progress = Arc::<Progress>::default();
         let woken = Arc::<Notify>::default();
-        let (worker, nudges) =
+        let (worker, notifier) =
             worker::Worker::new(parts, Arc::clone(&progress), Arc::clone(&woken));
-        let tasks = [tokio::spawn(worker.run()), tokio::spawn(nudges.run())];
+        let tasks = [spawn(worker.run()), spawn(notifier.run())];
         Self {
             progress,
             woken,

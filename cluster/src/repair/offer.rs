@@ -40,7 +40,7 @@ impl LastOffer {
 }
 
 impl Worker {
-    /// Offers surplus blobs to the owners of their slots, chunk by chunk, and drops
+    /// Offers surplus blobs to the owners of their slots, batch by batch, and drops
     /// those that all of them hold or decline.
     pub(super) async fn offer(
         &mut self,
@@ -59,26 +59,26 @@ impl Worker {
             last.is_some_and(|last| last.state == offer.state && now < last.again_at)
         };
         let offers = surplus::offers(view, &own, others, was_offered);
-        for chunk in plan::chunks(offers, |offer| u64::from(offer.blobs)) {
+        for batch in plan::batches(offers, |offer| u64::from(offer.blobs)) {
             if self.is_superseded(view) {
                 round.superseded = true;
                 return;
             }
-            if let Err(error) = self.offer_chunk(view, chunk, round).await {
+            if let Err(error) = self.offer_batch(view, batch, round).await {
                 return round.trouble(|| error.to_string());
             }
         }
     }
 
     /// Offers the blobs of some slots. Fails if the own store does.
-    async fn offer_chunk(
+    async fn offer_batch(
         &mut self,
         view: &Arc<View>,
-        chunk: Vec<Offer>,
+        batch: Vec<Offer>,
         round: &mut Round,
     ) -> Result<(), Error> {
         let since = Instant::now();
-        let slots: Vec<_> = chunk.iter().map(|offer| offer.slot).collect();
+        let slots: Vec<_> = batch.iter().map(|offer| offer.slot).collect();
         let listed = self.local.list(&slots).await?;
         self.progress
             .observe_sizes(listed.iter().map(|blob| blob.digest.size));
@@ -94,7 +94,7 @@ impl Worker {
                         tracing::debug!(%owner, %error, "no verdict");
                         let name = view.member(owner).map_or("", |member| &member.name);
                         round.trouble(|| {
-                            format!("node {name} does not answer offers of surplus blobs")
+                            format!("node {name} does not respond to offers of surplus blobs")
                         });
                         answered = false;
                         break;
@@ -124,7 +124,7 @@ impl Worker {
         // is all of this after a drop: the same copy may come again before that,
         // and then everybody holds what they held now.
         if answered && needless.is_empty() {
-            for Offer { slot, state, .. } in chunk {
+            for Offer { slot, state, .. } in batch {
                 let last = self.last_offers.remove(&slot);
                 self.last_offers
                     .insert(slot, LastOffer::again(last, state, self.interval));

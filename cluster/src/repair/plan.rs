@@ -18,14 +18,14 @@ use crate::{
     Digest, NodeId, Slot, SlotSet,
     blob::{Held, SMALL_BLOB_BYTES},
     placement::view::View,
-    words::ids::SLOTS,
+    types::ids::SLOTS,
 };
 
 /// Slots listed at once; a peer lists twice as many.
-const CHUNK_SLOTS: usize = 512;
+const BATCH_SLOTS: usize = 512;
 /// Entries of all lists that are compared at once: 6 MiB. A single slot is
 /// never cut, so that a slot with more is compared by itself.
-const CHUNK_ENTRIES: u64 = 128 << 10;
+const BATCH_ENTRIES: u64 = 128 << 10;
 /// Bytes and blobs in one message of copies.
 pub const BATCH_BYTES: u64 = 4 << 20;
 pub const BATCH_BLOBS: usize = 4 << 10;
@@ -147,27 +147,30 @@ pub fn defer(
     later
 }
 
-/// Splits a plan into chunks of bounded size.
+/// Splits a plan into batches of bounded size.
 #[must_use]
-pub fn chunks<T>(plan: Vec<T>, entries: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
-    let mut chunks = Vec::new();
-    let mut chunk = Vec::new();
+pub fn batches<T>(plan: Vec<T>, entries: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
     let mut sum = 0;
     for item in plan {
         let size = entries(&item);
-        let full = chunk.len() >= CHUNK_SLOTS || sum + size > CHUNK_ENTRIES;
-        if full && !chunk.is_empty() {
-            chunks.push(std::mem::take(&mut chunk));
+        let full = batch.len() >= BATCH_SLOTS || sum + size > BATCH_ENTRIES;
+        if full && !batch.is_empty() {
+            batches.push(std::mem::take(&mut batch));
             sum = 0;
         }
         sum += size;
-        chunk.push(item);
+        batch.push(item);
     }
-    if !chunk.is_empty() {
-        chunks.push(chunk);
+    if !batch.is_empty() {
+        batches.push(batch);
     }
-    chunks
+    batches
 }
+
+#[doc(hidden)]
+pub use batches as chunks;
 
 impl Comparison {
     #[must_use]
@@ -312,7 +315,7 @@ pub fn all_answered(view: &View, others: &PeerSummaries) -> bool {
 ///
 /// A member that is down may be the only one that holds a blob written under an
 /// older epoch. The tempting rule, to ask the owners of live epochs alone, would
-/// pass over stand-ins; so everyone is asked, and the operator removes who is
+/// pass over fallback replicas; so everyone is asked, and the operator removes who is
 /// gone for good.
 #[must_use]
 pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -> bool {

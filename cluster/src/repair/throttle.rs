@@ -2,6 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -9,7 +14,7 @@ use tokio::{
 };
 
 use super::budget::Budget;
-use crate::{peer::Foreground, placement::view::View};
+use crate::{Error, blob::BlobStream, peer::Foreground, placement::view::View};
 
 /// Throttle that all fetches and offers of this node share.
 pub(super) struct Throttle {
@@ -47,5 +52,25 @@ impl Throttle {
         if !pause.is_zero() {
             sleep(pause).await;
         }
+    }
+
+    /// Slows a stream down: rests once each buffer has been consumed, which is when the next is
+    /// requested. `since` is the end of the last rest, and is kept up to date.
+    pub(super) fn pace<'a>(
+        &'a self,
+        source: BlobStream,
+        since: &'a mut Instant,
+    ) -> BoxStream<'a, Result<Bytes, Error>> {
+        let start = (source, since, None);
+        let paced = stream::unfold(start, move |(mut source, since, consumed)| async move {
+            if let Some(bytes) = consumed {
+                self.rest(bytes, since.elapsed()).await;
+                *since = Instant::now();
+            }
+            let buffer = source.next().await?;
+            let size = buffer.as_ref().ok().map(|buffer| buffer.len() as u64);
+            Some((buffer, (source, since, size)))
+        });
+        paced.boxed()
     }
 }

@@ -15,8 +15,8 @@ use tokio::{
 
 use super::{
     RepairParts, backlog,
-    nudge::Nudges,
     offer::LastOffer,
+    owner_notifier::OwnerNotifier,
     peer_summaries::{ComparisonCache, PeerSummaries, SparseSummaries},
     plan,
     progress::Progress,
@@ -93,14 +93,14 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Builds the loop, and the task for nudges that runs beside it.
+    /// Builds the loop, and the notifier that runs beside it.
     pub(super) fn new(
         parts: RepairParts,
         progress: Arc<Progress>,
         woken: Arc<Notify>,
-    ) -> (Self, Nudges) {
+    ) -> (Self, OwnerNotifier) {
         let (own, lacking) = mpsc::channel(OWN_NOTES);
-        let nudges = Nudges {
+        let notifier = OwnerNotifier {
             me: parts.me,
             local: Arc::clone(&parts.local),
             peers: Arc::clone(&parts.peers),
@@ -125,7 +125,7 @@ impl Worker {
             differed: BTreeSet::new(),
             recheck_at: Instant::now() + RECHECK_INTERVAL,
         };
-        (worker, nudges)
+        (worker, notifier)
     }
 
     /// Runs until the node stops.
@@ -278,7 +278,7 @@ impl Worker {
                 Err(error) => {
                     tracing::debug!(%member, %error, "no summaries");
                     let name = view.member(member).map_or("", |member| &member.name);
-                    round.trouble(|| format!("node {name} does not say which blobs it holds"));
+                    round.trouble(|| format!("node {name} does not list its blobs"));
                 }
             }
         }

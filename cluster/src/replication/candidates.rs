@@ -1,21 +1,21 @@
 //! Choice of nodes for the copies of a blob, and the proof that a blob is absent.
 //!
 //! Pure. Both rest on one order that writers and readers share: owners in ring
-//! order, then stand-ins in ring order ([`View::stand_ins`]).
+//! order, then fallback replicas in ring order ([`View::fallbacks`]).
 
-use super::shortfall::shortfall;
+use super::quorum_error::quorum_error;
 use crate::{
     Digest, Error, NodeId,
     placement::view::{Holders, View},
 };
 
 /// Chooses the next node to write a blob to: an owner that was not tried yet, then
-/// a stand-in, dead ones last. `alive` are the nodes that hold the blob or still
+/// a fallback replica, dead ones last. `alive` are the nodes that hold the blob or still
 /// may.
 ///
 /// While the nodes alive span too few zones for the quorum, a living node in a
 /// further zone comes first: the tempting rule, ring order alone, would stack
-/// stand-ins into one zone while other zones live.
+/// fallback replicas into one zone while other zones live.
 #[must_use]
 pub fn next_writer(
     view: &View,
@@ -25,7 +25,7 @@ pub fn next_writer(
     is_dead: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
     let owners = view.owners(digest);
-    let candidates = owners.chain(view.stand_ins(digest));
+    let candidates = owners.chain(view.fallbacks(digest));
     let untried = candidates.filter(|node| !tried.contains(node));
     let (living, dead): (Vec<_>, Vec<_>) = untried.partition(|node| !is_dead(*node));
     let mut zones: Vec<_> = alive.iter().map(|node| view.zone_number(*node)).collect();
@@ -56,14 +56,14 @@ pub fn first_writers(view: &View, digest: Digest, is_dead: impl Fn(NodeId) -> bo
 /// that too few nodes could be asked.
 ///
 /// It is certain when every owner, current or former, answered that it has no copy
-/// and fewer stand-ins than the write quorum failed to answer: a durable blob that
-/// no owner holds was written while all owners were down, to at least W stand-ins,
-/// one of which has then answered. A failed stand-in is thus no reason to refuse
+/// and fewer fallback replicas than the write quorum failed to answer: a durable blob that
+/// no owner holds was written while all owners were down, to at least W fallback replicas,
+/// one of which has then answered. A failed fallback replica is thus no reason to refuse
 /// every miss while one of many nodes is down.
 ///
 /// Where an owner has left for good, the quorum may have been that owner and a
-/// single stand-in, and any stand-in that failed is a doubt. That ends with the
-/// epoch that names the owner: it lives until every stand-in has handed over.
+/// single fallback replica, so any that failed makes the result indeterminate. That ends with the
+/// epoch that names the owner: it lives until every fallback replica has handed over.
 #[must_use]
 pub fn absence(
     digest: Digest,
@@ -74,11 +74,11 @@ pub fn absence(
     let owns = |node: &NodeId| holders.owners.contains(node) || holders.former.contains(node);
     let owner_failed = failed.iter().any(|(node, _)| owns(node));
     // Who is neither, left the cluster since it was asked.
-    let stands_in = |node: &NodeId| holders.stand_ins.contains(node) && !owns(node);
-    let stand_ins_failed = failed.iter().filter(|(node, _)| stands_in(node)).count();
+    let is_fallback = |node: &NodeId| holders.fallbacks.contains(node) && !owns(node);
+    let fallbacks_failed = failed.iter().filter(|(node, _)| is_fallback(node)).count();
     let enough = if holders.owner_left { 1 } else { write_quorum };
-    if holders.owners.is_empty() || owner_failed || stand_ins_failed >= enough {
-        return shortfall("read blob", 1, 0, failed);
+    if holders.owners.is_empty() || owner_failed || fallbacks_failed >= enough {
+        return quorum_error("read blob", 1, 0, failed);
     }
     Error::NotFound(digest)
 }
@@ -101,7 +101,7 @@ mod tests {
             tried.push(next);
         }
         let mut expected: Vec<_> = view.owners(digest).collect();
-        expected.extend(view.stand_ins(digest));
+        expected.extend(view.fallbacks(digest));
         assert_eq!(tried, expected);
         assert_eq!(tried.len(), 5);
         // Who is dead is tried when nobody else is left.
@@ -121,9 +121,9 @@ mod tests {
         let digest = Digest::of(b"blob");
         let owners: Vec<_> = view.owners(digest).collect();
         assert_eq!(first_writers(&view, digest, |_| false), owners);
-        let stand_ins = view.stand_ins(digest);
+        let fallbacks = view.fallbacks(digest);
         let one_dead = first_writers(&view, digest, |node| node == owners[0]);
-        assert_eq!(one_dead, [owners[1], owners[2], stand_ins[0]]);
+        assert_eq!(one_dead, [owners[1], owners[2], fallbacks[0]]);
         // With too few alive the owners are as good as any.
         let mut all_dead = first_writers(&view, digest, |_| true);
         all_dead.sort_unstable();
@@ -143,7 +143,7 @@ mod tests {
             assert_ne!(view.zone(next), view.zone(alive[0]), "{digest}");
             let others_dead = |node| view.zone(node) != view.zone(alive[0]);
             let next = next_writer(&view, digest, &owners, alive, others_dead).unwrap();
-            let living = view.stand_ins(digest).into_iter();
+            let living = view.fallbacks(digest).into_iter();
             let living = living.filter(|node| !others_dead(*node)).count();
             assert_eq!(living > 0, !others_dead(next), "{digest}");
         }
@@ -154,7 +154,7 @@ mod tests {
         let holders = Holders {
             owners: vec![node(1), node(2)],
             former: vec![node(3)],
-            stand_ins: vec![node(4), node(5)],
+            fallbacks: vec![node(4), node(5)],
             owner_left: false,
         };
         let digest = Digest::of(b"absent");
@@ -186,7 +186,7 @@ mod tests {
             let told = matches!(error, Error::NotFound(_));
             assert_eq!(told, absent, "{failed:?} down: {error}");
         }
-        // The quorum of a blob may have been the owner that left and one stand-in.
+        // The quorum of a blob may have been the owner that left and one fallback replica.
         let left = Holders {
             owner_left: true,
             ..holders

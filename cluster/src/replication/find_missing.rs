@@ -15,7 +15,7 @@
 //! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
 //!   asked for what is undecided, in one further round. Where an owner is known
 //!   to be dead that is done at once.
-//! - after [`STRAGGLER_PATIENCE`]: a blob that a quorum of owners has responded
+//! - after [`STRAGGLER_TIMEOUT`]: a blob that a quorum of owners has responded
 //!   for, and one of them lacks, is missing. An owner whose disk hangs is not
 //!   worth waiting for, since "missing" only costs an upload.
 //! - on cancel: messages under way finish.
@@ -37,12 +37,12 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    REFRESH_LIMIT, Shared,
+    EpochRetry, GatewayState,
     candidates::next_writer,
     quorum::{Quorum, QuorumStatus},
-    shortfall,
+    quorum_error,
 };
-use crate::{Digest, Error, NodeId, blob::Lease, placement::view::View};
+use crate::{Digest, Error, NodeId, blob::Lease, placement::view::View, task::spawn};
 
 /// Digests in one message: 5 MiB of what a peer accepts. A longer list is asked in
 /// slices.
@@ -52,15 +52,15 @@ const MESSAGE_DIGESTS: usize = 128 << 10;
 const HEDGE: Duration = Duration::from_millis(500);
 
 /// Wait for a silent owner whose copy would complete the quorum of a blob.
-const STRAGGLER_PATIENCE: Duration = Duration::from_secs(2);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn find_missing(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     digests: &[Digest],
     lease: Lease,
 ) -> Result<Vec<u32>, Error> {
-    if shared.ready_view().await.is_alone() {
-        return shared.local.find_missing(digests, lease).await;
+    if gateway.ready_view().await.is_alone() {
+        return gateway.local.find_missing(digests, lease).await;
     }
     let mut missing = Vec::new();
     for (slice, first) in digests
@@ -68,27 +68,26 @@ pub(super) async fn find_missing(
         .zip((0_u32..).step_by(MESSAGE_DIGESTS))
     {
         let conclude = |search: Search<'_>| search.conclude();
-        let found = find_slice(shared, slice, lease, Goal::Quorum, conclude).await?;
+        let found = find_slice(gateway, slice, lease, Goal::Quorum, conclude).await?;
         missing.extend(found.into_iter().map(|index| first + index));
     }
     Ok(missing)
 }
 
 async fn find_slice<T>(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     digests: &[Digest],
     lease: Lease,
     goal: Goal,
     conclude: fn(Search<'_>) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let mut view = shared.view();
-    let mut refreshes = 0;
+    let mut view = gateway.view();
+    let mut retry = EpochRetry::default();
     loop {
-        let search = Search::new(shared, &view, digests, lease, goal);
+        let search = Search::new(gateway, &view, digests, lease, goal);
         match search.run().await.and_then(conclude) {
-            Err(stale @ Error::StaleEpoch { ours, .. }) if refreshes < REFRESH_LIMIT => {
-                refreshes += 1;
-                view = shared.view_at_least(ours).await.ok_or(stale)?;
+            Err(stale @ Error::StaleEpoch { ours, .. }) => {
+                view = retry.next_view(&gateway.view, ours).await.ok_or(stale)?;
             }
             outcome => return outcome,
         }
@@ -124,7 +123,7 @@ struct Tally {
     open: u16,
     dead: u16,
     answers: u16,
-    /// Those of the answers that came from owners. A stand-in's "missing" says little.
+    /// Those of the answers that came from owners. A fallback replica's "missing" says little.
     owner_answers: u16,
     decided: Option<bool>,
 }
@@ -142,11 +141,11 @@ impl Tally {
     }
 }
 
-type Answer = (usize, Result<Vec<u32>, Error>);
+type NodeResponse = (usize, Result<Vec<u32>, Error>);
 
 /// A search for missing blobs among all their owners.
 struct Search<'a> {
-    shared: &'a Arc<Shared>,
+    gateway: &'a Arc<GatewayState>,
     view: &'a View,
     digests: &'a [Digest],
     lease: Lease,
@@ -158,13 +157,13 @@ struct Search<'a> {
     further: HashMap<u32, Vec<NodeId>>,
     causes: Vec<(NodeId, Error)>,
     /// Unbounded, but given one answer for each message that was sent.
-    answered: mpsc::UnboundedSender<Answer>,
-    answers: mpsc::UnboundedReceiver<Answer>,
+    answered: mpsc::UnboundedSender<NodeResponse>,
+    answers: mpsc::UnboundedReceiver<NodeResponse>,
 }
 
 impl<'a> Search<'a> {
     fn new(
-        shared: &'a Arc<Shared>,
+        gateway: &'a Arc<GatewayState>,
         view: &'a View,
         digests: &'a [Digest],
         lease: Lease,
@@ -181,7 +180,7 @@ impl<'a> Search<'a> {
         };
         let tallies: Vec<_> = digests.iter().map(tally).collect();
         Self {
-            shared,
+            gateway,
             view,
             digests,
             lease,
@@ -221,7 +220,7 @@ impl<'a> Search<'a> {
             if can_stop {
                 break;
             }
-            let wait = if hedged { STRAGGLER_PATIENCE } else { HEDGE };
+            let wait = if hedged { STRAGGLER_TIMEOUT } else { HEDGE };
             tokio::select! {
                 Some(answer) = self.answers.recv() => self.take(answer)?,
                 () = sleep_until(started + wait), if !is_late => {
@@ -245,7 +244,7 @@ impl<'a> Search<'a> {
     fn send(&mut self, plan: BTreeMap<NodeId, Vec<u32>>) {
         for (node, digests) in plan {
             let number = self.messages.len();
-            let to_dead = self.shared.liveness.is_dead(node);
+            let to_dead = self.gateway.liveness.is_dead(node);
             for index in &digests {
                 let tally = &mut self.tallies[*index as usize];
                 tally.open += 1;
@@ -260,18 +259,18 @@ impl<'a> Search<'a> {
                 to_owner: true,
                 open: true,
             });
-            let (shared, answered) = (Arc::clone(self.shared), self.answered.clone());
-            let (store, lease) = (shared.store(node, self.view.epoch()), self.lease);
+            let (gateway, answered) = (Arc::clone(self.gateway), self.answered.clone());
+            let (store, lease) = (gateway.store(node, self.view.epoch()), self.lease);
             let ask = async move {
-                let answer = shared.ask(node, store.find_missing(&wanted, lease)).await;
+                let answer = gateway.ask(node, store.find_missing(&wanted, lease)).await;
                 // The search may be decided and gone.
                 let _ = answered.send((number, answer));
             };
-            tokio::spawn(ask.in_current_span());
+            spawn(ask.in_current_span());
         }
     }
 
-    fn take(&mut self, (number, answer): Answer) -> Result<(), Error> {
+    fn take(&mut self, (number, answer): NodeResponse) -> Result<(), Error> {
         let message = &mut self.messages[number];
         message.open = false;
         let (node, dead) = (message.node, u16::from(message.to_dead));
@@ -296,7 +295,7 @@ impl<'a> Search<'a> {
             Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
             Err(error) => {
                 tracing::debug!(%node, %error, "presence unknown");
-                self.shared.latencies.failed(node);
+                self.gateway.latencies.failed(node);
                 self.causes.push((node, error));
                 for index in &digests {
                     let tally = &mut self.tallies[*index as usize];
@@ -336,7 +335,7 @@ impl<'a> Search<'a> {
                 .copied()
                 .filter(|n| *n != message.node)
                 .collect();
-            let is_dead = |node| self.shared.liveness.is_dead(node);
+            let is_dead = |node| self.gateway.liveness.is_dead(node);
             if let Some(next) = next_writer(self.view, digest, &asked, &others, is_dead) {
                 further.push(next);
                 plan.entry(next).or_default().push(*index);
@@ -380,7 +379,7 @@ impl<'a> Search<'a> {
             }
             if tally.answers == 0 {
                 let needed = tally.quorum.size().acks();
-                return Err(shortfall("find blobs", needed, 0, self.causes));
+                return Err(quorum_error("find blobs", needed, 0, self.causes));
             }
             missing.push(index);
         }

@@ -1,11 +1,11 @@
 //! `get` over the cluster: streams one blob from the node that answers first.
 //!
 //! Candidates are asked in read order, one at a time; silence past a node's
-//! patience starts the next beside it, and the first chunk wins. A stream that
+//! patience starts the next beside it, and the first buffer wins. A stream that
 //! fails or falls silent goes on from another candidate at the offset reached,
-//! unseen by the caller. Nothing is buffered but the chunk that won.
+//! unseen by the caller. Only the buffer that won is held in memory.
 //!
-//! - stragglers: dropped when another's first chunk is there.
+//! - stragglers: dropped when another's first buffer is there.
 //! - on failure: the next candidate; the caller sees an error only when no
 //!   candidate is left, and NOT_FOUND only when [`absence`] allows it.
 //! - on cancel: dropping the stream drops whatever is under way.
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Shared, candidates::absence, read_order::read_order};
+use super::{GatewayState, candidates::absence, read_order::read_order};
 use crate::{
     Digest, Error, NodeId,
     blob::{BlobStream, ByteRange},
@@ -25,27 +25,27 @@ use crate::{
 
 /// Silence in the middle of a stream after which the read continues from another
 /// node, or from the same if no other has the bytes sooner.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(2);
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Stand-ins asked at once: most of them lack the blob, and one by one a miss
+/// Fallback replicas asked at once: most of them lack the blob, and one by one a miss
 /// would take as many round trips as there are nodes.
-const STAND_INS_AT_ONCE: usize = 8;
+const CONCURRENT_FALLBACKS: usize = 8;
 
 pub(super) async fn get(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     digest: Digest,
     range: ByteRange,
 ) -> Result<BlobStream, Error> {
-    let view = shared.ready_view().await;
+    let view = gateway.ready_view().await;
     if digest.is_empty_blob() || view.is_alone() {
-        return shared.local.get(digest, range).await;
+        return gateway.local.get(digest, range).await;
     }
     let part = range.bytes_of(digest)?;
-    let mut reader = Reader::new(shared, view, digest, part);
+    let mut reader = Reader::new(gateway, view, digest, part);
     let first = reader.open().await?;
     let rest = futures::stream::unfold((reader, first), |(mut reader, ready)| async move {
         match ready {
-            Some(chunk) => Some((Ok(chunk), (reader, None))),
+            Some(buffer) => Some((Ok(buffer), (reader, None))),
             None => {
                 let next = reader.next().await?;
                 Some((next, (reader, None)))
@@ -64,19 +64,19 @@ struct Candidates {
 }
 
 impl Candidates {
-    fn of_owners(shared: &Shared, view: &View, digest: Digest) -> Self {
+    fn of_owners(gateway: &GatewayState, view: &View, digest: Digest) -> Self {
         let owners = Holders {
             owners: view.live_owners(digest).collect(),
             ..Holders::default()
         };
-        let distance = |node| shared.latencies.distance(view, node);
+        let distance = |node| gateway.latencies.distance(view, node);
         Self {
-            queue: read_order(shared.me, &owners, distance).into(),
+            queue: read_order(gateway.me, &owners, distance).into(),
             holders: None,
         }
     }
 
-    fn next(&mut self, shared: &Shared, view: &View, digest: Digest) -> Option<NodeId> {
+    fn next(&mut self, gateway: &GatewayState, view: &View, digest: Digest) -> Option<NodeId> {
         if let Some(node) = self.queue.pop_front() {
             return Some(node);
         }
@@ -84,8 +84,8 @@ impl Candidates {
             return None;
         }
         let holders = view.holders(digest);
-        let distance = |node| shared.latencies.distance(view, node);
-        self.queue = read_order(shared.me, &holders, distance)
+        let distance = |node| gateway.latencies.distance(view, node);
+        self.queue = read_order(gateway.me, &holders, distance)
             .into_iter()
             .filter(|node| !holders.owners.contains(node))
             .collect();
@@ -96,19 +96,19 @@ impl Candidates {
     /// Number of candidates to ask at once.
     fn width(&self) -> usize {
         if self.holders.is_some() {
-            STAND_INS_AT_ONCE
+            CONCURRENT_FALLBACKS
         } else {
             1
         }
     }
 }
 
-/// First chunk of a node's answer (none for an empty range) and the rest.
+/// First buffer of a node's answer (none for an empty range) and the rest.
 type Opened = (Option<Bytes>, BlobStream);
 
 /// A read that continues from another node when one fails.
 struct Reader {
-    shared: Arc<Shared>,
+    gateway: Arc<GatewayState>,
     view: Arc<View>,
     digest: Digest,
     /// Offset of the next byte to return, and the end of the range.
@@ -122,10 +122,10 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(shared: &Arc<Shared>, view: Arc<View>, digest: Digest, part: Range<u64>) -> Self {
+    fn new(gateway: &Arc<GatewayState>, view: Arc<View>, digest: Digest, part: Range<u64>) -> Self {
         Self {
-            candidates: Candidates::of_owners(shared, &view, digest),
-            shared: Arc::clone(shared),
+            candidates: Candidates::of_owners(gateway, &view, digest),
+            gateway: Arc::clone(gateway),
             view,
             digest,
             offset: part.start,
@@ -136,25 +136,25 @@ impl Reader {
         }
     }
 
-    /// Returns the next chunk; `None` at the end or after an error.
+    /// Returns the next buffer; `None` at the end or after an error.
     async fn next(&mut self) -> Option<Result<Bytes, Error>> {
         if self.offset >= self.end {
             return None;
         }
         let (node, mut stream) = self.source.take()?;
-        let Ok(next) = timeout(CHUNK_PATIENCE, next_of(&mut stream)).await else {
+        let Ok(next) = timeout(BUFFER_TIMEOUT, next_of(&mut stream)).await else {
             drop(stream);
             tracing::debug!(%node, digest = ?self.digest, offset = self.offset, "a read has stalled");
-            self.shared.latencies.failed(node);
-            // It may only be busy. This ends: each turn of a node brings a chunk, or is its last.
+            self.gateway.latencies.failed(node);
+            // It may only be busy. This ends: each turn of a node brings a buffer, or is its last.
             self.candidates.queue.push_back(node);
             return self.open().await.transpose();
         };
         let error = match next {
-            Ok(chunk) => match chunk.map(|chunk| self.accept(node, chunk)) {
-                Some(Ok(chunk)) => {
+            Ok(buffer) => match buffer.map(|buffer| self.accept(node, buffer)) {
+                Some(Ok(buffer)) => {
                     self.source = Some((node, stream));
-                    return Some(Ok(chunk));
+                    return Some(Ok(buffer));
                 }
                 Some(Err(error)) => error,
                 None => self.cut_short(node),
@@ -168,7 +168,7 @@ impl Reader {
     }
 
     /// Finds a node that has the bytes from `offset` on, and returns its first
-    /// chunk.
+    /// buffer.
     async fn open(&mut self) -> Result<Option<Bytes>, Error> {
         let mut asked: FuturesUnordered<BoxFuture<'static, (NodeId, Result<Opened, Error>)>> =
             FuturesUnordered::new();
@@ -177,12 +177,12 @@ impl Reader {
         let mut exhausted = false;
         loop {
             while !exhausted && asked.len() < self.candidates.width() {
-                let next = self.candidates.next(&self.shared, &self.view, self.digest);
+                let next = self.candidates.next(&self.gateway, &self.view, self.digest);
                 let Some(node) = next else {
                     exhausted = true;
                     break;
                 };
-                hedge_at = Instant::now() + self.shared.latencies.patience(&self.view, node);
+                hedge_at = Instant::now() + self.gateway.latencies.patience(&self.view, node);
                 under_way.push(node);
                 asked.push(Box::pin(self.ask(node)));
             }
@@ -205,13 +205,13 @@ impl Reader {
                     }
                 }
                 () = sleep_until(hedge_at), if !exhausted => {
-                    let next = self.candidates.next(&self.shared, &self.view, self.digest);
+                    let next = self.candidates.next(&self.gateway, &self.view, self.digest);
                     let Some(node) = next else {
                         exhausted = true;
                         continue;
                     };
-                    tracing::debug!(%node, digest = ?self.digest, "silence: asking another node");
-                    hedge_at = Instant::now() + self.shared.latencies.patience(&self.view, node);
+                    tracing::debug!(%node, digest = ?self.digest, "slow response: trying another node");
+                    hedge_at = Instant::now() + self.gateway.latencies.patience(&self.view, node);
                     under_way.push(node);
                     asked.push(Box::pin(self.ask(node)));
                 }
@@ -220,8 +220,8 @@ impl Reader {
     }
 
     fn ask(&self, node: NodeId) -> impl Future<Output = (NodeId, Result<Opened, Error>)> + use<> {
-        let shared = Arc::clone(&self.shared);
-        let store = shared.store(node, self.view.epoch());
+        let gateway = Arc::clone(&self.gateway);
+        let store = gateway.store(node, self.view.epoch());
         let digest = self.digest;
         let range = ByteRange {
             offset: self.offset,
@@ -234,37 +234,37 @@ impl Reader {
                 let first = next_of(&mut stream).await?;
                 Ok((first, stream))
             };
-            let opened = shared.ask_reader(node, opened).await;
-            if opened.is_ok() && node != shared.me {
-                shared.latencies.observe(node, since.elapsed());
+            let opened = gateway.ask_reader(node, opened).await;
+            if opened.is_ok() && node != gateway.me {
+                gateway.latencies.observe(node, since.elapsed());
             }
             (node, opened)
         }
     }
 
-    /// Accepts the first chunk; only an empty range has none.
+    /// Accepts the first buffer; only an empty range has none.
     fn first_of(&mut self, node: NodeId, (first, stream): Opened) -> Result<Opened, Error> {
         match first {
-            Some(chunk) => Ok((Some(self.accept(node, chunk)?), stream)),
+            Some(buffer) => Ok((Some(self.accept(node, buffer)?), stream)),
             None if self.offset >= self.end => Ok((None, stream)),
             None => Err(self.cut_short(node)),
         }
     }
 
-    /// Accepts a chunk if it lies within the range that was requested.
-    fn accept(&mut self, node: NodeId, chunk: Bytes) -> Result<Bytes, Error> {
-        let reached = self.offset + chunk.len() as u64;
-        if chunk.is_empty() || reached > self.end {
+    /// Accepts a buffer if it lies within the range that was requested.
+    fn accept(&mut self, node: NodeId, buffer: Bytes) -> Result<Bytes, Error> {
+        let reached = self.offset + buffer.len() as u64;
+        if buffer.is_empty() || reached > self.end {
             let what = format!(
-                "node {node} gave {} bytes of {}",
-                chunk.len(),
+                "node {node} returned {} bytes of {}",
+                buffer.len(),
                 self.end - self.offset
             );
             return Err(Error::Internal(what));
         }
         self.offset = reached;
-        self.shared.foreground.bump();
-        Ok(chunk)
+        self.gateway.foreground.bump();
+        Ok(buffer)
     }
 
     fn cut_short(&self, node: NodeId) -> Error {
@@ -279,8 +279,8 @@ impl Reader {
             error => {
                 if let Error::Corrupt(_) = error {
                     self.lacking.push(node);
-                } else if node != self.shared.me {
-                    self.shared.latencies.failed(node);
+                } else if node != self.gateway.me {
+                    self.gateway.latencies.failed(node);
                 }
                 self.failed.push((node, error));
             }
@@ -291,7 +291,7 @@ impl Reader {
     /// repair.
     fn won(&mut self, node: NodeId, stream: BlobStream) {
         for lacking in self.lacking.drain(..) {
-            self.shared.note_lacking(lacking, self.digest);
+            self.gateway.note_lacking(lacking, self.digest);
         }
         self.source = Some((node, stream));
     }

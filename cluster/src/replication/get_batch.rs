@@ -22,7 +22,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{MESSAGE_BYTES, Shared, candidates::absence};
+use super::{GatewayState, MESSAGE_BYTES, candidates::absence};
 use crate::{
     Digest, Error, NodeId,
     blob::batch_outcome,
@@ -45,53 +45,53 @@ const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
 const GATHER: Duration = Duration::from_millis(5);
 
 pub(super) async fn get_batch(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     digests: &[Digest],
 ) -> Vec<Result<Bytes, Error>> {
-    let view = shared.ready_view().await;
+    let view = gateway.ready_view().await;
     if view.is_alone() {
-        return shared.local.get_batch(digests).await;
+        return gateway.local.get_batch(digests).await;
     }
-    let own = async { Ok(shared.local.get_batch(digests).await) };
+    let own = async { Ok(gateway.local.get_batch(digests).await) };
     let own = tokio::select! {
         biased;
-        own = shared.ask(shared.me, own) => own,
-        Some(answers) = without_own(shared, &view, digests) => return answers,
+        own = gateway.ask(gateway.me, own) => own,
+        Some(answers) = without_own(gateway, &view, digests) => return answers,
     };
     let mut answers = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
-    elsewhere(shared, &view, digests, &mut answers).await;
+    elsewhere(gateway, &view, digests, &mut answers).await;
     answers
 }
 
 /// Reads all blobs from other nodes if the own store is silent; none unless they have all.
 async fn without_own(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
 ) -> Option<Vec<Result<Bytes, Error>>> {
     sleep(SLOW_OWN_HEDGE).await;
-    if !shared.latencies.distance(view, shared.me).recently_failed {
+    if !gateway.latencies.distance(view, gateway.me).recently_failed {
         sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
     }
-    let (node, cause) = (shared.me, "its disk does not respond".to_owned());
+    let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
     let mut answers = vec![Err(Error::Unreachable { node, cause }); digests.len()];
-    elsewhere(shared, view, digests, &mut answers).await;
+    elsewhere(gateway, view, digests, &mut answers).await;
     if !answers.iter().all(Result::is_ok) {
         return None;
     }
-    shared.latencies.failed(shared.me);
+    gateway.latencies.failed(gateway.me);
     Some(answers)
 }
 
 /// Asks other nodes for the blobs that this node could not read.
 async fn elsewhere(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
     answers: &mut [Result<Bytes, Error>],
 ) {
     let mut batch = Batch {
-        shared,
+        gateway,
         view,
         digests,
         reads: Vec::with_capacity(digests.len()),
@@ -108,8 +108,8 @@ async fn elsewhere(
         match answer {
             Ok(bytes) => read.decided = Some(Ok(bytes.clone())),
             Err(error) => {
-                read.asked.push(shared.me);
-                read.note(shared.me, error.clone());
+                read.asked.push(gateway.me);
+                read.note(gateway.me, error.clone());
                 batch.undecided += 1;
                 wanted.push(index);
             }
@@ -158,14 +158,14 @@ struct Message {
     hedge_at: Option<Instant>,
 }
 
-struct Answer {
+struct NodeResponse {
     message: usize,
     node: NodeId,
     outcome: Result<Vec<Result<Bytes, Error>>, Error>,
 }
 
 struct Batch<'a> {
-    shared: &'a Arc<Shared>,
+    gateway: &'a Arc<GatewayState>,
     view: &'a View,
     digests: &'a [Digest],
     reads: Vec<Read>,
@@ -177,7 +177,7 @@ struct Batch<'a> {
     go_on_at: Option<Instant>,
     sent: usize,
     /// Aborted when dropped.
-    tasks: JoinSet<Answer>,
+    tasks: JoinSet<NodeResponse>,
 }
 
 impl Batch<'_> {
@@ -210,14 +210,14 @@ impl Batch<'_> {
         self.ask_next(silent);
     }
 
-    fn take(&mut self, answer: Answer) {
+    fn take(&mut self, answer: NodeResponse) {
         let node = answer.node;
         let Some(Message { digests, .. }) = self.messages.remove(&answer.message) else {
             return;
         };
         let results = answer.outcome.unwrap_or_else(|error| {
             tracing::debug!(%node, digests = digests.len(), %error, "batch read failed");
-            self.shared.latencies.failed(node);
+            self.gateway.latencies.failed(node);
             vec![Err(error); digests.len()]
         });
         for (index, result) in digests.into_iter().zip(results) {
@@ -230,14 +230,14 @@ impl Batch<'_> {
             match result {
                 Ok(bytes) if bytes.len() as u64 == digest.size => {
                     for lacking in mem::take(&mut read.lacking) {
-                        self.shared.note_lacking(lacking, digest);
+                        self.gateway.note_lacking(lacking, digest);
                     }
                     read.decided = Some(Ok(bytes));
                     self.undecided -= 1;
                     continue;
                 }
                 Ok(bytes) => {
-                    let what = format!("node {node} gave {} bytes for {digest}", bytes.len());
+                    let what = format!("node {node} returned {} bytes for {digest}", bytes.len());
                     read.note(node, Error::Internal(what));
                 }
                 Err(error) => read.note(node, error),
@@ -273,7 +273,7 @@ impl Batch<'_> {
             if read.decided.is_some() {
                 continue;
             }
-            let next = next_readers(self.shared, self.view, digest, read);
+            let next = next_readers(self.gateway, self.view, digest, read);
             read.open += next.len();
             for node in next {
                 read.asked.push(node);
@@ -315,12 +315,12 @@ impl Batch<'_> {
         let wanted: Vec<_> = digests.iter().map(|i| self.digests[*i as usize]).collect();
         let hedge_at = Some(Instant::now() + HEDGE);
         self.messages.insert(message, Message { digests, hedge_at });
-        let shared = Arc::clone(self.shared);
-        let store = shared.store(node, self.view.epoch());
+        let gateway = Arc::clone(self.gateway);
+        let store = gateway.store(node, self.view.epoch());
         let ask = async move {
             let read = async { batch_outcome(store.get_batch(&wanted).await) };
-            let outcome = shared.ask_reader(node, read).await;
-            Answer {
+            let outcome = gateway.ask_reader(node, read).await;
+            NodeResponse {
                 message,
                 node,
                 outcome,
@@ -337,17 +337,22 @@ impl Batch<'_> {
 /// made each reference that was never uploaded cost 32 round trips.
 ///
 /// [`REACH`]: crate::placement::REACH
-fn next_readers(shared: &Shared, view: &View, digest: Digest, read: &mut Read) -> Vec<NodeId> {
+fn next_readers(
+    gateway: &GatewayState,
+    view: &View,
+    digest: Digest,
+    read: &mut Read,
+) -> Vec<NodeId> {
     if read.holders.is_some() {
         return Vec::new();
     }
-    let distance = |node: &NodeId| shared.latencies.distance(view, *node);
+    let distance = |node: &NodeId| gateway.latencies.distance(view, *node);
     let is_new = |node: &NodeId| !read.asked.contains(node);
     let nearest = view.live_owners(digest).filter(is_new).min_by_key(distance);
     if let Some(nearest) = nearest {
         return vec![nearest];
     }
     let holders = read.holders.insert(view.holders(digest));
-    let others = holders.former.iter().chain(&holders.stand_ins);
+    let others = holders.former.iter().chain(&holders.fallbacks);
     others.copied().filter(is_new).collect()
 }

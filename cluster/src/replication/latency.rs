@@ -9,12 +9,12 @@ use super::read_order::Distance;
 use crate::{NodeId, placement::view::View};
 
 /// Longest wait for the first byte before the next candidate is asked as well.
-const PATIENCE_SAME_ZONE: Duration = Duration::from_millis(200);
-const PATIENCE_OTHER_ZONE: Duration = Duration::from_millis(500);
+const HEDGE_DELAY_SAME_ZONE: Duration = Duration::from_millis(200);
+const HEDGE_DELAY_OTHER_ZONE: Duration = Duration::from_millis(500);
 /// Shortest such wait: below it a busy scheduler looks like silence.
-const PATIENCE_LEAST: Duration = Duration::from_millis(50);
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(50);
 /// Multiple of the usual latency that counts as silence.
-const PATIENCE_FACTOR: u32 = 8;
+const HEDGE_DELAY_FACTOR: u32 = 8;
 /// Time for which a peer that failed is asked last. Peers themselves fail fast
 /// while they know of a refusal; this spares them even the question.
 const FAILURE_MEMORY: Duration = Duration::from_secs(5);
@@ -72,13 +72,13 @@ impl Latencies {
     pub(super) fn patience(&self, view: &View, node: NodeId) -> Duration {
         let distance = self.distance(view, node);
         let most = if distance.other_zone {
-            PATIENCE_OTHER_ZONE
+            HEDGE_DELAY_OTHER_ZONE
         } else {
-            PATIENCE_SAME_ZONE
+            HEDGE_DELAY_SAME_ZONE
         };
         if distance.latency.is_zero() {
             return most;
         }
-        (distance.latency * PATIENCE_FACTOR).clamp(PATIENCE_LEAST, most)
+        (distance.latency * HEDGE_DELAY_FACTOR).clamp(MIN_HEDGE_DELAY, most)
     }
 }

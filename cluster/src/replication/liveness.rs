@@ -17,11 +17,12 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
+use super::GatewayState;
 use crate::{
     Error, NodeId,
     peer::deadline::{QUESTION_DEADLINE, STEP_DEADLINE, with_deadline},
     placement::NODE_LIMIT,
+    task::spawn,
 };
 
 /// Silence in a call after which the node is probed.
@@ -88,7 +89,7 @@ impl Liveness {
     }
 }
 
-impl Shared {
+impl GatewayState {
     /// Runs one step of a call to the store of a node, for as long as the node lives. The
     /// own disk may hang, too, and has [`STEP_DEADLINE`].
     pub(super) async fn ask<T>(
@@ -126,7 +127,7 @@ impl Shared {
             biased;
             outcome = call => outcome,
             () = self.until_dead(node, probe_after) => {
-                let cause = format!("silent for {:?}", probe_after + QUESTION_DEADLINE);
+                let cause = format!("no response for {:?}", probe_after + QUESTION_DEADLINE);
                 Err(Error::Unreachable { node, cause })
             }
         };
@@ -153,8 +154,8 @@ impl Shared {
         if self.liveness.is_dead(node) {
             return;
         }
-        let shared = Arc::clone(self);
-        tokio::spawn(async move { shared.is_alive(node).await });
+        let gateway = Arc::clone(self);
+        spawn(async move { gateway.is_alive(node).await });
     }
 
     /// `true` if a node has answered lately, or answers a probe now.
@@ -168,8 +169,8 @@ impl Shared {
         }
         let answered = self.probe(node).await;
         if !answered && self.liveness.mark_dead(node) {
-            tracing::info!(%node, "a node does not answer any more");
-            tokio::spawn(probe_until_alive(Arc::downgrade(self), node));
+            tracing::info!(%node, "a node has stopped responding");
+            spawn(probe_until_alive(Arc::downgrade(self), node));
             self.probe_zone(node);
         }
         answered
@@ -198,17 +199,17 @@ impl Shared {
 }
 
 /// Probes a dead node until it answers or is no member any more.
-async fn probe_until_alive(shared: Weak<Shared>, node: NodeId) {
+async fn probe_until_alive(gateway: Weak<GatewayState>, node: NodeId) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        let Some(shared) = shared.upgrade() else {
+        let Some(gateway) = gateway.upgrade() else {
             return;
         };
-        if !shared.liveness.is_dead(node) || shared.view().member(node).is_none() {
+        if !gateway.liveness.is_dead(node) || gateway.view().member(node).is_none() {
             return;
         }
-        if shared.probe(node).await {
-            tracing::info!(%node, "a node answers again");
+        if gateway.probe(node).await {
+            tracing::info!(%node, "a node responds again");
             return;
         }
     }

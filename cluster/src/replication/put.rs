@@ -1,6 +1,6 @@
 //! `put` over the cluster: one blob as a stream, teed to its owners.
 //!
-//! Nothing is spooled: the tee hands each chunk to one writer for each owner
+//! Nothing is spooled: the tee hands each buffer to one writer for each owner
 //! ([`super::replica_writer`]). It waits while fewer owners than a quorum keep up,
 //! and drops one that falls [`BEHIND_LIMIT`] behind while a quorum does.
 //!
@@ -8,7 +8,7 @@
 //!   [`FINISHING_BYTES`], and [`FINISHING_DEADLINE`] long; the rest is left to
 //!   repair.
 //! - on failure: an owner that cannot begin, or fails while everything sent is at
-//!   hand, is replaced by a stand-in; otherwise its copy is lost, and the upload
+//!   hand, is replaced by a fallback replica; otherwise its copy is lost, and the upload
 //!   with it when a quorum is out of reach.
 //! - on cancel: dropping the upload aborts every writer; owners drop what they have
 //!   staged.
@@ -28,18 +28,19 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    Shared,
+    GatewayState,
     quorum::QuorumStatus,
+    quorum_error::write_error,
     replica_writer::{
         Ack, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
     },
-    shortfall::write_shortfall,
 };
 use crate::{
     Digest, Error,
     blob::{Gathered, Put, REPLAY_BYTES, Upload},
     placement::quorum_size::QuorumSize,
-    words::error::Mismatch,
+    task::spawn,
+    types::error::Mismatch,
 };
 
 /// Bytes that may wait for an owner that still counts as keeping up.
@@ -49,20 +50,20 @@ const KEEPING_UP: usize = 2 << 20;
 const BEHIND_LIMIT: usize = 4 << 20;
 /// Total wait of an upload for owners that are that far behind. Without it three
 /// equal disks would lose a copy to each other's fsyncs.
-const BEHIND_PATIENCE: Duration = Duration::from_millis(250);
+const BEHIND_TIMEOUT: Duration = Duration::from_millis(250);
 /// Wait for owners that may have the blob already, before bytes are asked for.
-const PRESENT_PATIENCE: Duration = Duration::from_millis(500);
+const PRESENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Deadline for owners that finish behind the answer.
 const FINISHING_DEADLINE: Duration = Duration::from_secs(60);
 
-pub(super) async fn put(shared: &Arc<Shared>, digest: Digest) -> Result<Put, Error> {
-    let view = shared.ready_view().await;
+pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<Put, Error> {
+    let view = gateway.ready_view().await;
     if digest.is_empty_blob() || view.is_alone() {
-        return shared.local.put(digest).await;
+        return gateway.local.put(digest).await;
     }
     let quorum_size = view.quorum_size(digest);
-    let replicas = Replicas::new(Arc::clone(shared), Arc::clone(&view), digest);
-    let tee = Tee::start(shared, Arc::new(replicas), digest, quorum_size);
+    let replicas = Replicas::new(Arc::clone(gateway), Arc::clone(&view), digest);
+    let tee = Tee::start(gateway, Arc::new(replicas), digest, quorum_size);
     // Decided when a quorum has it, or when those that have not answered yet
     // cannot make one. On time-out: uploading what is present harms nobody.
     let decided = tee
@@ -79,11 +80,11 @@ pub(super) async fn put(shared: &Arc<Shared>, digest: Digest) -> Result<Put, Err
                 (present == QuorumStatus::Lost).then_some(Ok(false))
             }
         });
-    match timeout(PRESENT_PATIENCE, decided).await {
+    match timeout(PRESENT_TIMEOUT, decided).await {
         Ok(Ok(true)) => {
             let lacks = |replica: &&Replica| replica.phase == Phase::Open;
             for replica in tee.replicas.lock().copies.iter().filter(lacks) {
-                shared.note_lacking(replica.node, digest);
+                gateway.note_lacking(replica.node, digest);
             }
             Ok(Put::Present)
         }
@@ -92,9 +93,9 @@ pub(super) async fn put(shared: &Arc<Shared>, digest: Digest) -> Result<Put, Err
     }
 }
 
-/// An upload that sends each chunk to all owners.
+/// An upload that sends each buffer to all owners.
 struct Tee {
-    shared: Arc<Shared>,
+    gateway: Arc<GatewayState>,
     replicas: Arc<Replicas>,
     digest: Digest,
     quorum_size: QuorumSize,
@@ -104,12 +105,12 @@ struct Tee {
     /// bytes.
     queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
-    behind_patience: Duration,
+    behind_timeout: Duration,
 }
 
 impl Tee {
     fn start(
-        shared: &Arc<Shared>,
+        gateway: &Arc<GatewayState>,
         replicas: Arc<Replicas>,
         digest: Digest,
         quorum_size: QuorumSize,
@@ -124,7 +125,7 @@ impl Tee {
         for (index, node) in nodes.into_iter().enumerate() {
             let (sender, queue) = mpsc::unbounded_channel();
             let writer = ReplicaWriter {
-                shared: Arc::clone(shared),
+                gateway: Arc::clone(gateway),
                 replicas: Arc::clone(&replicas),
                 index,
                 digest,
@@ -135,10 +136,10 @@ impl Tee {
             };
             queues.push(Some(sender));
             let span = tracing::debug_span!("write_copy", owner = %node);
-            tasks.push(tokio::spawn(writer.run().instrument(span)));
+            tasks.push(spawn(writer.run().instrument(span)));
         }
         Self {
-            shared: Arc::clone(shared),
+            gateway: Arc::clone(gateway),
             replicas,
             digest,
             quorum_size,
@@ -146,7 +147,7 @@ impl Tee {
             gathered: Gathered::new(digest.size),
             queues,
             tasks,
-            behind_patience: BEHIND_PATIENCE,
+            behind_timeout: BEHIND_TIMEOUT,
         }
     }
 
@@ -160,7 +161,7 @@ impl Tee {
 
     /// Status of the quorum if replicas count as `ack` says.
     fn status_by(&self, replicas: &ReplicasState, ack: impl Fn(&Replica) -> Ack) -> QuorumStatus {
-        let is_dead = |node| self.shared.liveness.is_dead(node);
+        let is_dead = |node| self.gateway.liveness.is_dead(node);
         replicas.status(self.quorum_size, is_dead, ack)
     }
 
@@ -175,7 +176,7 @@ impl Tee {
             .copies
             .iter()
             .filter(|copy| is_sent && copy.is_under_way());
-        write_shortfall(need, got, awaited.count(), replicas.causes.clone())
+        write_error(need, got, awaited.count(), replicas.causes.clone())
     }
 
     /// Waits until a quorum of owners keeps up.
@@ -212,8 +213,8 @@ impl Tee {
         let caught_up = self
             .replicas
             .wait_for(|replicas| behind(replicas).is_empty().then_some(()));
-        let in_time = timeout(self.behind_patience, caught_up).await.is_ok();
-        self.behind_patience = self.behind_patience.saturating_sub(since.elapsed());
+        let in_time = timeout(self.behind_timeout, caught_up).await.is_ok();
+        self.behind_timeout = self.behind_timeout.saturating_sub(since.elapsed());
         if in_time {
             return Ok(());
         }
@@ -226,21 +227,21 @@ impl Tee {
             let node = self.replicas.lock().copies[index].node;
             let cause = format!("fell more than {BEHIND_LIMIT} bytes behind");
             tracing::debug!(%node, digest = ?self.digest, "straggler dropped");
-            self.shared.latencies.failed(node);
-            self.shared.note_lacking(node, self.digest);
+            self.gateway.latencies.failed(node);
+            self.gateway.note_lacking(node, self.digest);
             self.replicas
                 .fail_over(index, Error::Unreachable { node, cause }, true);
         }
         Ok(())
     }
 
-    fn send(&mut self, chunk: &Bytes) {
+    fn send(&mut self, buffer: &Bytes) {
         let mut replicas = self.replicas.lock();
         for (index, queue) in self.queues.iter_mut().enumerate() {
             let Some(sender) = queue else { continue };
             // Counted first: the writer may take it before we come back.
-            replicas.copies[index].queued += chunk.len();
-            if sender.send(Item::Chunk(chunk.clone())).is_err() {
+            replicas.copies[index].queued += buffer.len();
+            if sender.send(Item::Buffer(buffer.clone())).is_err() {
                 replicas.copies[index].queued = 0;
                 *queue = None;
             }
@@ -272,12 +273,12 @@ impl Tee {
             replicas.note_unfinished();
         };
         let held = self.digest.size.min((BEHIND_LIMIT + REPLAY_BYTES) as u64) as u32;
-        let Ok(permit) = Arc::clone(&self.shared.finishing).try_acquire_many_owned(held) else {
-            tracing::debug!(digest = ?self.digest, "too many uploads finish: left to repair");
+        let Ok(permit) = Arc::clone(&self.gateway.finishing).try_acquire_many_owned(held) else {
+            tracing::debug!(digest = ?self.digest, "too many uploads are finishing: left to repair");
             leave_to_repair();
             return;
         };
-        tokio::spawn(async move {
+        spawn(async move {
             let _permit = permit;
             if timeout(FINISHING_DEADLINE, join_all(tasks)).await.is_err() {
                 leave_to_repair();
@@ -288,16 +289,16 @@ impl Tee {
 
 #[async_trait]
 impl Upload for Tee {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        let received = self.received + chunk.len() as u64;
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        let received = self.received + buffer.len() as u64;
         if received > self.digest.size {
             return Err(self.mismatch(Mismatch::TooLong));
         }
-        if chunk.is_empty() {
+        if buffer.is_empty() {
             return Ok(());
         }
-        self.shared.foreground.bump();
-        for piece in self.gathered.add(chunk) {
+        self.gateway.foreground.bump();
+        for piece in self.gathered.add(buffer) {
             self.wait_for_room().await?;
             self.drop_stragglers().await?;
             self.send(&piece);

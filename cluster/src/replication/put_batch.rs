@@ -1,7 +1,7 @@
 //! `put_batch` over the cluster: small blobs in one message for each owner, with
 //! one answer for each blob.
 //!
-//! - stragglers: finish behind the answer, stand-ins for them included.
+//! - stragglers: finish behind the answer, fallback replicas for them included.
 //! - on failure: what a node did not store goes to the next node of each blob,
 //!   again one message for each of those.
 //! - on cancel: the batch goes on; what it stores stays.
@@ -19,17 +19,18 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    MESSAGE_BYTES, REFRESH_LIMIT, Shared,
+    EpochRetry, GatewayState, MESSAGE_BYTES,
     candidates::{first_writers, next_writer},
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
-    shortfall::{is_cluster_full, is_refused, write_shortfall},
+    quorum_error::{is_cluster_full, is_refused, write_error},
 };
 use crate::{
     Digest, Error, NodeId,
     blob::{Verified, batch_outcome},
     peer::deadline::STEP_DEADLINE,
     placement::view::View,
+    task::spawn,
 };
 
 /// Bytes counted for a blob beside its own: digest, framing, bookkeeping.
@@ -39,24 +40,24 @@ const BLOB_OVERHEAD: u64 = 64;
 /// a gigabit link.
 pub(super) const IN_FLIGHT_BYTES: usize = 64 << 20;
 /// Wait of a message for room among those, if no caller waits for it.
-const IN_FLIGHT_PATIENCE: Duration = Duration::from_millis(200);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) async fn put_batch(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     blobs: Vec<Verified>,
 ) -> Vec<Result<(), Error>> {
-    let view = shared.ready_view().await;
+    let view = gateway.ready_view().await;
     if view.is_alone() {
-        return shared.local.put_batch(blobs).await;
+        return gateway.local.put_batch(blobs).await;
     }
     let (answered, answers) = mpsc::unbounded_channel();
     let (decided, answer) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());
     let count = blobs.len();
-    let write = |blob| Write::new(&view, blob, &shared.liveness);
+    let write = |blob| Write::new(&view, blob, &gateway.liveness);
     let writes = blobs.iter().map(write).collect();
     let batch = Batch {
-        shared: Arc::clone(shared),
+        gateway: Arc::clone(gateway),
         view,
         blobs,
         writes,
@@ -65,8 +66,8 @@ pub(super) async fn put_batch(
         answered,
         caller,
     };
-    tokio::spawn(batch.run(answers, decided).in_current_span());
-    let lost = |_| vec![Err(Error::Internal("a batch came to nothing".into())); count];
+    spawn(batch.run(answers, decided).in_current_span());
+    let lost = |_| vec![Err(Error::Internal("a batch has failed".into())); count];
     answer.await.unwrap_or_else(lost)
 }
 
@@ -74,7 +75,7 @@ pub(super) async fn put_batch(
 type Plan = BTreeMap<NodeId, Vec<u32>>;
 
 /// A node's answer to one message.
-struct Answer {
+struct NodeResponse {
     node: NodeId,
     blobs: Vec<u32>,
     outcome: Result<Vec<Result<(), Error>>, Error>,
@@ -94,7 +95,7 @@ struct Write {
 
 /// A batch under way.
 struct Batch {
-    shared: Arc<Shared>,
+    gateway: Arc<GatewayState>,
     view: Arc<View>,
     blobs: Vec<Verified>,
     writes: Vec<Write>,
@@ -102,7 +103,7 @@ struct Batch {
     /// Messages whose answer is awaited.
     open: usize,
     /// Unbounded, but given one answer for each message that was sent.
-    answered: mpsc::UnboundedSender<Answer>,
+    answered: mpsc::UnboundedSender<NodeResponse>,
     /// Closed when the caller has its answer, or has gone.
     caller: watch::Receiver<()>,
 }
@@ -139,12 +140,12 @@ impl Write {
         self.decided = match self.quorum.status(awaited) {
             QuorumStatus::Open => None,
             QuorumStatus::Reached => Some(Ok(())),
-            // The last answers tell a refusal from a doubt.
+            // The remaining responses decide between rejected and indeterminate.
             QuorumStatus::Lost if refused(got) && !refused(got + open) => None,
             QuorumStatus::Lost => Some(Err(self
                 .refusal
                 .take()
-                .unwrap_or_else(|| write_shortfall(need, got, open, self.causes.clone())))),
+                .unwrap_or_else(|| write_error(need, got, open, self.causes.clone())))),
         };
         self.decided.is_some()
     }
@@ -155,13 +156,13 @@ impl Batch {
     /// message is under way.
     async fn run(
         mut self,
-        mut answers: mpsc::UnboundedReceiver<Answer>,
+        mut answers: mpsc::UnboundedReceiver<NodeResponse>,
         decided: oneshot::Sender<Vec<Result<(), Error>>>,
     ) {
         let mut plan = Plan::new();
         for (index, write) in (0..).zip(&mut self.writes) {
             // A blob without owners is lost at once.
-            if write.decided.is_none() && !write.decide(&self.view, &self.shared.liveness) {
+            if write.decided.is_none() && !write.decide(&self.view, &self.gateway.liveness) {
                 self.undecided += 1;
                 for node in &write.open {
                     plan.entry(*node).or_default().push(index);
@@ -170,7 +171,7 @@ impl Batch {
         }
         self.send(plan);
         let mut decided = Some(decided);
-        let mut refreshes = 0;
+        let mut retry = EpochRetry::default();
         loop {
             if self.undecided == 0
                 && let Some(decided) = decided.take()
@@ -191,10 +192,10 @@ impl Batch {
             self.open -= 1;
             let mut stay = false;
             if let Err(Error::StaleEpoch { ours, .. }) = answer.outcome {
-                if self.view.epoch() < ours && refreshes < REFRESH_LIMIT {
-                    refreshes += 1;
-                    let newer = self.shared.view_at_least(ours).await;
-                    self.view = newer.unwrap_or_else(|| Arc::clone(&self.view));
+                if self.view.epoch() < ours
+                    && let Some(newer) = retry.next_view(&self.gateway.view, ours).await
+                {
+                    self.view = newer;
                 }
                 stay = self.view.epoch() >= ours;
             }
@@ -205,15 +206,15 @@ impl Batch {
 
     /// Counts an answer, and returns the messages that follow from it. With `stay`
     /// a node is asked again if the newer view has it as an owner.
-    fn take(&mut self, answer: Answer, stay: bool) -> Plan {
-        let Answer { node, blobs, .. } = answer;
+    fn take(&mut self, answer: NodeResponse, stay: bool) -> Plan {
+        let NodeResponse { node, blobs, .. } = answer;
         let mut plan = Plan::new();
         let results: Vec<_> = match answer.outcome {
             Ok(results) => results,
             Err(error) => {
                 if !stay {
                     tracing::debug!(%node, blobs = blobs.len(), %error, "batch failed");
-                    self.shared.latencies.failed(node);
+                    self.gateway.latencies.failed(node);
                 }
                 vec![Err(error); blobs.len()]
             }
@@ -233,8 +234,8 @@ impl Batch {
                     write.alive.retain(|alive| *alive != node);
                     write.causes.push((node, error.clone()));
                     if error.is_about_the_node() {
-                        self.shared.note_lacking(node, digest);
-                        let is_dead = |node| self.shared.liveness.is_dead(node);
+                        self.gateway.note_lacking(node, digest);
+                        let is_dead = |node| self.gateway.liveness.is_dead(node);
                         let (tried, alive) = (&write.tried, &write.alive);
                         let next = next_writer(&self.view, digest, tried, alive, is_dead);
                         if let Some(next) = next
@@ -250,7 +251,7 @@ impl Batch {
                     }
                 }
             }
-            self.undecided -= usize::from(write.decide(&self.view, &self.shared.liveness));
+            self.undecided -= usize::from(write.decide(&self.view, &self.gateway.liveness));
         }
         plan
     }
@@ -279,24 +280,24 @@ impl Batch {
             .iter()
             .map(|index| self.blobs[*index as usize].clone())
             .collect();
-        let (shared, answered) = (Arc::clone(&self.shared), self.answered.clone());
-        let store = shared.store(node, self.view.epoch());
+        let (gateway, answered) = (Arc::clone(&self.gateway), self.answered.clone());
+        let store = gateway.store(node, self.view.epoch());
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
         let caller = self.caller.clone();
         let message = async move {
             let stored = async {
-                let _reserved = reserve(&shared, node, &bodies, caller).await?;
+                let _reserved = reserve(&gateway, node, &bodies, caller).await?;
                 batch_outcome(store.put_batch(bodies).await)
             };
-            let outcome = shared.ask(node, stored).await;
+            let outcome = gateway.ask(node, stored).await;
             // The batch may be over.
-            let _ = answered.send(Answer {
+            let _ = answered.send(NodeResponse {
                 node,
                 blobs,
                 outcome,
             });
         };
-        tokio::spawn(message.instrument(span));
+        spawn(message.instrument(span));
     }
 }
 
@@ -307,7 +308,7 @@ fn cost(digest: Digest) -> u64 {
 
 /// Reserves room for a message among those under way to a node.
 async fn reserve(
-    shared: &Shared,
+    gateway: &GatewayState,
     node: NodeId,
     blobs: &[Verified],
     mut caller: watch::Receiver<()>,
@@ -315,9 +316,9 @@ async fn reserve(
     let bytes: u64 = blobs.iter().map(|blob| cost(blob.digest())).sum();
     // A message of one large blob may be more than all the room there is.
     let bytes = bytes.min(IN_FLIGHT_BYTES as u64) as u32;
-    let waiting = shared.batch_budget(node).acquire_many_owned(bytes);
+    let waiting = gateway.batch_budget(node).acquire_many_owned(bytes);
     let given_up = async {
-        sleep(IN_FLIGHT_PATIENCE).await;
+        sleep(IN_FLIGHT_TIMEOUT).await;
         let _ = timeout(STEP_DEADLINE, caller.changed()).await;
     };
     tokio::select! {
@@ -325,7 +326,7 @@ async fn reserve(
         Ok(room) = waiting => Ok(room),
         () = given_up => Err(Error::Unreachable {
             node,
-            cause: format!("{IN_FLIGHT_BYTES} bytes wait for it already"),
+            cause: format!("{IN_FLIGHT_BYTES} bytes are already queued for it"),
         }),
     }
 }

@@ -167,7 +167,7 @@ mod tests {
             // One zone: spread cannot be asked for.
             (2, "aaa", "aa", "", Reached),
             (2, "aaa", "aa!a", "a", Reached),
-            // A stand-in in another zone helps as well.
+            // A fallback replica in another zone helps as well.
             (3, "abb", "bb", "a", Open),
             (3, "abb", "bbb", "a", Open),
             (3, "abb", "bbc", "", Reached),

@@ -19,9 +19,9 @@ pub struct Distance {
 }
 
 /// Sorts the nodes that may hold a blob: self, then owners, then former owners,
-/// each nearest first, then stand-ins in the order in which writers chose them.
+/// each nearest first, then fallback replicas in the order in which writers chose them.
 ///
-/// Former owners come before stand-ins: a handoff is under way far more often
+/// Former owners come before fallback replicas: a handoff is under way far more often
 /// than all owners were down at a write. This node comes first if it is among
 /// the holders given: asking it costs no message. `get` gives the owners alone at first.
 #[must_use]
@@ -37,7 +37,7 @@ pub fn read_order(
     };
     let mut order = nearest_first(&holders.owners);
     order.extend(nearest_first(&holders.former));
-    order.extend(&holders.stand_ins);
+    order.extend(&holders.fallbacks);
     if let Some(index) = order.iter().position(|node| *node == me) {
         order[..=index].rotate_right(1);
     }
@@ -54,11 +54,11 @@ mod tests {
 
     /// Nodes below 10 are in the zone of node 1, node 9 is recently_failed; a node's
     /// latency is its id in milliseconds.
-    fn order(me: u64, owners: &[u64], former: &[u64], stand_ins: &[u64]) -> Vec<u64> {
+    fn order(me: u64, owners: &[u64], former: &[u64], fallbacks: &[u64]) -> Vec<u64> {
         let holders = Holders {
             owners: ids(owners),
             former: ids(former),
-            stand_ins: ids(stand_ins),
+            fallbacks: ids(fallbacks),
             ..Holders::default()
         };
         let order = read_order(NodeId(me), &holders, |node| Distance {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn self_then_zone_then_fastest_then_former_owners_then_stand_ins() {
+    fn self_then_zone_then_fastest_then_former_owners_then_fallbacks() {
         assert_eq!(order(1, &[12, 3, 1], &[], &[]), [1, 3, 12]);
         assert_eq!(order(1, &[12, 11, 3], &[], &[]), [3, 11, 12]);
         assert_eq!(order(1, &[9, 12, 3], &[], &[]), [3, 12, 9]);

@@ -1,14 +1,14 @@
 //! Writer of one replica: carries one copy of an upload to one node.
 //!
 //! ```text
-//!   Tee ─ chunk ─► queue ─► writer ─► upload on owner 1
+//!   Tee ─ bytes ─► queue ─► writer ─► upload on owner 1
 //!        ├───────► queue ─► writer ─► upload on owner 2
-//!        └───────► queue ─► writer ─► (owner 3 down) stand-in
+//!        └───────► queue ─► writer ─► (owner 3 down) fallback replica
 //!                             │
 //!                          Replicas: progress of each copy
 //! ```
 //!
-//! A writer tries its owner and then stand-ins. It can move to another node as long
+//! A writer tries its owner and then fallback replicas. It can move to another node as long
 //! as everything it has sent is still at hand: what waits in its queue, and the
 //! first [`REPLAY_BYTES`] of the blob. Bytes are shared with the other writers, not
 //! copied.
@@ -20,10 +20,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 
 use super::{
-    REFRESH_LIMIT, Shared,
+    EpochRetry, GatewayState,
     candidates::{first_writers, next_writer},
     quorum::{Awaited, Quorum, QuorumStatus},
-    shortfall::is_cluster_full,
+    quorum_error::is_cluster_full,
 };
 use crate::{
     Digest, Epoch, Error, NodeId,
@@ -42,7 +42,7 @@ pub(super) enum Ack {
 
 /// Progress of all replicas of one upload. Changed by the writers, read by the tee.
 pub(super) struct Replicas {
-    shared: Arc<Shared>,
+    gateway: Arc<GatewayState>,
     digest: Digest,
     // A blocking mutex: held for short synchronous sections, never across an await.
     state: Mutex<ReplicasState>,
@@ -90,14 +90,14 @@ pub(super) enum Phase {
 
 /// Message of the tee to a writer.
 pub(super) enum Item {
-    Chunk(Bytes),
+    Buffer(Bytes),
     Commit,
 }
 
 impl Replicas {
-    /// Starts with a copy at each owner, or at a stand-in for a dead one.
-    pub(super) fn new(shared: Arc<Shared>, view: Arc<View>, digest: Digest) -> Self {
-        let is_dead = |node| shared.liveness.is_dead(node);
+    /// Starts with a copy at each owner, or at a fallback replica for a dead one.
+    pub(super) fn new(gateway: Arc<GatewayState>, view: Arc<View>, digest: Digest) -> Self {
+        let is_dead = |node| gateway.liveness.is_dead(node);
         let writers = first_writers(&view, digest, is_dead);
         let copies = writers.iter().map(|node| Replica {
             node: *node,
@@ -105,7 +105,7 @@ impl Replicas {
             queued: 0,
         });
         Self {
-            shared,
+            gateway,
             digest,
             state: Mutex::new(ReplicasState {
                 copies: copies.collect(),
@@ -161,7 +161,7 @@ impl Replicas {
                 .filter(|(number, other)| *number != index && other.phase != Phase::Lost)
                 .map(|(_, other)| other.node)
                 .collect();
-            let is_dead = |node| self.shared.liveness.is_dead(node);
+            let is_dead = |node| self.gateway.liveness.is_dead(node);
             let next = (!give_up && !is_cluster_full(&state.causes))
                 .then(|| next_writer(&state.view, self.digest, &state.tried, &alive, is_dead))
                 .flatten();
@@ -184,7 +184,7 @@ impl Replicas {
     pub(super) fn note_unfinished(&self) {
         let state = self.lock();
         for replica in state.copies.iter().filter(|replica| replica.is_under_way()) {
-            self.shared.note_lacking(replica.node, self.digest);
+            self.gateway.note_lacking(replica.node, self.digest);
         }
     }
 
@@ -234,7 +234,7 @@ impl ReplicasState {
 
 /// Task that writes one replica.
 pub(super) struct ReplicaWriter {
-    pub(super) shared: Arc<Shared>,
+    pub(super) gateway: Arc<GatewayState>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) index: usize,
     pub(super) digest: Digest,
@@ -245,22 +245,22 @@ pub(super) struct ReplicaWriter {
     pub(super) replay: ReplayBuffer,
 }
 
-/// Chunks that were sent to the node, to send them again to another.
+/// Buffers that were sent to the node, to send them again to another.
 #[derive(Default)]
 pub(super) struct ReplayBuffer {
     /// All of them, or none once they are more than [`REPLAY_BYTES`].
-    chunks: Vec<Bytes>,
+    buffers: Vec<Bytes>,
     bytes: usize,
     committed: bool,
 }
 
 impl ReplayBuffer {
-    fn keep(&mut self, chunk: Bytes) {
-        self.bytes += chunk.len();
+    fn keep(&mut self, buffer: Bytes) {
+        self.bytes += buffer.len();
         if self.is_complete() {
-            self.chunks.push(chunk);
+            self.buffers.push(buffer);
         } else {
-            self.chunks = Vec::new();
+            self.buffers = Vec::new();
         }
     }
 
@@ -285,7 +285,7 @@ impl From<Error> for Stop {
 impl ReplicaWriter {
     /// Writes the copy until it is durable, given up or aborted.
     pub(super) async fn run(mut self) {
-        let mut refreshes = 0;
+        let mut retry = EpochRetry::default();
         loop {
             let error = match self.attempt().await {
                 Ok(()) => {
@@ -297,23 +297,20 @@ impl ReplicaWriter {
                 Err(Stop::Failed(error)) => error,
             };
             if let Error::StaleEpoch { ours, .. } = error
-                && refreshes < REFRESH_LIMIT
                 && self.replay.is_complete()
+                && let Some(newer) = retry.next_view(&self.gateway.view, ours).await
             {
-                refreshes += 1;
-                if let Some(newer) = self.shared.view_at_least(ours).await {
-                    self.epoch = newer.epoch();
-                    let still_owner = newer.owns(self.node, self.digest);
-                    self.replicas.update_view(newer);
-                    if still_owner {
-                        continue;
-                    }
+                self.epoch = newer.epoch();
+                let still_owner = newer.owns(self.node, self.digest);
+                self.replicas.update_view(newer);
+                if still_owner {
+                    continue;
                 }
             }
             tracing::debug!(node = %self.node, digest = ?self.digest, %error, "copy failed");
             if error.is_about_the_node() {
-                self.shared.latencies.failed(self.node);
-                self.shared.note_lacking(self.node, self.digest);
+                self.gateway.latencies.failed(self.node);
+                self.gateway.note_lacking(self.node, self.digest);
             }
             let give_up = !error.is_about_the_node() || !self.replay.is_complete();
             match self.replicas.fail_over(self.index, error, give_up) {
@@ -325,35 +322,35 @@ impl ReplicaWriter {
 
     /// Writes the copy to the current node.
     async fn attempt(&mut self) -> Result<(), Stop> {
-        let store = self.shared.store(self.node, self.epoch);
-        let begun = self.shared.ask(self.node, store.put(self.digest));
+        let store = self.gateway.store(self.node, self.epoch);
+        let begun = self.gateway.ask(self.node, store.put(self.digest));
         let Put::Upload(mut upload) = begun.await? else {
             return Ok(());
         };
         self.replicas
             .update(self.index, |replica| replica.phase = Phase::Open);
-        for chunk in &self.replay.chunks {
-            let write = upload.write(chunk.clone());
-            self.shared.ask(self.node, write).await?;
+        for buffer in &self.replay.buffers {
+            let write = upload.write(buffer.clone());
+            self.gateway.ask(self.node, write).await?;
         }
         while !self.replay.committed {
             match self.queue.recv().await {
-                Some(Item::Chunk(chunk)) => {
-                    self.replay.keep(chunk.clone());
-                    self.write(&mut *upload, chunk).await?;
+                Some(Item::Buffer(buffer)) => {
+                    self.replay.keep(buffer.clone());
+                    self.write(&mut *upload, buffer).await?;
                 }
                 Some(Item::Commit) => self.replay.committed = true,
                 None => return Err(Stop::Aborted),
             }
         }
         let commit = upload.commit();
-        Ok(self.shared.ask(self.node, commit).await?)
+        Ok(self.gateway.ask(self.node, commit).await?)
     }
 
-    async fn write(&self, upload: &mut dyn Upload, chunk: Bytes) -> Result<(), Error> {
-        let len = chunk.len();
-        let write = upload.write(chunk);
-        let written = self.shared.ask(self.node, write).await;
+    async fn write(&self, upload: &mut dyn Upload, buffer: Bytes) -> Result<(), Error> {
+        let len = buffer.len();
+        let write = upload.write(buffer);
+        let written = self.gateway.ask(self.node, write).await;
         self.replicas.update(self.index, |replica| {
             replica.queued = replica.queued.saturating_sub(len)
         });

@@ -6,18 +6,21 @@
 //! ([`absence`]): while nodes that may hold it do not answer, it is an error.
 //!
 //! The tempting alternative, to read from owners by the hash at once, would spare a round
-//! trip, and need a second kind of stream whose size comes with its first chunk.
+//! trip, and need a second kind of stream whose size comes with its first buffer.
 
 use std::sync::Arc;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 
-use super::{Shared, candidates::absence};
+use super::{GatewayState, candidates::absence};
 use crate::{BlobHash, Error, NodeId, placement::view::View};
 
-pub(super) async fn size_of(shared: &Arc<Shared>, blob: BlobHash) -> Result<Option<u64>, Error> {
-    let view = shared.ready_view().await;
-    let own = shared.local.size_of(blob).await;
+pub(super) async fn size_of(
+    gateway: &Arc<GatewayState>,
+    blob: BlobHash,
+) -> Result<Option<u64>, Error> {
+    let view = gateway.ready_view().await;
+    let own = gateway.local.size_of(blob).await;
     if view.is_alone() || blob.is_of_empty_blob() || matches!(own, Ok(Some(_))) {
         return own;
     }
@@ -25,36 +28,36 @@ pub(super) async fn size_of(shared: &Arc<Shared>, blob: BlobHash) -> Result<Opti
     let digest = blob.with_size(0);
     let mut failed: Vec<_> = own
         .err()
-        .map(|error| (shared.me, error))
+        .map(|error| (gateway.me, error))
         .into_iter()
         .collect();
     let owners: Vec<_> = view.live_owners(digest).collect();
-    if let Some(size) = ask(shared, &view, blob, &owners, &mut failed).await {
+    if let Some(size) = ask(gateway, &view, blob, &owners, &mut failed).await {
         return Ok(Some(size));
     }
     let holders = view.holders(digest);
-    let others = [&holders.former[..], &holders.stand_ins].concat();
-    if let Some(size) = ask(shared, &view, blob, &others, &mut failed).await {
+    let others = [&holders.former[..], &holders.fallbacks].concat();
+    if let Some(size) = ask(gateway, &view, blob, &others, &mut failed).await {
         return Ok(Some(size));
     }
     match absence(digest, &holders, view.write_quorum(), failed) {
         Error::NotFound(_) => Ok(None),
-        doubt => Err(doubt),
+        indeterminate => Err(indeterminate),
     }
 }
 
 /// Asks other nodes at once, until one has the blob.
 async fn ask(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     view: &View,
     blob: BlobHash,
     nodes: &[NodeId],
     failed: &mut Vec<(NodeId, Error)>,
 ) -> Option<u64> {
-    let others = nodes.iter().copied().filter(|node| *node != shared.me);
+    let others = nodes.iter().copied().filter(|node| *node != gateway.me);
     let asking = others.map(async |node| {
-        let store = shared.store(node, view.epoch());
-        let answer = shared.ask_reader(node, store.size_of(blob)).await;
+        let store = gateway.store(node, view.epoch());
+        let answer = gateway.ask_reader(node, store.size_of(blob)).await;
         (node, answer)
     });
     let mut answers: FuturesUnordered<_> = asking.collect();

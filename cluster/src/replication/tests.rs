@@ -1,11 +1,11 @@
 //! Replication between nodes in one process, over peers with faults.
 
 mod batches;
-mod growth;
 pub(crate) mod network;
 mod presence;
+mod quorum_errors;
 mod reads;
-mod shortfalls;
+mod small_cluster;
 mod soak;
 mod writes;
 

@@ -13,8 +13,9 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Shared, growth,
-    shortfall::{shortfall, write_shortfall},
+    GatewayState,
+    quorum_error::{quorum_error, write_error},
+    small_cluster,
 };
 use crate::{
     Digest, Error, Keyspace,
@@ -23,39 +24,42 @@ use crate::{
     peer::deadline::with_deadline,
 };
 
-/// Head start of the owners. In a healthy cluster no stand-in is asked.
-const STAND_IN_DELAY: Duration = Duration::from_millis(500);
+/// Head start of the owners. In a healthy cluster no fallback replica is asked.
+const FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
 /// Wait for one node: long enough for a busy one, well below the timeouts of clients.
 const DEADLINE: Duration = Duration::from_secs(8);
 
-pub(super) async fn check_writable(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error> {
-    begin_upload(shared, space).await?;
+pub(super) async fn check_writable(
+    gateway: &Arc<GatewayState>,
+    space: Keyspace,
+) -> Result<(), Error> {
+    begin_upload(gateway, space).await?;
     let bytes = entropy::random::<u64>().to_be_bytes().to_vec();
     let blob = Verified::of_within(bytes.into(), space);
     let storing = async {
-        let outcomes = growth::put_batch(shared, vec![blob]).await;
+        let outcomes = small_cluster::put_batch(gateway, vec![blob]).await;
         outcomes.into_iter().collect::<Result<(), Error>>()
     };
     let stored = timeout(DEADLINE, storing).await;
-    stored.unwrap_or_else(|_| Err(shortfall("write blob in time", 1, 0, Vec::new())))
+    stored.unwrap_or_else(|_| Err(quorum_error("write blob in time", 1, 0, Vec::new())))
 }
 
-async fn begin_upload(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error> {
-    let view = shared.ready_view().await;
+async fn begin_upload(gateway: &Arc<GatewayState>, space: Keyspace) -> Result<(), Error> {
+    let view = gateway.ready_view().await;
     let digest = Digest {
         size: SMALL_BLOB_BYTES,
         ..Digest::of(b"write probe").within(space)
     };
     let owners = view.owners(digest).map(|node| (node, None));
-    let stand_ins = view.stand_ins(digest).into_iter();
-    let nodes = owners.chain(stand_ins.map(|node| (node, Some(STAND_IN_DELAY))));
+    let fallbacks = view.fallbacks(digest).into_iter();
+    let nodes = owners.chain(fallbacks.map(|node| (node, Some(FALLBACK_DELAY))));
     let probes = nodes.map(async |(node, delay)| {
         if let Some(delay) = delay {
             sleep(delay).await;
         }
-        let store = shared.store(node, view.epoch());
-        let begun = with_deadline(DEADLINE, node, shared.ask(node, store.put(digest))).await;
+        let store = gateway.store(node, view.epoch());
+        let begun = with_deadline(DEADLINE, node, gateway.ask(node, store.put(digest))).await;
         (node, begun.map(drop))
     });
     let mut probes: FuturesUnordered<_> = probes.collect();
@@ -71,5 +75,5 @@ async fn begin_upload(shared: &Arc<Shared>, space: Keyspace) -> Result<(), Error
             return Ok(());
         }
     }
-    Err(write_shortfall(needed, accepted, 0, causes))
+    Err(write_error(needed, accepted, 0, causes))
 }

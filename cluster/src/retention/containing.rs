@@ -2,52 +2,49 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::stores::{Stores, batches};
 use crate::{
     Digest, Error,
+    blob::{ClusterBlobs, batches_by_size},
     state::{ContentHash, Ref, refs::manifest},
 };
 
 /// Bytes of manifests that are held at once, unless a single one is larger.
 const BATCH_BYTES: u64 = 16 << 20;
 
-impl Stores {
-    /// See [`Keeper::containing`](super::Keeper::containing).
-    pub(super) async fn containing(
-        &self,
-        refs: &[&Ref],
-        hashes: &BTreeSet<ContentHash>,
-    ) -> Vec<Result<bool, Error>> {
-        let is_wanted = |blob: Digest| hashes.contains(&ContentHash(blob.hash));
-        let mut answers = vec![Ok(false); refs.len()];
-        let mut by_manifest: HashMap<Digest, Vec<usize>> = HashMap::new();
-        for (index, found) in refs.iter().enumerate() {
-            if found.value.anchors().any(is_wanted) {
-                answers[index] = Ok(true);
-            } else if let Some(manifest) = found.value.manifest {
-                by_manifest.entry(manifest).or_default().push(index);
-            }
+/// See [`RetentionAdmin::containing`](super::RetentionAdmin::containing).
+pub(super) async fn containing(
+    blobs: &dyn ClusterBlobs,
+    refs: &[&Ref],
+    hashes: &BTreeSet<ContentHash>,
+) -> Vec<Result<bool, Error>> {
+    let is_wanted = |blob: Digest| hashes.contains(&ContentHash(blob.hash));
+    let mut answers = vec![Ok(false); refs.len()];
+    let mut by_manifest: HashMap<Digest, Vec<usize>> = HashMap::new();
+    for (index, found) in refs.iter().enumerate() {
+        if found.value.anchors().any(is_wanted) {
+            answers[index] = Ok(true);
+        } else if let Some(manifest) = found.value.manifest {
+            by_manifest.entry(manifest).or_default().push(index);
         }
-        let manifests: Vec<_> = by_manifest.keys().copied().collect();
-        let batches: Vec<_> = manifests.chunk_by(batches(BATCH_BYTES)).collect();
-        for batch in batches {
-            let mut read = self.read(batch).await;
-            for blob in batch {
-                let bytes = match read.remove(blob) {
-                    Some(bytes) => Ok(bytes),
-                    None => self.read_anywhere(*blob).await,
-                };
-                for index in &by_manifest[blob] {
-                    answers[*index] = match &bytes {
-                        Ok(bytes) => manifest::decode(bytes, refs[*index].parts())
-                            .map(|closure| closure.into_iter().any(is_wanted)),
-                        // Without its manifest a ref is never served again.
-                        Err(Error::NotFound(_)) => Ok(false),
-                        Err(error) => Err(error.clone()),
-                    };
-                }
-            }
-        }
-        answers
     }
+    let manifests: Vec<_> = by_manifest.keys().copied().collect();
+    for batch in batches_by_size(&manifests, BATCH_BYTES) {
+        let mut read = blobs.peek_batch(batch).await;
+        for blob in batch {
+            let bytes = match read.remove(blob) {
+                Some(bytes) => Ok(bytes),
+                None => blobs.peek_whole(*blob).await,
+            };
+            for index in &by_manifest[blob] {
+                answers[*index] = match &bytes {
+                    Ok(bytes) => manifest::decode(bytes, refs[*index].parts())
+                        .map(|closure| closure.into_iter().any(is_wanted)),
+                    // Without its manifest a ref is never served again.
+                    Err(Error::NotFound(_)) => Ok(false),
+                    Err(error) => Err(error.clone()),
+                };
+            }
+        }
+    }
+    answers
 }

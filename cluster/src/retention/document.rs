@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::rules::{Keep, MAX_RULES, NO_RULE, PINS, Rule, Rules};
 use crate::{
     state::refs::{artifact_name::normal_element, manifest::ArtifactParts},
-    words::{
+    types::{
         glob::Glob,
         printable::printable,
         toml_error::toml_message,
@@ -81,7 +81,7 @@ pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
         let name = entry.name.clone();
         let known = rules.iter().any(|rule| rule.name == name);
         let read = match known {
-            true => Err("there are two of this name".into()),
+            true => Err("two rules have this name".into()),
             false => entry.read(),
         };
         rules.push(read.map_err(|fault| DocumentError::Rule { name, fault })?);
@@ -108,7 +108,7 @@ pub fn minutes_warning(text: &str) -> Option<String> {
 /// `true` for the ways to write that something has no end.
 #[must_use]
 pub fn is_forever(text: &str) -> bool {
-    ["forever", "for ever"].contains(&&*text.trim().to_lowercase())
+    ["forever", "forever"].contains(&&*text.trim().to_lowercase())
 }
 
 impl RuleEntry {
@@ -156,7 +156,7 @@ impl RuleEntry {
             return Err(format!("expected a name of 1 to {NAME_BYTES} bytes"));
         }
         let keep = match (self.keep.as_deref(), self.since) {
-            (None, Since::Use) => return Err("since is for keep, which is missing".into()),
+            (None, Since::Use) => return Err("since requires keep".into()),
             (None, Since::Push) if self.keep_last == 0 => {
                 return Err("expected keep, keep_last or both: it keeps nothing".into());
             }

@@ -11,17 +11,20 @@
 //!   any node: a fetch found a ref incomplete ──► the absent blob gone? ──► RemoveRefs
 //! ```
 //!
-//! Promised:
+//! Blobs are reached only through [`ClusterBlobs`], so retention does not know where or in what
+//! form they are stored.
+//!
+//! Guaranteed:
 //!
 //! - a blob of a ref that a rule or a pin keeps is not evicted. A mark needs no renewal: it
 //!   holds until a later pass has ended that did not renew it. A node that a pass has not
 //!   reached keeps what it kept before;
 //! - a push or fetch marks the closure of its ref itself ([`RulesSource::lease`]);
-//! - a ref is withdrawn only when every node that may hold one of its blobs has
-//!   answered that it does not, or when its time is over. What is in doubt stays for the next
-//!   sweep;
+//! - a ref is removed only when every node that may hold one of its blobs has
+//!   reported it missing, or when it has expired. If the result is indeterminate, the ref stays
+//!   until the next sweep;
 //! - no time is over before a majority of voters says so, whatever the leader's clock shows;
-//! - one that was pushed again meanwhile stays: withdrawals go by revision;
+//! - one that was pushed again meanwhile stays: removals go by revision;
 //! - nothing here uses or leases a blob, or what nobody wants would be kept for ever;
 //! - sweeps rest nine tenths of the time, and check [`PAGE_REFS`] refs a second at
 //!   most: a million takes some ten minutes.
@@ -31,19 +34,18 @@
 //! ref is and at no other time, so it is evicted with what no other ref needs; what
 //! else is gone before it, a fetch finds, or the next pass.
 //!
-//! Not promised: that a ref stays whose blob is uploaded again, without a push, in
-//! the moment in which it is withdrawn.
+//! Not guaranteed: that a ref stays whose blob is uploaded again, without a push, in
+//! the moment in which it is removed.
 
+mod admin;
 mod containing;
 mod distinct_bytes;
 pub mod document;
-mod judge;
-mod keeper;
+mod evaluator;
 mod majority_clock;
 mod pass;
 pub mod rules;
 mod source;
-mod stores;
 pub mod survey;
 #[cfg(test)]
 mod tests;
@@ -57,23 +59,24 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{mpsc, watch},
-    task::AbortHandle,
-};
+use tokio::{sync::mpsc, task::AbortHandle};
 
-pub use self::{
-    distinct_bytes::DistinctBytes,
-    keeper::{Holding, Keeper},
-    source::RulesSource,
-};
+#[doc(hidden)]
+pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
+pub use self::{admin::RetentionAdmin, distinct_bytes::DistinctBytes, source::RulesSource};
 use crate::{
-    Digest, NodeId, blob::Inventory, peer::Peers, placement::view::View, raft::Consensus,
+    Digest, NodeId,
+    blob::ClusterBlobs,
+    peer::Peers,
+    raft::{Consensus, WallClock},
     state::RefKey,
+    task::spawn,
 };
+#[doc(hidden)]
+pub use crate::{blob::CopyStatus as Holding, raft::WallClock as Clock};
 
 /// Interval between sweeps. An old ref costs little, and is a miss before it is
-/// withdrawn.
+/// removed.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Seconds between retention passes while the rules stay as they are.
@@ -87,9 +90,6 @@ pub const PAGE_REFS: usize = 2_000;
 /// next fetch.
 const SUSPECTS_WAITING: usize = 1_024;
 
-/// Wall clock of this node, in Unix seconds.
-pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
-
 /// A ref that may have lost a blob.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Suspect {
@@ -102,34 +102,35 @@ pub struct Suspect {
 /// Parts that retention is built from.
 pub struct RetentionParts {
     pub me: NodeId,
-    pub local: Arc<dyn Inventory>,
+    /// The handle that clients use too, above all layers.
+    pub blobs: Arc<dyn ClusterBlobs>,
+    /// Only for the clocks of the other voters.
     pub peers: Arc<dyn Peers>,
     pub consensus: Arc<dyn Consensus>,
-    pub view: watch::Receiver<Arc<View>>,
-    pub clock: Clock,
+    pub clock: WallClock,
     /// See [`INTERVAL`].
     pub interval: Duration,
 }
 
-/// Retention on one node. Stops when dropped; nothing has to be finished.
-pub struct Retention {
+/// The background task of retention on one node. Stops when dropped; nothing has to be finished.
+pub struct RetentionTask {
     suspects: mpsc::Sender<Suspect>,
-    withdrawn: Arc<AtomicU64>,
+    removed: Arc<AtomicU64>,
     task: AbortHandle,
 }
 
-impl Retention {
+impl RetentionTask {
     /// Starts the task, which waits for the first sweep. To be called within a
     /// Tokio runtime.
     #[must_use]
     pub fn start(parts: RetentionParts) -> Self {
         let (suspects, suspected) = mpsc::channel(SUSPECTS_WAITING);
-        let withdrawn = Arc::<AtomicU64>::default();
-        let worker = worker::Worker::new(parts, suspected, Arc::clone(&withdrawn));
+        let removed = Arc::<AtomicU64>::default();
+        let worker = worker::Worker::new(parts, suspected, Arc::clone(&removed));
         Self {
             suspects,
-            withdrawn,
-            task: tokio::spawn(worker.run()).abort_handle(),
+            removed,
+            task: spawn(worker.run()).abort_handle(),
         }
     }
 
@@ -139,10 +140,16 @@ impl Retention {
         self.suspects.clone()
     }
 
-    /// Number of refs that this node withdrew since the start.
+    /// Number of refs that this node removed since the start.
+    #[must_use]
+    pub fn removed_refs(&self) -> u64 {
+        self.removed.load(Ordering::Relaxed)
+    }
+
+    #[doc(hidden)]
     #[must_use]
     pub fn withdrawn(&self) -> u64 {
-        self.withdrawn.load(Ordering::Relaxed)
+        self.removed_refs()
     }
 }
 
@@ -154,7 +161,7 @@ pub async fn sweep_now(parts: RetentionParts) {
     worker.sweep_all().await;
 }
 
-impl Drop for Retention {
+impl Drop for RetentionTask {
     fn drop(&mut self) {
         self.task.abort();
     }

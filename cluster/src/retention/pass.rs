@@ -1,4 +1,4 @@
-//! A retention pass: judges all refs, and has the closures of those that are kept marked by
+//! A retention pass: evaluates all refs, and has the closures of those that are kept marked by
 //! every node that holds them.
 //!
 //! Refs come page by page, in the order of their keys, so those of one element follow each
@@ -6,19 +6,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    num::NonZeroUsize,
     sync::Arc,
 };
 
 use bytes::Bytes;
+use lru::LruCache;
 
 use super::{
-    judge::Judge,
+    evaluator::RuleEvaluator,
     rules::{Kept, Rules},
-    stores::{Found, Stores},
     survey::{Counting, Survey},
 };
 use crate::{
     Digest, Error, NodeId,
+    blob::{ClusterBlobs, Presence},
     raft::Consensus,
     state::{
         ClusterState, Command, Ref, RefKey,
@@ -31,20 +33,20 @@ use crate::{
 /// a thread for a few milliseconds. With 8 MiB single pushes waited for 200 ms.
 const MANIFEST_BYTES: u64 = 512 << 10;
 
-/// Blobs that are known to be marked: in two generations, so that what refs of one element
-/// share is marked once, in 8 MB.
-const REMEMBERED: usize = 128 << 10;
+/// Blobs remembered as marked, so that those which the refs of one element share are marked once.
+/// They take 8 MB: 32 bytes each, and a table of 4.5 MB, which would double above 114,688 entries.
+const MARKED_CACHE_BLOBS: NonZeroUsize = NonZeroUsize::new(110_000).unwrap();
 
 /// A retention pass under way. With no number it marks nothing: it finds out what rules would
 /// keep.
 pub(super) struct Pass {
     pub(super) number: Option<u32>,
     changed: u64,
-    judge: Judge,
+    evaluator: RuleEvaluator,
     /// Members at the beginning that have answered every question so far.
     reached: BTreeSet<NodeId>,
     pub(super) survey: Survey,
-    marked: [HashSet<[u8; 16]>; 2],
+    marked: LruCache<[u8; 16], ()>,
 }
 
 /// Changes that a pass asks for on the refs of a page.
@@ -68,10 +70,10 @@ impl Pass {
         Self {
             number,
             changed: state.retention.changed,
-            judge: Judge::new(rules),
+            evaluator: RuleEvaluator::new(rules),
             reached: state.members.keys().copied().collect(),
             survey: Survey::at(now),
-            marked: Default::default(),
+            marked: LruCache::sparse(MARKED_CACHE_BLOBS),
         }
     }
 
@@ -91,55 +93,53 @@ impl Pass {
     }
 
     pub(super) fn usage(&self, now: u64) -> Usage {
-        self.survey.usage(self.judge.rules(), now)
+        self.survey.usage(self.evaluator.rules(), now)
     }
 
-    /// Judges a page of refs, and has the blobs of those that are kept marked. `found` is what
-    /// is known of targets and manifests.
+    /// Evaluates a page of refs, and has the blobs of those that are kept marked. `presence`
+    /// covers their targets and manifests.
     ///
     /// Fails if the closure of a ref that is kept cannot be read now and may be somewhere: then
     /// the pass must not end.
     pub(super) async fn take(
         &mut self,
-        stores: &Stores,
+        blobs: &dyn ClusterBlobs,
         consensus: &dyn Consensus,
         page: Vec<(RefKey, Ref)>,
-        found: &Found,
+        presence: &Presence,
         now: u64,
     ) -> Result<Outcome, Error> {
         let mut outcome = Outcome::default();
-        let verdicts = self.judge.judge(consensus, &page, &found.idle, now).await?;
-        let mut judged = Vec::with_capacity(page.len());
+        let verdicts = self
+            .evaluator
+            .evaluate(consensus, &page, &presence.idle, now)
+            .await?;
+        let mut evaluated = Vec::with_capacity(page.len());
         for ((key, found), kept) in page.iter().zip(verdicts) {
             let age = now.saturating_sub(found.value.pushed_at);
             if !found.value.index_only {
-                judged.push((key, found, kept));
-            } else if kept.by.is_empty() && self.judge.rules().is_for(key, age) {
+                evaluated.push((key, found, kept));
+            } else if kept.by.is_empty() && self.evaluator.rules().is_for(key, age) {
                 // Its blobs are elsewhere: nothing but its age ends it.
                 outcome.over.push((key.clone(), found.revision));
             }
         }
-        // What was kept is on so many nodes at least. If fewer are silent, it would be found.
-        let write_quorum = consensus.state().borrow().settings.write_quorum;
-        let may_hide = found.silent.len() >= write_quorum as usize;
-        let mut rest = &judged[..];
+        let mut rest = &evaluated[..];
         while !rest.is_empty() {
-            let chunk;
-            (chunk, rest) = rest.split_at(at_once(rest));
-            self.take_closures(stores, chunk, &found.idle, may_hide, &mut outcome)
+            let batch;
+            (batch, rest) = rest.split_at(batch_len(rest));
+            self.take_closures(blobs, batch, presence, &mut outcome)
                 .await?;
         }
         Ok(outcome)
     }
 
-    /// Reads the closures of refs, counts them, and has those that are kept marked. `held` are
-    /// manifests that some node has said to hold.
+    /// Reads the closures of refs, counts them, and has those that are kept marked.
     async fn take_closures(
         &mut self,
-        stores: &Stores,
+        blobs: &dyn ClusterBlobs,
         refs: &[(&RefKey, &Ref, Kept)],
-        held: &HashMap<Digest, u32>,
-        may_hide: bool,
+        presence: &Presence,
         outcome: &mut Outcome,
     ) -> Result<(), Error> {
         let manifests: BTreeSet<Digest> = refs
@@ -147,7 +147,7 @@ impl Pass {
             .filter_map(|(_, found, _)| found.value.manifest)
             .collect();
         let manifests: Vec<_> = manifests.into_iter().collect();
-        let mut read = stores.read(&manifests).await;
+        let mut read = blobs.peek_batch(&manifests).await;
         let mut marks = BTreeSet::new();
         let mut needed = Vec::new();
         for (key, found, kept) in refs {
@@ -158,15 +158,15 @@ impl Pass {
             };
             let parts = found.parts() - trimmed;
             if let Some(manifest) = found.value.manifest.filter(|_| is_kept)
-                && held.contains_key(&manifest)
+                && presence.idle.contains_key(&manifest)
                 && !read.contains_key(&manifest)
             {
                 // Without it the pass would end, and leave the closure unmarked.
-                read.insert(manifest, stores.read_anywhere(manifest).await?);
+                read.insert(manifest, blobs.peek_whole(manifest).await?);
             }
             let closure = match closure(found, &read, parts) {
                 Ok(closure) => closure,
-                Err(error) if is_kept && may_hide => return Err(error),
+                Err(error) if is_kept && presence.may_hide_blobs => return Err(error),
                 Err(Error::NotFound(manifest)) if is_kept => {
                     let incomplete = ((*key).clone(), found.revision, manifest);
                     outcome.incomplete.push(incomplete);
@@ -181,10 +181,10 @@ impl Pass {
                 refs.push(((*key).clone(), found.revision));
             }
             if is_kept && self.number.is_some() {
-                let blobs = closure.iter().map(|(digest, _)| *digest);
-                let blobs: Vec<_> = blobs.filter(|blob| !self.is_marked(blob)).collect();
-                marks.extend(blobs.iter().copied());
-                needed.push((*key, found.revision, blobs));
+                let mut unmarked: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
+                unmarked.retain(|blob| self.marked.get(&cache_key(blob)).is_none());
+                marks.extend(unmarked.iter().copied());
+                needed.push((*key, found.revision, unmarked));
             }
             let counting = Counting {
                 instance: &key.instance,
@@ -197,43 +197,35 @@ impl Pass {
             return Ok(());
         };
         let marks: Vec<_> = marks.into_iter().collect();
-        let marked = stores.keep(&marks, pass).await;
-        for (node, error) in &marked.missed {
+        let marked = blobs.mark(&marks, pass).await?;
+        for (node, error) in &marked.unreached {
             if self.reached.remove(node) {
-                tracing::info!(%node, %error, "a node keeps all that it kept before, as a \
-                    retention pass does not reach it");
+                tracing::info!(%node, %error, "a retention pass cannot reach a node, which keeps \
+                                               everything it kept before");
             }
         }
         let absent: HashSet<_> = marked.absent.into_iter().collect();
-        for (key, revision, blobs) in needed {
-            if let Some(blob) = blobs.iter().find(|blob| absent.contains(blob)) {
+        for (key, revision, unmarked) in needed {
+            if let Some(blob) = unmarked.iter().find(|blob| absent.contains(blob)) {
                 outcome.incomplete.push((key.clone(), revision, *blob));
             }
         }
-        if marked.missed.is_empty() {
-            let marked = marks.iter().filter(|blob| !absent.contains(blob));
-            self.remember(marked);
+        if marked.unreached.is_empty() {
+            for blob in marks.iter().filter(|blob| !absent.contains(blob)) {
+                self.marked.put(cache_key(blob), ());
+            }
         }
         Ok(())
     }
-
-    fn is_marked(&self, blob: &Digest) -> bool {
-        let name = name_of(blob);
-        self.marked.iter().any(|marked| marked.contains(&name))
-    }
-
-    fn remember<'a>(&mut self, blobs: impl Iterator<Item = &'a Digest>) {
-        for blob in blobs {
-            if self.marked[0].len() >= REMEMBERED {
-                self.marked.swap(0, 1);
-                self.marked[0].clear();
-            }
-            self.marked[0].insert(name_of(blob));
-        }
-    }
 }
 
-fn name_of(blob: &Digest) -> [u8; 16] {
+/// The blobs that every sweep checks: the targets and manifests of refs.
+pub(super) fn anchors_of(page: &[(RefKey, Ref)]) -> BTreeSet<Digest> {
+    page.iter().flat_map(|(_, of)| of.value.anchors()).collect()
+}
+
+/// A short key for the cache of marked blobs.
+fn cache_key(blob: &Digest) -> [u8; 16] {
     let mut name = [0; 16];
     name.copy_from_slice(&blob.hash[..16]);
     let namespace = blob.space.namespace.to_be_bytes();
@@ -244,7 +236,7 @@ fn name_of(blob: &Digest) -> [u8; 16] {
 }
 
 /// Number of refs whose manifests may be in memory together, at least one.
-fn at_once(refs: &[(&RefKey, &Ref, Kept)]) -> usize {
+fn batch_len(refs: &[(&RefKey, &Ref, Kept)]) -> usize {
     let mut bytes = 0;
     let fits = refs.iter().take_while(|(_, found, _)| {
         bytes += found.value.manifest.map_or(0, |manifest| manifest.size);

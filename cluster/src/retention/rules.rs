@@ -9,7 +9,7 @@ use crate::{
         Pin, Ref, RefKey,
         refs::{artifact_name::ArtifactName, is_within, manifest::ArtifactParts},
     },
-    words::glob::Glob,
+    types::glob::Glob,
 };
 
 /// Most rules: a set of them is a number of 64 bits, with two more members.
@@ -182,9 +182,15 @@ impl Rules {
         last.max().unwrap_or(0)
     }
 
-    /// Tells who keeps a ref at `now`, a Unix second, and what of it.
+    #[doc(hidden)]
     #[must_use]
     pub fn judge(&self, subject: &Subject<'_>, now: u64) -> Kept {
+        self.evaluate(subject, now)
+    }
+
+    /// Returns the rules that keep a ref at `now`, a Unix second, and the parts that they keep.
+    #[must_use]
+    pub fn evaluate(&self, subject: &Subject<'_>, now: u64) -> Kept {
         let mut kept = Kept {
             by: RuleSet::default(),
             parts: ArtifactParts::empty(),

@@ -27,7 +27,13 @@ fn pushed(days_ago: u64) -> Ref {
 }
 
 /// Names of the rules that keep an artifact, and the parts that go.
-fn judge(rules: &Rules, name: &str, found: &Ref, idle_days: u64, newer: u32) -> (String, String) {
+fn evaluate(
+    rules: &Rules,
+    name: &str,
+    found: &Ref,
+    idle_days: u64,
+    newer: u32,
+) -> (String, String) {
     let key = key(name);
     let subject = Subject {
         key: &key,
@@ -35,7 +41,7 @@ fn judge(rules: &Rules, name: &str, found: &Ref, idle_days: u64, newer: u32) -> 
         idle: idle_days * DAY,
         newer: &[newer; MAX_RULES],
     };
-    let Kept { by, parts, .. } = rules.judge(&subject, NOW);
+    let Kept { by, parts, .. } = rules.evaluate(&subject, NOW);
     let names: Vec<_> = by.iter().map(|index| rules.name(index)).collect();
     let gone: Vec<_> = (ArtifactParts::all() - parts)
         .iter_names()
@@ -74,7 +80,7 @@ fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
         "#,
     )
     .unwrap();
-    let of = |name, days, idle, newer| judge(&rules, name, &pushed(days), idle, newer).0;
+    let of = |name, days, idle, newer| evaluate(&rules, name, &pushed(days), idle, newer).0;
     assert_eq!(of("p/app", 6, 6, 9), "week");
     assert_eq!(of("p/app", 7, 0, 9), "");
     assert_eq!(of("sdk/components-gcc", 89, 89, 9), "sdk");
@@ -84,7 +90,7 @@ fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
     assert_eq!(of("p/app", 30, 30, 1), "newest");
     assert_eq!(of("p/app", 30, 30, 2), "");
     assert_eq!(of("p/app", 500, 500, 2), "old");
-    let parts = |name, days| judge(&rules, name, &pushed(days), 0, 9).1;
+    let parts = |name, days| evaluate(&rules, name, &pushed(days), 0, 9).1;
     assert_eq!(parts("sdk/components-gcc", 8), "BUILD_TREE");
     assert_eq!(parts("sdk/components-gcc", 1), "");
     assert_eq!(parts("sdk/components-gcc", 3), "", "another rule keeps it");
@@ -96,12 +102,12 @@ fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
         note: String::new(),
     });
     let expected = ("old pins".into(), String::new());
-    assert_eq!(judge(&rules, "p/app", &pinned, 600, 9), expected);
+    assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9), expected);
     pinned.pin = Some(Pin {
         until: Some(NOW),
         note: String::new(),
     });
-    assert_eq!(judge(&rules, "p/app", &pinned, 600, 9).0, "old");
+    assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9).0, "old");
 }
 
 #[test]
@@ -117,12 +123,12 @@ fn documents_that_mean_nothing_are_refused_by_name() {
             "keep = \"1d\"\nsources = \"forever\"",
             "sources = \"forever\": it does not start with a number",
         ),
-        ("keep_last = 1\nsince = \"use\"", "keep, which is missing"),
+        ("keep_last = 1\nsince = \"use\"", "since requires keep"),
         ("keep = \"1d\"\nelement = \"*a*\"", "one * at most"),
         ("keep = \"1d\"\nkeeps = 1", "keeps"),
         (
             "keep = \"1d\"\n[[rule]]\nname = \"a\"\nkeep = \"1d\"",
-            "two of this name",
+            "two rules have this name",
         ),
     ] {
         let error = rule(text).unwrap_err().to_string();
@@ -218,13 +224,13 @@ proptest! {
     ) {
         let (key, found) = (key("p/app"), pushed(days));
         let subject = Subject { key: &key, found: &found, idle, newer: &[newer; MAX_RULES] };
-        let fewer = Rules::new(rules.clone()).judge(&subject, NOW);
-        let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).judge(&subject, NOW);
+        let fewer = Rules::new(rules.clone()).evaluate(&subject, NOW);
+        let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).evaluate(&subject, NOW);
         prop_assert!(all.parts.contains(fewer.parts));
         prop_assert_eq!(all.parts.is_empty(), all.by.is_empty() );
         // A use or fewer newer pushes never end what is kept.
         let better = Subject { idle: idle / 2, newer: &[newer / 2; MAX_RULES], ..subject };
-        let better = Rules::new(vec![more]).judge(&better, NOW);
+        let better = Rules::new(vec![more]).evaluate(&better, NOW);
         prop_assert!(!better.by.is_empty() || fewer.by == all.by);
     }
 }

@@ -1,4 +1,5 @@
 mod clocks;
+mod layers;
 mod marks;
 
 use std::{
@@ -7,13 +8,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::*;
 use crate::{
     Keyspace,
-    blob::{collect, put_bytes},
-    placement::view,
+    blob::{Inventory, collect, put_bytes},
+    placement::view::{self, View},
+    replication::Replicated,
     state::{
         ClusterState, Command, Pin, RefKind, RefValue, Response, Settings,
         refs::manifest::{self, ArtifactParts},
@@ -24,12 +29,13 @@ use crate::{
 
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// Some nodes, of which node 1 leads and withdraws.
+/// Some nodes, of which node 1 leads and runs retention.
 struct Cluster {
     stores: BTreeMap<NodeId, MemoryStore>,
     peers: FaultyPeers,
+    blobs: Arc<dyn ClusterBlobs>,
     consensus: Arc<MemoryConsensus>,
-    retention: Retention,
+    retention: RetentionTask,
     view: watch::Receiver<Arc<View>>,
     /// Unix second.
     now: Arc<AtomicU64>,
@@ -37,6 +43,10 @@ struct Cluster {
 
 impl Cluster {
     fn start(nodes: u64) -> Self {
+        Self::with_layer(nodes, |replicated| Arc::new(replicated))
+    }
+
+    fn with_layer(nodes: u64, layer: impl FnOnce(Replicated) -> Arc<dyn ClusterBlobs>) -> Self {
         let me = NodeId(1);
         let ids = (1..=nodes).map(NodeId);
         let zone = |id: NodeId| member(&format!("n{id}"), &format!("z{id}"));
@@ -48,18 +58,25 @@ impl Cluster {
         let peers = FaultyPeers::new(&stores, &view);
         let now = Arc::<AtomicU64>::default();
         let clock = Arc::clone(&now);
-        let retention = Retention::start(RetentionParts {
+        let local = Arc::new(stores[&me].clone());
+        let blobs = layer(Replicated::new(
             me,
-            local: Arc::new(stores[&me].clone()),
+            local,
+            Arc::new(peers.clone()),
+            view.clone(),
+        ));
+        let retention = RetentionTask::start(RetentionParts {
+            me,
+            blobs: Arc::clone(&blobs),
             peers: Arc::new(peers.clone()),
             consensus: Arc::clone(&consensus) as _,
-            view: view.clone(),
             clock: Arc::new(move || clock.load(Ordering::Relaxed)),
             interval: SWEEP,
         });
         Self {
             stores,
             peers,
+            blobs,
             consensus,
             retention,
             view,
@@ -161,7 +178,7 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
     cluster.evict(no_manifest);
     sleep(SWEEP + REST).await;
     assert_eq!(cluster.refs().await, ["empty", "plain", "whole"]);
-    assert_eq!(cluster.retention.withdrawn(), 3);
+    assert_eq!(cluster.retention.removed_refs(), 3);
     assert_eq!(cluster.calls(Verb::FindMissing), [0; 3]);
 }
 
@@ -169,13 +186,13 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
 const REST: Duration = Duration::from_secs(20);
 
 #[tokio::test(start_paused = true)]
-async fn any_doubt_keeps_a_ref() {
+async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
     let cluster = Cluster::start(5);
     let gone = Digest::of(&sample(1, 100));
     cluster.push("gone", gone, None).await;
     let view = cluster.view();
     let holders = view.holders(gone);
-    let others = [holders.owners, holders.stand_ins].concat();
+    let others = [holders.owners, holders.fallbacks].concat();
     assert_eq!(others.len(), 5);
     let state = cluster.consensus.state().borrow().clone();
     let newer = View::from_state(NodeId(1), &epoch_of(&state, &[1, 2, 3]), None);
@@ -209,10 +226,10 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
     let cluster = Cluster::start(5);
     let digest = Digest::of(&sample(1, 100));
     let view = cluster.view();
-    let mut stand_ins = view.stand_ins(digest).into_iter();
-    let stand_in = stand_ins.rfind(|id| *id != NodeId(1)).unwrap();
+    let mut fallbacks = view.fallbacks(digest).into_iter();
+    let fallback = fallbacks.rfind(|id| *id != NodeId(1)).unwrap();
     let owner = view.owners(digest).find(|id| *id != NodeId(1)).unwrap();
-    put_bytes(&cluster.stores[&stand_in], sample(1, 100))
+    put_bytes(&cluster.stores[&fallback], sample(1, 100))
         .await
         .unwrap();
     cluster.push("moving", digest, None).await;
@@ -221,14 +238,14 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
         delay,
         ..Faults::default()
     };
-    cluster.peers.set(stand_in, slow);
-    // Owners have said by now that they lack it, and the stand-in has not answered.
+    cluster.peers.set(fallback, slow);
+    // Owners have said by now that they lack it, and the fallback replica has not answered.
     sleep(SWEEP + delay / 2).await;
-    assert_eq!(cluster.peers.calls(stand_in, Verb::Lacking), 1);
+    assert_eq!(cluster.peers.calls(fallback, Verb::Lacking), 1);
     put_bytes(&cluster.stores[&owner], sample(1, 100))
         .await
         .unwrap();
-    assert!(cluster.stores[&stand_in].remove(digest));
+    assert!(cluster.stores[&fallback].remove(digest));
     sleep(REST).await;
     assert_eq!(cluster.peers.calls(owner, Verb::Lacking), 2);
     assert_eq!(cluster.refs().await, ["moving"]);
@@ -408,15 +425,15 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     let bytes = collect(bytes).await.unwrap();
     // A copy that is on its way to its owners.
     cluster.evict(manifest);
-    let mut stand_ins = view.stand_ins(manifest).into_iter();
-    let stand_in = stand_ins.find(|id| *id != NodeId(1)).unwrap();
-    let stored = put_bytes(&cluster.stores[&stand_in], bytes).await;
+    let mut fallbacks = view.fallbacks(manifest).into_iter();
+    let fallback = fallbacks.find(|id| *id != NodeId(1)).unwrap();
+    let stored = put_bytes(&cluster.stores[&fallback], bytes).await;
     stored.unwrap();
     let damaged = Faults {
         corrupt: true,
         ..Faults::default()
     };
-    cluster.peers.set(stand_in, damaged);
+    cluster.peers.set(fallback, damaged);
     cluster.push("a", artifact.files, Some(manifest)).await;
     cluster
         .settle_rules("[[rule]]\nname = 'all'\nkeep = 'forever'")

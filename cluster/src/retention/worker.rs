@@ -16,11 +16,14 @@ use tokio::{
 };
 
 use super::{
-    Clock, PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect, majority_clock::majority_time,
-    pass::Pass, source::RulesSource, stores::Stores,
+    PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect,
+    majority_clock::MajorityClock,
+    pass::{Pass, anchors_of},
+    source::RulesSource,
 };
 use crate::{
     Error, NodeId,
+    blob::ClusterBlobs,
     raft::Consensus,
     state::{ClusterState, Command, Ref, RefKey, Response, refs::manifest::ArtifactParts},
 };
@@ -37,23 +40,25 @@ const RETRY: Duration = Duration::from_secs(60);
 /// Refs in one proposal: with the longest keys 2 MiB, half of what one may carry.
 const REFS_AT_ONCE: usize = 128;
 
-// Reasons of withdrawals, for people.
-const OVER: &str = "its time was over, by the client that pushed it or by a rule for the index";
+// Reasons of removals, for people.
+const OVER: &str = "it expired, as set by the client that pushed it or by a rule for the index";
 const EVICTED: &str =
-    "a blob of it was evicted to make room: no rule kept it, and it was idle longest";
-const LOST: &str = "a blob of it was on no node any more, though a rule is for it";
+    "one of its blobs was evicted to free space: no rule kept it, and it was least recently used";
+const LOST: &str = "one of its blobs was lost on all nodes, although a rule matches it";
 
 /// State of the retention loop.
 pub(super) struct Worker {
-    stores: Stores,
+    me: NodeId,
+    blobs: Arc<dyn ClusterBlobs>,
     consensus: Arc<dyn Consensus>,
     state: watch::Receiver<Arc<ClusterState>>,
     rules: RulesSource,
-    clock: Clock,
+    clock: MajorityClock,
     interval: Duration,
     /// Refs that fetches reported.
     suspected: mpsc::Receiver<Suspect>,
-    withdrawn: Arc<AtomicU64>,
+    /// Number of refs removed since the start.
+    removed: Arc<AtomicU64>,
     /// The last ref that the current sweep has checked; none between sweeps.
     reached: Option<RefKey>,
     /// The retention pass that the current sweep is, if it is one.
@@ -80,23 +85,19 @@ impl Worker {
     pub(super) fn new(
         parts: RetentionParts,
         suspected: mpsc::Receiver<Suspect>,
-        withdrawn: Arc<AtomicU64>,
+        removed: Arc<AtomicU64>,
     ) -> Self {
         let state = parts.consensus.state();
         Self {
-            stores: Stores {
-                me: parts.me,
-                local: parts.local,
-                peers: parts.peers,
-                view: parts.view,
-            },
+            me: parts.me,
+            blobs: parts.blobs,
             rules: RulesSource::new(state.clone()),
             state,
             consensus: parts.consensus,
-            clock: parts.clock,
+            clock: MajorityClock::new(parts.me, parts.clock, parts.peers),
             interval: parts.interval,
             suspected,
-            withdrawn,
+            removed,
             reached: None,
             pass: None,
             answered: 0,
@@ -155,17 +156,17 @@ impl Worker {
     /// Goes on with the sweep, if this node leads.
     async fn sweep(&mut self) {
         let roles = self.consensus.roles();
-        if roles.leader != Some(self.stores.me) {
+        if roles.leader != Some(self.me) {
             // It may lead before the pass has ended elsewhere.
             let is_pass_due = self
                 .state
                 .borrow()
-                .is_pass_due((self.clock)(), PASS_SECONDS);
+                .is_pass_due(self.clock.own(), PASS_SECONDS);
             let soon = if is_pass_due { RETRY } else { self.interval };
             return self.end(self.interval.min(soon));
         }
         if let Err(error) = self.advance(&roles.voters).await {
-            tracing::warn!(%error, "a sweep of refs has failed; it is tried again");
+            tracing::warn!(%error, "a sweep of refs has failed; will retry");
             self.end(self.interval.min(RETRY));
         }
     }
@@ -173,8 +174,7 @@ impl Worker {
     /// Takes the next page. Begins a retention pass that is due before the first page, and ends
     /// it after the last.
     async fn advance(&mut self, voters: &[NodeId]) -> Result<(), Error> {
-        let Stores { me, peers, .. } = &self.stores;
-        let now = majority_time(*me, (self.clock)(), voters, &**peers).await?;
+        let now = self.clock.now(voters).await?;
         if self.reached.is_none() {
             let state = self.state.borrow().clone();
             self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
@@ -200,9 +200,8 @@ impl Worker {
         let page = page.await?;
         let last = page.last().filter(|_| page.len() == PAGE_REFS);
         let last = last.map(|(key, _)| key.clone());
-        let blobs = page.iter().flat_map(|(_, found)| found.value.anchors());
-        let found = self.stores.find(blobs.collect()).await;
-        let is_lost = |of: &Ref| of.value.anchors().any(|blob| found.lost.contains(&blob));
+        let presence = self.blobs.presence(anchors_of(&page)).await;
+        let is_lost = |of: &Ref| of.value.anchors().any(|blob| presence.lost.contains(&blob));
         let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
         let (mut lost, mut over, mut left) = (Vec::new(), Vec::new(), Vec::new());
         for (key, of) in page {
@@ -213,7 +212,7 @@ impl Worker {
             }
         }
         if let Some(pass) = &mut self.pass {
-            let taken = pass.take(&self.stores, &*self.consensus, left, &found, now);
+            let taken = pass.take(&*self.blobs, &*self.consensus, left, &presence, now);
             let outcome = taken.await?;
             over.extend(outcome.over);
             for (parts, refs) in outcome.trimmed {
@@ -228,8 +227,8 @@ impl Worker {
             });
             self.check(suspects.collect()).await;
         }
-        self.withdraw_lost(lost).await;
-        self.withdraw(over, OVER, Some(now)).await;
+        self.remove_lost_refs(lost).await;
+        self.remove_refs(over, OVER, Some(now)).await;
         self.reached = last;
         Ok(self.reached.is_some())
     }
@@ -241,14 +240,14 @@ impl Worker {
         }
         match self.consensus.propose(pass.end(now)).await {
             Ok(Response::Done { .. }) => tracing::info!("a retention pass has ended"),
-            outcome => tracing::info!(?outcome, "a retention pass has ended in vain"),
+            outcome => tracing::info!(?outcome, "a retention pass has ended without a result"),
         }
     }
 
-    /// Withdraws those of the refs that have lost a blob for certain.
+    /// Removes those of the refs that have lost a blob for certain.
     async fn check(&self, suspects: Vec<Suspect>) {
         let blobs = suspects.iter().flat_map(|suspect| &suspect.blobs);
-        let lost = self.stores.find(blobs.copied().collect()).await.lost;
+        let lost = self.blobs.presence(blobs.copied().collect()).await.lost;
         let is_lost = |suspect: &Suspect| suspect.blobs.iter().any(|blob| lost.contains(blob));
         // A set: many fetches may have reported the same ref.
         let refs: BTreeSet<(RefKey, u64)> = suspects
@@ -256,17 +255,22 @@ impl Worker {
             .filter(is_lost)
             .map(|suspect| (suspect.key, suspect.revision))
             .collect();
-        self.withdraw_lost(refs.into_iter().collect()).await;
+        self.remove_lost_refs(refs.into_iter().collect()).await;
     }
 
-    async fn withdraw_lost(&self, refs: Vec<(RefKey, u64)>) {
+    async fn remove_lost_refs(&self, refs: Vec<(RefKey, u64)>) {
         let rules = self.rules.rules();
         let (lost, evicted) = refs.into_iter().partition(|(key, _)| rules.keep_new(key));
-        self.withdraw(lost, LOST, None).await;
-        self.withdraw(evicted, EVICTED, None).await;
+        self.remove_refs(lost, LOST, None).await;
+        self.remove_refs(evicted, EVICTED, None).await;
     }
 
-    async fn withdraw(&self, refs: Vec<(RefKey, u64)>, why: &str, unless_pinned_at: Option<u64>) {
+    async fn remove_refs(
+        &self,
+        refs: Vec<(RefKey, u64)>,
+        why: &str,
+        unless_pinned_at: Option<u64>,
+    ) {
         for refs in refs.chunks(REFS_AT_ONCE) {
             let command = self
                 .state
@@ -275,11 +279,11 @@ impl Worker {
             match self.consensus.propose(command).await {
                 Ok(Response::Done { .. }) => {
                     let count = refs.len() as u64;
-                    self.withdrawn.fetch_add(count, Ordering::Relaxed);
-                    tracing::info!(count, why, "refs withdrawn");
+                    self.removed.fetch_add(count, Ordering::Relaxed);
+                    tracing::info!(count, why, "refs garbage-collected");
                 }
                 // They are found again.
-                outcome => return tracing::debug!(?outcome, "refs not withdrawn"),
+                outcome => return tracing::debug!(?outcome, "refs not garbage-collected"),
             }
         }
     }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     Digest, Error,
-    blob::{BlobStore, CHUNK_BYTES, Lease, Put, put_bytes},
+    blob::{BlobStore, Lease, Put, STREAM_BUFFER_BYTES, put_bytes},
     entropy,
     raft::Consensus,
     state::{Command, RefKey, RefKind, RefValue, Response},
@@ -23,7 +23,7 @@ use crate::{
 const CLIENTS: usize = 4;
 const KEYS: u64 = 6;
 /// Time after which a client gives up.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Size of large blobs; above 1 MiB a blob goes as a stream.
 const LARGE_BYTES: usize = (1 << 20) + 1_000;
 
@@ -90,7 +90,7 @@ async fn call(cluster: &Cluster, client: usize) {
     let answer = tokio::select! {
         biased;
         () = process.life.cancelled() => None,
-        answer = timeout(PATIENCE, calling) => answer.ok(),
+        answer = timeout(TIMEOUT, calling) => answer.ok(),
     };
     let told = match answer {
         Some(Ok(told)) => {
@@ -98,13 +98,13 @@ async fn call(cluster: &Cluster, client: usize) {
             told
         }
         Some(Err(error)) => {
-            recorder.record().counts.doubts += 1;
+            recorder.record().counts.indeterminate += 1;
             no_lie(recorder, number, what, &error);
             // Its text names times of this machine nowhere.
             error.to_string()
         }
         None => {
-            recorder.record().counts.doubts += 1;
+            recorder.record().counts.indeterminate += 1;
             "no answer".into()
         }
     };
@@ -152,8 +152,8 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
     let digest = Digest::of(&bytes);
     let uploading = async {
         if let Put::Upload(mut upload) = process.gateway.put(digest).await? {
-            for chunk in bytes.chunks(CHUNK_BYTES) {
-                upload.write(bytes.slice_ref(chunk)).await?;
+            for buffer in bytes.chunks(STREAM_BUFFER_BYTES) {
+                upload.write(bytes.slice_ref(buffer)).await?;
                 pause(100..2_000).await;
             }
             upload.commit().await?;
@@ -228,7 +228,7 @@ async fn fetch(recorder: &Recorder, process: &Process) -> Result<String, Error> 
     Ok(format!("{digest}"))
 }
 
-/// Calls `find_missing` for some blobs; in doubt they are missing.
+/// Calls `find_missing` for some blobs; on an error they count as missing.
 async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     let asked: Vec<Digest> = {
         let record = recorder.record();

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Deadline for a cluster without faults to be whole.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const ZONES: usize = 3;
 
 /// A cluster. Clones are the same.
@@ -92,7 +92,7 @@ impl Cluster {
             self.process(first)
                 .is_some_and(|process| process.has_announced())
         };
-        if !within(PATIENCE, founded).await {
+        if !within(TIMEOUT, founded).await {
             return self.recorder.violation("the cluster is not founded".into());
         }
         for _ in 1..count {
@@ -314,11 +314,11 @@ impl Cluster {
                 self.recorder.trace(format_args!("whole after {took} ms"));
                 return;
             }
-            if begun.elapsed() > PATIENCE || !self.recorder.is_good() {
+            if begun.elapsed() > TIMEOUT || !self.recorder.is_good() {
                 let open = open.join("; ");
                 return self
                     .recorder
-                    .violation(format!("not whole after {PATIENCE:?}: {open}"));
+                    .violation(format!("not whole after {TIMEOUT:?}: {open}"));
             }
             sleep(Duration::from_millis(250)).await;
         }

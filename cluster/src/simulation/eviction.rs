@@ -1,4 +1,4 @@
-//! Scenario: every store evicts a blob, and the refs to it are withdrawn.
+//! Scenario: every store evicts a blob, and the refs to it are removed.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{
 use crate::{Digest, entropy, raft::Consensus};
 
 /// While a node is down that may hold a blob, the refs to it stay; when it is back
-/// and has evicted it as well, they are withdrawn on every node, and no others.
+/// and has evicted it as well, they are removed on every node, and no others.
 pub(super) fn evicted(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let count = entropy::rng().random_range(3..=5);
@@ -32,7 +32,7 @@ pub(super) fn evicted(seed: u64) -> Outcome {
         pause(10_000..15_000).await;
         for number in cluster.running() {
             if refs(&cluster, number) != before {
-                let what = format!("a ref is withdrawn while node {down} is down");
+                let what = format!("a ref is removed while node {down} is down");
                 cluster.recorder().violation(what);
             }
         }

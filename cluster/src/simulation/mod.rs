@@ -19,7 +19,7 @@
 //!
 //! Scripts with a known course have these nodes as well; those about Raft are in `raft`.
 //!
-//! Every node also sweeps for refs whose blobs are gone. None may be withdrawn in a
+//! Every node also sweeps for refs whose blobs are gone. None may be removed in a
 //! run, since no store evicts, but where a script has them do so (`eviction`).
 //!
 //! The same seed gives the same run, with a trace that is equal byte by byte.

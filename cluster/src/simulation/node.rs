@@ -18,8 +18,11 @@ use super::{
     recorder::Recorder,
 };
 use crate::{
-    ClusterId, NodeId, entropy,
-    journal::{JournalConfig, disk::Disk},
+    ClusterId, NodeId,
+    action_records::ResultEvents,
+    disk::Disk,
+    entropy,
+    journal::JournalConfig,
     membership::Start,
     peer::{
         Report,
@@ -29,13 +32,12 @@ use crate::{
     },
     placement::view,
     raft::{
-        Applied, Barred, CatchUp, Consensus, LogConfig, LogStore, MemoryRows, RaftConfig,
+        Applied, Barred, CatchUp, Consensus, LogConfig, LogStore, MemoryRefStore, RaftConfig,
         RaftConsensus, Setup, Standing, StateCache, WallClock,
     },
     repair::{Repair, RepairParts},
     replication::Replicated,
-    results::ResultEvents,
-    retention::{Retention, RetentionParts},
+    retention::{RetentionParts, RetentionTask},
     state::{Command, Member, Response, Settings},
     testing::{Keep, MemoryStore, SimDisk},
 };
@@ -100,7 +102,7 @@ impl Volume {
     }
 
     /// The volume as it is now, or as a power cut leaves it.
-    fn left(&self, rows: &MemoryRows, power_cut: bool) -> Self {
+    fn left(&self, rows: &MemoryRefStore, power_cut: bool) -> Self {
         let keep = match power_cut {
             true => Keep::Sampled(entropy::random()),
             false => Keep::Everything,
@@ -148,9 +150,9 @@ pub(super) struct Process {
     barred: Arc<std::sync::Mutex<Option<Barred>>>,
     tasks: Arc<Vec<AbortHandle>>,
     volume: Volume,
-    rows: Arc<MemoryRows>,
+    rows: Arc<MemoryRefStore>,
     _repair: Arc<Repair>,
-    _retention: Arc<Retention>,
+    _retention: Arc<RetentionTask>,
 }
 
 /// Starts a process on a volume. An error says why the volume cannot be used.
@@ -169,7 +171,7 @@ pub(super) async fn start(
             watched.applied(number, applied);
         }
     };
-    let rows = MemoryRows::new(volume.rows.clone(), Arc::new(watcher));
+    let rows = MemoryRefStore::new(volume.rows.clone(), Arc::new(watcher));
     let rows = Arc::new(rows);
     let log = LogConfig {
         journal: JournalConfig {
@@ -217,13 +219,12 @@ pub(super) async fn start(
         view.clone(),
     );
     let (offered, offers) = mpsc::channel(64);
-    let retention = Retention::start(RetentionParts {
+    let retention = RetentionTask::start(RetentionParts {
         clock: Arc::clone(&clock),
         me,
-        local: Arc::clone(&store) as _,
+        blobs: Arc::new(gateway.clone()),
         peers: Arc::clone(&peers) as _,
         consensus: Arc::clone(&consensus) as _,
-        view: view.clone(),
         interval: SWEEP_INTERVAL,
     });
     let repair = Repair::start(RepairParts {

@@ -17,10 +17,10 @@ const MOST: usize = 7;
 /// Fewer survive no loss.
 const LEAST: usize = 3;
 /// Time for which the operator waits for a drain before doing something else.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Deadline of a change without faults.
-const FINISH_PATIENCE: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An operator at work.
 pub(super) struct Operator {
@@ -49,11 +49,11 @@ impl Operator {
     /// is called off.
     pub(super) async fn finish(self, cluster: &Cluster) {
         self.stop.cancel();
-        match timeout(FINISH_PATIENCE, self.task).await {
+        match timeout(FINISH_TIMEOUT, self.task).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => std::panic::resume_unwind(error.into_panic()),
             Err(_) => cluster.recorder().violation(format!(
-                "a change of members has not ended in {FINISH_PATIENCE:?}"
+                "a change of members has not ended in {FINISH_TIMEOUT:?}"
             )),
         }
     }
@@ -116,7 +116,7 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
         let store = &cluster.nodes()[&number].identity.store;
         stop.is_cancelled() || (is_known && !owns && store.digests().is_empty())
     };
-    let done = within(DRAIN_PATIENCE, drained).await && !stop.is_cancelled();
+    let done = within(DRAIN_TIMEOUT, drained).await && !stop.is_cancelled();
     let command = match done {
         true => {
             cluster.expect_to_go(number);

@@ -16,9 +16,9 @@ pub(crate) struct Counts {
     pub(crate) faults: u64,
     pub(crate) changes: u64,
     pub(crate) answers: u64,
-    /// Answers about refs, in the end those of each node too, all of them judged.
+    /// Answers about refs, in the end those of each node too, all of them checked.
     pub(crate) refs: u64,
-    pub(crate) doubts: u64,
+    pub(crate) indeterminate: u64,
 }
 
 /// The record of a run. Clones are the same.

@@ -1,4 +1,4 @@
-//! Scale: what grows with the number of nodes. The tables of docs/scale.md are printed here.
+//! Scale: prints how placement and message counts grow with the number of nodes.
 //!
 //! Protects: a large cluster is balanced, a change moves a small part of its blobs, and a
 //! client's call costs no more messages than it has to.
@@ -33,7 +33,7 @@ const BLOBS_PER_NODE: usize = 20;
 #[test]
 fn placement_is_balanced_and_changes_move_little() {
     println!("| nodes | fullest to mean | moved by a join | by a loss | new view | repair plan |");
-    // The limits are those that docs/scale.md states, and short of its aims.
+    // docs/performance.md summarises these bounds.
     for (count, fullest_limit, moved_limit) in
         [(10, 1.05, 1.35), (100, 1.05, 1.25), (1_000, 1.06, 1.75)]
     {

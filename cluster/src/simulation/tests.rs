@@ -126,7 +126,7 @@ fn seeds_of_faults_break_no_promise() {
     let seeds = seeds.len() as u64;
     eprintln!(
         "{seeds} seeds: {:.0} s simulated in {:.1} s ({:.0} times), {messages} messages, \
-         {answers} answers, {refs} of refs judged, {faults} faults",
+         {answers} answers, {refs} of refs checked, {faults} faults",
         simulated.as_secs_f64(),
         took.as_secs_f64(),
         simulated.as_secs_f64() / took.as_secs_f64(),
@@ -185,7 +185,7 @@ fn an_older_copy_never_takes_part() {
     all_hold(0..2, older_copy);
 }
 
-/// P7: refs are withdrawn when every node has lost a blob of theirs, and no sooner.
+/// P7: refs are removed when every node has lost a blob of theirs, and no sooner.
 #[test]
 fn refs_go_when_their_blobs_are_gone_from_every_node() {
     all_hold(0..4, evicted);

@@ -61,7 +61,7 @@ pub fn apply(
     command: Command,
 ) -> Result<Effects, Error> {
     if state.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
-        return Ok(refused("the cluster is not founded yet"));
+        return Ok(refused("the cluster is not initialized yet"));
     }
     let done = match command {
         Command::InitCluster {
@@ -179,7 +179,7 @@ const CHANGED: Change = Change {
     rows: Vec::new(),
 };
 
-type Refusal = String;
+type Rejection = String;
 
 fn refused(reason: impl Into<String>) -> Effects {
     Effects {
@@ -197,9 +197,9 @@ fn init_cluster(
     version: ClusterVersion,
     settings: Settings,
     access: Document,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     if let Some(existing) = state.cluster {
-        return Err(format!("cluster {existing} is founded already"));
+        return Err(format!("cluster {existing} is already initialized"));
     }
     settings.check()?;
     check_rules(&access.text, MAX_ACCESS_BYTES)?;
@@ -210,11 +210,11 @@ fn init_cluster(
     Ok(CHANGED)
 }
 
-fn raise_version(state: &mut ClusterState, version: ClusterVersion) -> Result<Change, Refusal> {
+fn raise_version(state: &mut ClusterState, version: ClusterVersion) -> Result<Change, Rejection> {
     let current = state.version;
     if version < current {
         return Err(format!(
-            "the cluster has version {current} and does not go back to {version}"
+            "the cluster has version {current} and cannot be downgraded to {version}"
         ));
     }
     state.version = version;
@@ -232,7 +232,7 @@ fn set_refs(
     value: &RefValue,
     now: u64,
     revision: u64,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     if let Err(reason) = check_keys(&keys) {
         return Ok(Err(reason));
     }
@@ -250,7 +250,7 @@ fn set_refs(
     }))
 }
 
-fn check_keys(keys: &[RefKey]) -> Result<(), Refusal> {
+fn check_keys(keys: &[RefKey]) -> Result<(), Rejection> {
     if keys.is_empty() {
         return Err("no keys to set".into());
     }
@@ -272,7 +272,7 @@ fn remove_refs(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     unless_pinned_at: Option<u64>,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     if let Err(reason) = check_count(refs.len()) {
         return Ok(Err(reason));
     }
@@ -294,7 +294,7 @@ fn is_spared(row: &Ref, unless_pinned_at: Option<u64>) -> bool {
     unless_pinned_at.is_some_and(|now| row.is_pinned_at(now))
 }
 
-fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Refusal> {
+fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Rejection> {
     let mut joining = BTreeSet::new();
     for id in nodes {
         match state.members.get(id).map(|member| member.status) {
@@ -305,7 +305,7 @@ fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Refusa
             Some(MemberStatus::Draining) => {
                 return Err(format!("node {id} is draining"));
             }
-            None => return Err(format!("node {id} is no member")),
+            None => return Err(format!("node {id} is not a member")),
         }
     }
     if joining.is_empty() {
@@ -325,13 +325,13 @@ fn change_settings(
     state: &mut ClusterState,
     settings: Settings,
     replaces: Option<Box<Settings>>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     settings.check()?;
     if settings == state.settings {
         return Ok(UNCHANGED);
     }
     if replaces.is_some_and(|old| *old != state.settings) {
-        return Err("the settings were changed meanwhile; look at them, and try again".into());
+        return Err("the settings were changed meanwhile; review them, and try again".into());
     }
     // Before the first epoch there is no placement to replace.
     let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
@@ -352,16 +352,16 @@ fn replace(
     replaces: u64,
     revision: u64,
     limit: usize,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     if replaces != document.revision {
-        return Err("the rules were changed meanwhile; look at them, and try again".into());
+        return Err("the rules were changed meanwhile; review them, and try again".into());
     }
     check_rules(&text, limit)?;
     *document = Document { text, revision };
     Ok(CHANGED)
 }
 
-fn check_rules(text: &str, limit: usize) -> Result<(), Refusal> {
+fn check_rules(text: &str, limit: usize) -> Result<(), Rejection> {
     match text.len() {
         bytes if bytes > limit => Err(format!("rules of {bytes} bytes are longer than {limit}")),
         _ => Ok(()),
@@ -392,21 +392,21 @@ fn begin_epoch(state: &mut ClusterState) {
     });
 }
 
-fn check_room_for_epoch(state: &ClusterState) -> Result<(), Refusal> {
+fn check_room_for_epoch(state: &ClusterState) -> Result<(), Rejection> {
     if state.epochs.len() < LIVE_EPOCHS {
         return Ok(());
     }
     let oldest = state.epochs.first().map_or(Epoch(0), |plan| plan.epoch);
     Err(format!(
-        "{LIVE_EPOCHS} epochs are alive already; a new one can begin when the handoff \
-         from epoch {oldest} has finished"
+        "{LIVE_EPOCHS} epochs are already in use; a new one can begin when the handoff from epoch \
+         {oldest} has finished"
     ))
 }
 
-fn check_count(refs: usize) -> Result<(), Refusal> {
+fn check_count(refs: usize) -> Result<(), Rejection> {
     if refs > MAX_REFS_PER_COMMAND {
         return Err(format!(
-            "{refs} refs in one command, at most {MAX_REFS_PER_COMMAND} are taken"
+            "{refs} refs in one command, at most {MAX_REFS_PER_COMMAND} are allowed"
         ));
     }
     Ok(())

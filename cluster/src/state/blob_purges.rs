@@ -15,7 +15,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
-use crate::{DigestFunction, NodeId, words::digest::hex};
+use crate::{DigestFunction, NodeId, types::digest::hex};
 
 /// Most purges in force. They are part of the cluster state, which travels whole: about 100 KB.
 pub const MAX_BLOB_PURGES: usize = 1_000;
@@ -122,7 +122,7 @@ impl BlobPurges {
         let is_new = !hashes.iter().any(|hash| self.hashes.contains_key(hash));
         if is_new && self.list().len() >= MAX_BLOB_PURGES {
             return Err(format!(
-                "{MAX_BLOB_PURGES} purges are in force, which is the limit; list them with `weir \
+                "{MAX_BLOB_PURGES} purges are active, which is the limit; list them with `weir \
                  blob purges`, and lift old ones with `weir blob unpurge`"
             ));
         }

@@ -103,7 +103,7 @@ fn the_last_owner_stays() {
     machine.done(drain(1, true));
     for command in [drain(2, true), remove(2, true)] {
         let reason = machine.refused(command);
-        assert!(reason.contains("the last that owns blobs"), "{reason}");
+        assert!(reason.contains("the last one that owns blobs"), "{reason}");
     }
 }
 
@@ -168,7 +168,7 @@ fn a_new_node_takes_a_dead_ones_place_in_one_step() {
         member: member(name, "b"),
     };
     for (command, why) in [
-        (replace(9, 7, "n2"), "is no member"),
+        (replace(9, 7, "n2"), "is not a member"),
         (replace(2, 3, "n2"), "is taken"),
         (replace(2, 7, "other"), "is named"),
     ] {
@@ -234,7 +234,7 @@ fn a_start_that_does_not_go_on_from_the_last_is_refused() {
         boot: 1,
         known_boots: vec![],
     });
-    assert!(reason.contains("is no member"), "{reason}");
+    assert!(reason.contains("is not a member"), "{reason}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::refs::is_within;
-use crate::words::{digest::hex, glob::Glob};
+use crate::types::{digest::hex, glob::Glob};
 
 /// Most removals at once.
 pub const MAX_PURGES: usize = 1_000;
@@ -114,8 +114,8 @@ impl Purges {
         let left = self.0.iter().filter(is_left);
         if left.clone().count() >= MAX_PURGES {
             return Err(format!(
-                "{MAX_PURGES} removals are in force; one that includes many of them, such as \
-                 everything of an instance, takes their place"
+                "{MAX_PURGES} removals are active, which is the limit; a broader one, such as \
+                 everything of an instance, replaces those that it includes"
             ));
         }
         let mut left: Vec<_> = left.cloned().collect();
@@ -226,7 +226,10 @@ mod tests {
             purges.add(number + 1, of(number)).unwrap();
         }
         let refused = purges.add(5_000, of(5_000)).unwrap_err();
-        assert!(refused.contains("takes their place"), "{refused}");
+        assert!(
+            refused.contains("replaces those that it includes"),
+            "{refused}"
+        );
         purges.add(5_001, ResultFilter::default()).unwrap();
         assert_eq!(purges.0.len(), 1);
         let many = (0..=MAX_PURGED_ACTIONS as u8).map(|number| ActionHash([number; 32]));

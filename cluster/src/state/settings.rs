@@ -110,7 +110,8 @@ impl Settings {
         }
         if self.lease_seconds == 0 {
             return Err(
-                "lease_seconds is 0; what is reported present could be evicted at once".into(),
+                "lease_seconds is 0; a blob that is reported present could be evicted immediately"
+                    .into(),
             );
         }
         let initial = self.initial_nodes;

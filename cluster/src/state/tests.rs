@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Digest, testing::init_cluster};
 
-type Rows = BTreeMap<RefKey, Ref>;
+type RefStore = BTreeMap<RefKey, Ref>;
 
 /// A member as `weir join` would enter it.
 pub(crate) fn member(name: &str, zone: &str) -> Member {
@@ -58,7 +58,7 @@ pub(super) fn value(text: &str) -> RefValue {
 #[derive(Default, Clone, PartialEq, Debug)]
 pub(super) struct Machine {
     pub(super) state: ClusterState,
-    pub(super) rows: Rows,
+    pub(super) rows: RefStore,
     revision: u64,
 }
 
@@ -120,10 +120,10 @@ fn a_cluster_is_founded_once_and_first() {
         keys: vec![key("a")],
         value: value("a"),
     });
-    assert!(reason.contains("not founded"), "{reason}");
+    assert!(reason.contains("not initialized"), "{reason}");
     let mut machine = Machine::founded();
     let reason = machine.refused(init_cluster(ClusterId(2), Settings::default()));
-    assert!(reason.contains("founded already"), "{reason}");
+    assert!(reason.contains("already initialized"), "{reason}");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn an_epoch_holds_every_active_member_and_no_other() {
         let unknown = machine.activate(&[4, 9]);
         machine.refused(unknown)
     };
-    assert!(reason.contains("is no member"), "{reason}");
+    assert!(reason.contains("is not a member"), "{reason}");
 }
 
 #[test]

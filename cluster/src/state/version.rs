@@ -108,7 +108,7 @@ impl ClusterState {
         }
         Err(format!(
             "this needs cluster version {needed}, and the cluster has {}: when all nodes run the \
-             new weir, and none is to go back, run `weir finalize`",
+             new weir, and you will not downgrade, run `weir finalize`",
             self.version
         ))
     }

@@ -23,7 +23,7 @@ use crate::{
         ClusterState, ClusterVersion, Command, Member, MemberStatus, Ref, RefKey, Response,
         Settings, apply::apply,
     },
-    words::error::Shortfall,
+    types::error::QuorumError,
 };
 
 /// In-memory consensus: one node, one mutex, no log.
@@ -144,7 +144,7 @@ impl MemoryConsensus {
         if self.quorum.load(Ordering::SeqCst) {
             return Ok(());
         }
-        Err(Error::NoQuorum(Shortfall {
+        Err(Error::NoQuorum(QuorumError {
             doing,
             needed: 1,
             got: 0,

@@ -30,7 +30,8 @@ use bytes::Bytes;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 
 use crate::{
-    NodeId, action_cache::ActionCache, placement::view, raft::Consensus, results::ResultEvents,
+    NodeId, action_cache::ActionCache, action_records::ResultEvents, placement::view,
+    raft::Consensus,
 };
 
 /// The action cache of a node that is alone.

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use super::MemoryStore;
 use crate::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
+    action_records::{self, ResultEvent, ResultPage},
     blob::{
         BlobStore, BlobStream, ByteRange, Held, Inventory, Lease, Listing, OfferVerdict, Put,
         SlotQuery, Summaries, Upload, Verified, Version,
@@ -21,9 +22,8 @@ use crate::{
         deadline::{QUESTION_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
     },
     placement::view::View,
-    results::{self, ResultEvent, ResultPage},
     state::ResultFilter,
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// Faults of a node. All of them hold at once.
@@ -38,8 +38,8 @@ pub struct Faults {
     /// Makes callers that bring or want blobs wait so long; reports are answered at
     /// once.
     pub busy: Duration,
-    /// Takes or gives each chunk late.
-    pub chunk_delay: Duration,
+    /// Takes or gives each buffer late.
+    pub buffer_delay: Duration,
     /// Breaks a stream, in either direction, after that many bytes.
     pub breaks_after: Option<u64>,
     /// Ends a read after that many bytes as if that were all.
@@ -345,7 +345,7 @@ impl Peers for FaultyPeers {
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error> {
         self.call(to, Verb::FindResults, Epoch::default()).await?;
-        let found = results::find(&*self.stores[&to], filter, after).await;
+        let found = action_records::find(&*self.stores[&to], filter, after).await;
         self.answer(to, found?)
     }
 
@@ -398,7 +398,7 @@ impl Peers for FaultyPeers {
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error> {
         let store = self.call(to, Verb::Offer, epoch).await?;
-        let verdicts = store.judge(blobs).await?;
+        let verdicts = store.check_offer(blobs).await?;
         self.count_bytes(held_bytes(blobs), blobs.len());
         if let Some(offers) = self.state.lock().offers.get(&to) {
             let wanted = blobs.iter().zip(&verdicts);
@@ -456,34 +456,34 @@ impl FaultyPeers {
             return Ok(stream::iter([Err(Error::Corrupt(digest))]).boxed());
         }
         let state = (self.clone(), inner, 0_u64, false);
-        let chunks = stream::unfold(state, move |(peers, mut inner, given, over)| async move {
+        let buffers = stream::unfold(state, move |(peers, mut inner, given, over)| async move {
             if over {
                 return None;
             }
-            let chunk = inner.next().await?;
-            let delay = peers.faults(node).chunk_delay;
+            let buffer = inner.next().await?;
+            let delay = peers.faults(node).buffer_delay;
             if let Err(error) = peers.suffer(node, verb, delay).await {
                 return Some((Err(error), (peers, inner, given, true)));
             }
             let faults = peers.faults(node);
             let limit = faults.ends_after.or(faults.breaks_after);
-            match (chunk, limit) {
-                (Ok(mut chunk), Some(limit)) if given + chunk.len() as u64 > limit => {
+            match (buffer, limit) {
+                (Ok(mut buffer), Some(limit)) if given + buffer.len() as u64 > limit => {
                     if given < limit {
-                        chunk.truncate((limit - given) as usize);
-                        return Some((Ok(chunk), (peers, inner, limit, false)));
+                        buffer.truncate((limit - given) as usize);
+                        return Some((Ok(buffer), (peers, inner, limit, false)));
                     }
                     let broken = unreachable_node(node, "connection reset");
                     let breaks = faults.ends_after.is_none();
                     breaks.then_some((Err(broken), (peers, inner, given, true)))
                 }
-                (chunk, _) => {
-                    let given = given + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-                    Some((chunk, (peers, inner, given, false)))
+                (buffer, _) => {
+                    let given = given + buffer.as_ref().map_or(0, |buffer| buffer.len() as u64);
+                    Some((buffer, (peers, inner, given, false)))
                 }
             }
         });
-        Ok(chunks.boxed())
+        Ok(buffers.boxed())
     }
 }
 
@@ -496,15 +496,15 @@ struct FaultyUpload {
 
 #[async_trait]
 impl Upload for FaultyUpload {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
         let faults = self.peers.faults(self.node);
-        let suffered = self.peers.suffer(self.node, Verb::Put, faults.chunk_delay);
+        let suffered = self.peers.suffer(self.node, Verb::Put, faults.buffer_delay);
         suffered.await?;
-        self.taken += chunk.len() as u64;
+        self.taken += buffer.len() as u64;
         if faults.breaks_after.is_some_and(|limit| self.taken > limit) {
             return Err(unreachable_node(self.node, "connection reset"));
         }
-        self.inner.write(chunk).await
+        self.inner.write(buffer).await
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use crate::{
     BlobHash, Digest, Error, Keyspace, Slot,
     blob::{
-        BlobStore, BlobStream, ByteRange, CHUNK_BYTES, Held, Inventory, Lease, Put, Stage,
+        BlobStore, BlobStream, ByteRange, Held, Inventory, Lease, Put, STREAM_BUFFER_BYTES, Stage,
         Summaries, Upload, Verified, Version,
     },
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// A store that keeps every blob for ever and knows no leases. Clones share their
@@ -37,6 +37,8 @@ struct Content {
     idle_seconds: u32,
     /// Retention pass that keeps each blob, if any.
     passes: BTreeMap<Digest, u32>,
+    /// See [`MemoryStore::hang_batch_reads`].
+    batch_reads_hang: bool,
 }
 
 impl Content {
@@ -73,6 +75,11 @@ impl MemoryStore {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Makes [`BlobStore::get_batch`] never return, like a disk that hangs.
+    pub fn hang_batch_reads(&self) {
+        self.content.lock().batch_reads_hang = true;
     }
 
     /// Digests of all blobs, ascending.
@@ -179,11 +186,14 @@ impl BlobStore for MemoryStore {
         let range = range.bytes_of(digest)?;
         let mut rest = bytes.slice(range.start as usize..range.end as usize);
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(CHUNK_BYTES))))
+            (!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(STREAM_BUFFER_BYTES))))
         }))))
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        if self.content.lock().batch_reads_hang {
+            return std::future::pending().await;
+        }
         digests.iter().map(|digest| self.bytes(*digest)).collect()
     }
 
@@ -310,9 +320,9 @@ struct MemoryUpload {
 
 #[async_trait]
 impl Upload for MemoryUpload {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        self.stage.update(&chunk)?;
-        self.bytes.extend_from_slice(&chunk);
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        self.stage.update(&buffer)?;
+        self.bytes.extend_from_slice(&buffer);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-# For provisioning/dashboards of Grafana: the folder that has weir.json.
+# For Grafana's provisioning/dashboards. `path` is the directory that contains weir.json.
 apiVersion: 1
 providers:
 - name: weir

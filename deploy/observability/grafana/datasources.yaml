@@ -1,4 +1,4 @@
-# For provisioning/datasources of Grafana.
+# For Grafana's provisioning/datasources.
 apiVersion: 1
 datasources:
 - name: Prometheus

@@ -14,7 +14,9 @@ use tokio::runtime::Runtime;
 use tonic::{client::Grpc, transport::Channel};
 use weir_cluster::{
     BlobHash, Digest, Error,
-    blob::{BlobStore, BlobStream, ByteRange, CHUNK_BYTES, Lease, Put, Stage, Upload, Verified},
+    blob::{
+        BlobStore, BlobStream, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Stage, Upload, Verified,
+    },
 };
 use weir_proto::bytestream::{ReadRequest, WriteRequest};
 
@@ -39,8 +41,8 @@ impl BlobStore for OneBlob {
     async fn get(&self, _: Digest, _: ByteRange) -> Result<BlobStream, Error> {
         let mut rest = self.1.clone();
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
-            let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
-            (!chunk.is_empty()).then_some(Ok(chunk))
+            let block = rest.split_to(rest.len().min(STREAM_BUFFER_BYTES));
+            (!block.is_empty()).then_some(Ok(block))
         }))))
     }
 
@@ -61,8 +63,8 @@ struct Hashing(Stage);
 
 #[async_trait]
 impl Upload for Hashing {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        self.0.update(&chunk)
+    async fn write(&mut self, block: Bytes) -> Result<(), Error> {
+        self.0.update(&block)
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
@@ -122,14 +124,14 @@ fn measure(c: &mut Criterion, runtime: &Runtime, kind: &str, blob: &Bytes) {
 /// The messages of an upload.
 fn upload(name: &str, sent: &Bytes) -> Vec<Bytes> {
     let mut offset = 0;
-    let messages = sent.chunks(CHUNK_BYTES).map(|chunk| {
+    let messages = sent.chunks(STREAM_BUFFER_BYTES).map(|block| {
         let message = WriteRequest {
             resource_name: name.into(),
             write_offset: offset as i64,
-            finish_write: offset + chunk.len() == sent.len(),
-            data: sent.slice_ref(chunk),
+            finish_write: offset + block.len() == sent.len(),
+            data: sent.slice_ref(block),
         };
-        offset += chunk.len();
+        offset += block.len();
         message.encode_to_vec().into()
     });
     messages.collect()

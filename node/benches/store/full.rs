@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use weir_cluster::{
     blob::{BlobStore, Lease, Verified, put_bytes},
-    journal::disk::RealDisk,
+    disk::RealDisk,
 };
 use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
 

@@ -2,13 +2,13 @@
 
 use weir_cluster::state::refs::is_within;
 
-use super::{Access, Identity, Right, document::Rule};
+use super::{Access, Identity, Permission, document::Rule};
 
 /// Verdict of the rules on a caller in an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Verdict {
     /// None for nothing.
-    pub(crate) may: Option<Right>,
+    pub(crate) may: Option<Permission>,
     /// Number of the rule that decides, from 1 on; none if there are no rules, or none
     /// fits.
     pub(crate) rule: Option<usize>,
@@ -37,9 +37,9 @@ pub(crate) enum Denied {
     #[error("{0}")]
     Forbidden(String),
     #[error(
-        "this node takes uploads, pushes and changes of the cluster from other machines by TLS \
-         alone: use https://, or set tls.allow_insecure_push = true on the node if something in \
-         between encrypts"
+        "this node accepts uploads, pushes and cluster changes from other machines only over TLS: \
+         use https://, or set tls.allow_insecure_push = true on the node if a proxy or the \
+         network encrypts"
     )]
     Insecure,
 }
@@ -49,7 +49,7 @@ impl Access {
     pub(crate) fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         if self.rules.is_empty() {
             return Verdict {
-                may: Some(Right::Admin),
+                may: Some(Permission::Admin),
                 rule: None,
                 skips: false,
             };
@@ -67,7 +67,7 @@ impl Access {
         Verdict {
             // A job must not gain a right by losing the rule that was meant for its token.
             may: match identity {
-                Identity::Expired => may.min(Some(Right::Pull)),
+                Identity::Expired => may.min(Some(Permission::Pull)),
                 _ => may,
             },
             rule: rule.map(|index| index + 1),
@@ -76,8 +76,8 @@ impl Access {
     }
 
     /// The highest right that a rule gives a caller, in whichever instance.
-    pub(crate) fn highest_right(&self, identity: &Identity, port: u16) -> Option<Right> {
-        let mut highest = self.rules.is_empty().then_some(Right::Admin);
+    pub(crate) fn highest_right(&self, identity: &Identity, port: u16) -> Option<Permission> {
+        let mut highest = self.rules.is_empty().then_some(Permission::Admin);
         for rule in self.rules.iter().filter(|rule| rule.is_for(identity, port)) {
             highest = highest.max(rule.may);
             if rule.instance.is_none() {
@@ -100,7 +100,7 @@ impl Verdict {
     /// Checks a right against the verdict on a caller.
     pub(crate) fn check(
         self,
-        right: Right,
+        right: Permission,
         identity: &Identity,
         instance: &str,
     ) -> Result<Permit, Denied> {
@@ -110,7 +110,7 @@ impl Verdict {
         if self.may >= Some(right) {
             return Ok(Permit::Keep);
         }
-        if self.skips && matches!(right, Right::Store | Right::Push) {
+        if self.skips && matches!(right, Permission::Store | Permission::Push) {
             return Ok(Permit::Skip);
         }
         let place = match instance {
@@ -119,20 +119,20 @@ impl Verdict {
         };
         let rule = match self.rule {
             Some(number) => format!("access rule {number} says so"),
-            None => "no access rule is for it".into(),
+            None => "no access rule matches".into(),
         };
         let needed = right.name();
         Err(match (identity, self.may) {
             (Identity::Expired, _) => Denied::Unauthenticated(format!(
-                "the token has expired, and this needs the right to {needed}{place}: renew it \
+                "the token has expired, and this needs permission to {needed}{place}: renew it \
                  during the build (`weir token --help`)"
             )),
             // Whoever may do something without credentials has not forgotten them.
             (Identity::Anonymous, None) => Denied::Unauthenticated(format!(
-                "this needs the right to {needed}{place}: send a client certificate or a token"
+                "this needs permission to {needed}{place}: send a client certificate or a token"
             )),
             (identity, may) => {
-                let may = may.map_or("do nothing", Right::name);
+                let may = may.map_or("do nothing", Permission::name);
                 Denied::Forbidden(format!(
                     "{identity} may not {needed}{place}, only {may}: {rule}"
                 ))

@@ -4,10 +4,10 @@ use std::{borrow::Cow, collections::HashMap};
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use weir_cluster::words::toml_error::toml_message;
+use weir_cluster::types::toml_error::toml_message;
 
 use super::{
-    Right,
+    Permission,
     identity::Who,
     isolation::{Instance, InstanceEntry},
     jwt::{self, Issuer, IssuerEntry, TokenError},
@@ -42,7 +42,7 @@ pub(super) struct Rule {
     /// Port of the node that the caller connected to.
     pub(super) port: Option<u16>,
     /// None for nothing.
-    pub(super) may: Option<Right>,
+    pub(super) may: Option<Permission>,
     /// Uploads and pushes beyond the right are answered OK, and not kept.
     pub(super) skips: bool,
 }
@@ -221,24 +221,24 @@ impl Document {
 
 impl RuleEntry {
     /// The right; of a list, the highest.
-    fn may(&self) -> Result<Option<Right>, String> {
-        let rights = self.may.all().iter().map(|name| Right::parse(name));
+    fn may(&self) -> Result<Option<Permission>, String> {
+        let rights = self.may.all().iter().map(|name| Permission::parse(name));
         let rights: Vec<_> = rights
             .collect::<Result<_, _>>()
             .map_err(|fault| format!("may = {fault}"))?;
         match rights.iter().max() {
             Some(Some(_)) if rights.contains(&None) => {
-                Err("may lists \"nothing\" beside a right".into())
+                Err("may lists \"nothing\" beside a permission".into())
             }
             Some(highest) => Ok(*highest),
-            None => {
-                Err("may is an empty list; write \"nothing\", or a right such as \"pull\"".into())
-            }
+            None => Err(
+                "may is an empty list; write \"nothing\", or a permission such as \"pull\"".into(),
+            ),
         }
     }
 
     fn newer_syntax(&self) -> Option<String> {
-        let name = self.may().ok()?.map_or("nothing", Right::name);
+        let name = self.may().ok()?.map_or("nothing", Permission::name);
         match &self.may {
             OneOrMore::One(written) if written == name => None,
             OneOrMore::One(written) => Some(format!("may = {written:?} (write {name:?})")),

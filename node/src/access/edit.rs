@@ -12,14 +12,14 @@ use serde::Serialize;
 use toml_edit::Value;
 
 use self::splice::Text;
-use super::{Access, Identity, Right, identity::Who, is_label, token_hash};
+use super::{Access, Identity, Permission, identity::Who, is_label, token_hash};
 
 /// The rule for a new token.
 pub(crate) struct Grant {
-    pub(crate) may: Right,
+    pub(crate) may: Permission,
     pub(crate) instance: Option<String>,
     /// What everybody else may do, if this is the first rule. The inner `None` is nothing.
-    pub(crate) others: Option<Option<Right>>,
+    pub(crate) others: Option<Option<Permission>>,
 }
 
 /// A rule that can decide for a token.
@@ -70,8 +70,8 @@ fn add_rule(text: &mut Text, access: &Access, name: &str, grant: &Grant) -> anyh
     match (access.rules.is_empty(), grant.others) {
         (true, Some(may)) => text.insert("rule", None, &rule(&Who::Anyone, None, may)),
         (true, None) => bail!(
-            "there are no rules yet, so everybody may do everything, and a first rule would lock \
-             everybody else out. Say what they may do: --others pull, or --others nothing"
+            "there are no rules yet, so everyone may do everything, and a first rule would lock \
+             everyone else out. Say what they may do: --others pull, or --others nothing"
         ),
         (false, None) => Ok(()),
         (false, Some(may)) => {
@@ -80,17 +80,17 @@ fn add_rule(text: &mut Text, access: &Access, name: &str, grant: &Grant) -> anyh
                 now == may,
                 "--others is for the first rule. The rules say that others may {}; change that \
                  with `weir access set`",
-                now.map_or("do nothing", Right::name)
+                now.map_or("do nothing", Permission::name)
             );
             Ok(())
         }
     }
 }
 
-fn rule(who: &Who, instance: Option<&str>, may: Option<Right>) -> Vec<(&'static str, Value)> {
+fn rule(who: &Who, instance: Option<&str>, may: Option<Permission>) -> Vec<(&'static str, Value)> {
     let mut fields = vec![("who", who.to_string().into())];
     fields.extend(instance.map(|instance| ("instance", instance.into())));
-    fields.push(("may", may.map_or("nothing", Right::name).into()));
+    fields.push(("may", may.map_or("nothing", Permission::name).into()));
     fields
 }
 
@@ -158,7 +158,7 @@ impl Access {
             if first == Some(index) {
                 found.push(TokenRule {
                     rule: index + 1,
-                    may: rule.may.map_or("nothing", Right::name),
+                    may: rule.may.map_or("nothing", Permission::name),
                     instance: rule.instance.clone(),
                     port: rule.port,
                 });

@@ -17,9 +17,10 @@ use rustls::{
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, ServerName},
 };
-use tokio::{net::TcpStream, task::spawn_blocking, time::timeout};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
+use weir_cluster::task::spawn_blocking;
 
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use weir_cluster::{NodeId, words::glob::Glob};
+use weir_cluster::{NodeId, types::glob::Glob};
 
 use super::token_hash;
 use crate::tls::CertificateNames;

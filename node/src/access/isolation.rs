@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use weir_cluster::{
     DigestFunction, Keyspace,
     state::refs::is_within,
-    words::units::{is_basic_duration, parse_seconds},
+    types::units::{is_basic_duration, parse_seconds},
 };
 
 use super::Access;
@@ -87,14 +87,17 @@ impl InstanceEntry {
             Cas::Isolated => namespace(&name),
         };
         if namespace > 0 && others.iter().any(|known| known.namespace == namespace) {
-            return Err("choose another name: this one has the number of another instance".into());
+            return Err(
+                "choose another name: this one hashes to the same namespace as another instance"
+                    .into(),
+            );
         }
         let percent = |text: &str| text.strip_suffix('%')?.parse().ok();
         let share = match share.as_deref().map(percent) {
             None => None,
             Some(_) if namespace == 0 => {
                 return Err(
-                    "a share is for cas = \"isolated\": others have their blobs together".into(),
+                    "share requires cas = \"isolated\": other instances share their blobs".into(),
                 );
             }
             Some(Some(share @ 1..=100)) => Some(share),

@@ -195,7 +195,7 @@ impl Access {
 /// accepted.
 pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenError> {
     use TokenError::{Expired, Invalid};
-    let unknown = Invalid("the token is none of this cluster, or was removed");
+    let unknown = Invalid("the token is unknown to this cluster, or was removed");
     let Ok(header) = decode_header(token) else {
         return Err(unknown);
     };
@@ -217,7 +217,7 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
                     ErrorKind::InvalidAudience => Invalid("the token is for another audience"),
                     ErrorKind::InvalidIssuer => Invalid("the token is from another issuer"),
                     ErrorKind::MissingRequiredClaim(_) | ErrorKind::InvalidClaimFormat(_) => {
-                        Invalid("the token lacks one of the claims iss, aud, exp and sub")
+                        Invalid("the token is missing one of the claims iss, aud, exp and sub")
                     }
                     _ => continue,
                 },
@@ -229,9 +229,7 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
             Some(issuer) if issuer.keys().is_empty() => Invalid(
                 "this node could not fetch the keys of the token's issuer yet; its log says why",
             ),
-            Some(_) => {
-                Invalid("the token is signed by none of the keys that are known of its issuer")
-            }
+            Some(_) => Invalid("the token is not signed by any known key of its issuer"),
             None => unknown,
         }),
     )

@@ -32,10 +32,13 @@ pub(crate) use source::AppliedAccess;
 
 use serde::Deserialize;
 
-/// A right. Each includes those before it.
+#[doc(hidden)]
+pub use Permission as Right;
+
+/// A permission. Each includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Right {
+pub enum Permission {
     /// To read blobs and refs.
     Pull,
     /// To upload blobs. They prove themselves by their digest, so this cannot poison the
@@ -47,7 +50,7 @@ pub enum Right {
     Admin,
 }
 
-impl Right {
+impl Permission {
     /// Reads the name of a right, in any case, or `nothing`. `read` is `pull`, and `write` is `push`.
     pub(crate) fn parse(text: &str) -> Result<Option<Self>, String> {
         Ok(Some(match text.trim().to_ascii_lowercase().as_str() {

@@ -8,13 +8,13 @@ use std::{
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::{sync::watch, time::timeout};
-use weir_cluster::state::ClusterState;
+use weir_cluster::{state::ClusterState, task::spawn};
 
 use super::Access;
 
 /// Longest wait of a request for the rules of a node that has just been started for the
 /// first time.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Gives each request the latest rules. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl AccessSource {
         // Not its revision: after a reload from the leader, that may have another text.
         let mut document = first.access.clone();
         let (sender, receiver) = watch::channel(read(&first, &Rules::Unknown, cache.as_deref()));
-        tokio::spawn(async move {
+        spawn(async move {
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
                 let is_known = !matches!(*sender.borrow(), Rules::Unknown);
@@ -104,7 +104,7 @@ impl AccessSource {
     pub(crate) async fn soon(&self) -> Option<AppliedAccess> {
         let mut rules = self.rules.clone();
         let known = rules.wait_for(|rules| !matches!(rules, Rules::Unknown));
-        drop(timeout(PATIENCE, known).await);
+        drop(timeout(TIMEOUT, known).await);
         self.now()
     }
 }
@@ -123,7 +123,7 @@ fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>) -> Rules {
             Rules::Known(Arc::new(access))
         }
         Err(error) => {
-            tracing::error!(%error, "the access rules cannot be read; nobody may do anything here");
+            tracing::error!(%error, "the access rules cannot be read; all requests are denied");
             Rules::Unreadable
         }
     }

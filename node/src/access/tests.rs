@@ -7,7 +7,7 @@ use http::{HeaderMap, Uri, header::AUTHORIZATION};
 use tokio::{sync::watch, time::sleep};
 use weir_cluster::{ClusterId, state::ClusterState};
 
-use super::{Access, AccessSource, Denied, Identity, Permit, Right, token_hash};
+use super::{Access, AccessSource, Denied, Identity, Permission, Permit, token_hash};
 use crate::tls::CertificateNames;
 
 const PORT: u16 = 8980;
@@ -24,7 +24,7 @@ fn token(name: &str) -> Identity {
     Identity::Token(name.into())
 }
 
-fn may(rules: &str, identity: &Identity, instance: &str) -> Option<Right> {
+fn may(rules: &str, identity: &Identity, instance: &str) -> Option<Permission> {
     let access = Access::parse(rules).unwrap();
     access.decide(identity, PORT, instance).may
 }
@@ -46,14 +46,14 @@ fn the_first_rule_that_fits_decides() {
     );
     let ci = certificate("7.ci.example");
     for (identity, instance, expected) in [
-        (&ci, "", Some(Right::Push)),
-        (&ci, "secret", Some(Right::Push)),
-        (&certificate("ci.example"), "", Some(Right::Store)),
-        (&token("laptops"), "secret/a", Some(Right::Store)),
+        (&ci, "", Some(Permission::Push)),
+        (&ci, "secret", Some(Permission::Push)),
+        (&certificate("ci.example"), "", Some(Permission::Store)),
+        (&token("laptops"), "secret/a", Some(Permission::Store)),
         (&token("other"), "secret/a", None),
         (&Identity::Anonymous, "secret", None),
-        (&Identity::Anonymous, "secrets", Some(Right::Pull)),
-        (&Identity::Anonymous, "", Some(Right::Pull)),
+        (&Identity::Anonymous, "secrets", Some(Permission::Pull)),
+        (&Identity::Anonymous, "", Some(Permission::Pull)),
     ] {
         assert_eq!(
             may(&rules, identity, instance),
@@ -65,12 +65,12 @@ fn the_first_rule_that_fits_decides() {
     let other_port = access.decide(&Identity::Anonymous, 8983, "");
     assert_eq!(
         (other_port.may, other_port.rule),
-        (Some(Right::Push), Some(4))
+        (Some(Permission::Push), Some(4))
     );
     // Nothing is allowed by nobody's silence.
     let only_ci = r#"rule = [{ who = "certificate:ci", may = "admin" }]"#;
     assert_eq!(may(only_ci, &Identity::Anonymous, ""), None);
-    assert_eq!(may("", &Identity::Anonymous, ""), Some(Right::Admin));
+    assert_eq!(may("", &Identity::Anonymous, ""), Some(Permission::Admin));
 }
 
 #[test]
@@ -86,21 +86,21 @@ fn a_refusal_says_who_may_do_what_and_why() {
         let verdict = access.decide(identity, PORT, "main");
         verdict.check(right, identity, "main")
     };
-    let Err(Denied::Forbidden(why)) = check(&certificate("ci"), Right::Push) else {
+    let Err(Denied::Forbidden(why)) = check(&certificate("ci"), Permission::Push) else {
         panic!("it may push");
     };
     assert_eq!(
         why,
         "certificate:ci may not push in instance \"main\", only pull: access rule 1 says so"
     );
-    assert_eq!(check(&certificate("x"), Right::Push), Ok(Permit::Skip));
-    assert_eq!(check(&certificate("x"), Right::Pull), Ok(Permit::Keep));
+    assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
+    assert_eq!(check(&certificate("x"), Permission::Pull), Ok(Permit::Keep));
     // A change of the cluster is never passed over: it is refused.
-    let admin = check(&certificate("x"), Right::Admin);
+    let admin = check(&certificate("x"), Permission::Admin);
     assert!(matches!(admin, Err(Denied::Forbidden(_))), "{admin:?}");
-    let anonymous = check(&Identity::Anonymous, Right::Pull);
+    let anonymous = check(&Identity::Anonymous, Permission::Pull);
     assert!(matches!(anonymous, Err(Denied::Unauthenticated(_))));
-    let wrong = check(&Identity::Rejected("no such token"), Right::Pull);
+    let wrong = check(&Identity::Rejected("no such token"), Permission::Pull);
     assert_eq!(wrong, Err(Denied::Unauthenticated("no such token".into())));
 }
 
@@ -110,14 +110,14 @@ fn rights_are_read_as_people_write_them() {
         |written: &str| Access::parse(&format!("rule = [{{ who = 'anyone', may = {written} }}]"));
     for (written, expected, is_newer) in [
         ("'nothing'", None, false),
-        ("'store'", Some(Right::Store), false),
+        ("'store'", Some(Permission::Store), false),
         ("'none'", None, true),
-        ("'read'", Some(Right::Pull), true),
-        ("'write'", Some(Right::Push), true),
-        ("'Push'", Some(Right::Push), true),
-        ("' ADMIN '", Some(Right::Admin), true),
-        ("['pull']", Some(Right::Pull), true),
-        ("['push', 'read']", Some(Right::Push), true),
+        ("'read'", Some(Permission::Pull), true),
+        ("'write'", Some(Permission::Push), true),
+        ("'Push'", Some(Permission::Push), true),
+        ("' ADMIN '", Some(Permission::Admin), true),
+        ("['pull']", Some(Permission::Pull), true),
+        ("['push', 'read']", Some(Permission::Push), true),
     ] {
         let access = parse(written).unwrap();
         let read = (access.rules[0].may, access.newer_syntax.is_some());
@@ -128,7 +128,7 @@ fn rights_are_read_as_people_write_them() {
             "'all'",
             r#"rule 1: may = "all": expected "nothing", "pull", "store", "push" or "admin""#,
         ),
-        ("['nothing', 'push']", "beside a right"),
+        ("['nothing', 'push']", "beside a permission"),
         ("[]", "empty list"),
         ("true", "expected a string, or a list"),
     ] {
@@ -157,7 +157,7 @@ fn an_expired_token_reads_what_anybody_may_and_writes_nothing() {
     ] {
         let access = Access::parse(&format!("rule = [{{ {rule} }}]")).unwrap();
         let verdict = access.decide(&Identity::Expired, PORT, "");
-        for (right, expected) in [(Right::Pull, pull), (Right::Push, push)] {
+        for (right, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
             match (verdict.check(right, &Identity::Expired, ""), expected) {
                 (Err(Denied::Unauthenticated(why)), None) => assert!(why.contains("has expired")),
                 (found, _) => assert_eq!(found, Ok(expected.unwrap()), "{rule}"),
@@ -285,5 +285,5 @@ async fn rules_that_change_while_a_node_starts_are_applied() {
     sleep(Duration::from_secs(1)).await;
     let rules = source.now().unwrap().rules;
     let verdict = rules.decide(&Identity::Anonymous, PORT, "");
-    assert_eq!(verdict.may, Some(Right::Pull));
+    assert_eq!(verdict.may, Some(Permission::Pull));
 }

@@ -2,7 +2,7 @@
 
 use weir_cluster::state::refs::is_within;
 
-use super::{Access, Identity, Right, document::Rule, identity::Who};
+use super::{Access, Identity, Permission, document::Rule, identity::Who};
 
 /// Issuers that sign tokens for anybody with an account, and the subject of a stranger's job.
 const PUBLIC_ISSUERS: [(&str, &str, &str); 2] = [
@@ -26,8 +26,7 @@ impl Access {
         if self.rules.is_empty()
             && (self.token_names().next().is_some() || !self.issuers.is_empty())
         {
-            warnings
-                .push("there are tokens but no [[rule]], so everybody may do everything".into());
+            warnings.push("there are tokens but no [[rule]], so everyone may do everything".into());
         }
         for (index, rule) in self.rules.iter().enumerate() {
             let found = self
@@ -64,7 +63,7 @@ impl Access {
     }
 
     fn open_to_strangers(&self, rule: &Rule) -> Option<String> {
-        let may = rule.may.filter(|may| *may > Right::Pull)?;
+        let may = rule.may.filter(|may| *may > Permission::Pull)?;
         self.issuers.iter().find_map(|issuer| {
             let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
             let name = &issuer.name;
@@ -171,6 +170,6 @@ mod tests {
                 "{who}: {found}"
             );
         }
-        assert!(warnings(&[], github)[0].contains("everybody may do everything"));
+        assert!(warnings(&[], github)[0].contains("everyone may do everything"));
     }
 }

@@ -65,7 +65,7 @@ impl Admin {
         }
         let (text, replaces) = (rules.text, rules.revision);
         self.propose(Command::SetAccess { text, replaces }).await?;
-        let mut message = "the access rules are changed, on all nodes that answer".to_owned();
+        let mut message = "the access rules are changed, on all nodes that respond".to_owned();
         let previous = Access::parse(&state.access.text).unwrap_or_default();
         for failure in access.try_new_key_urls(&previous).await {
             message += &format!("\nwarning: {failure}; the nodes keep trying");
@@ -85,8 +85,8 @@ impl Admin {
         self.propose(Command::SetRetention { text, replaces })
             .await?;
         Ok(
-            "the retention rules are changed; what no rule keeps any more may be evicted when \
-            all refs were looked at"
+            "the retention rules are changed; refs that no rule keeps any more can be evicted \
+             after the next retention pass"
                 .into(),
         )
     }

@@ -47,7 +47,12 @@ pub(super) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
             duration_text(most.abs_diff(least)),
             reports.name(slowest),
         );
-        return vec![Degraded::new("clocks", "P14", what, "they are set right")];
+        return vec![Degraded::new(
+            "clocks",
+            "P14",
+            what,
+            "they are synchronized",
+        )];
     }
     let entry = |(offset, id): &(i64, _)| {
         let what = format!(
@@ -56,7 +61,7 @@ pub(super) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
             duration_text(offset.unsigned_abs()),
             if *offset > 0 { "ahead of" } else { "behind" },
         );
-        Degraded::new(format!("clock:{id}"), "P14", what, "it is set right")
+        Degraded::new(format!("clock:{id}"), "P14", what, "it is synchronized")
     };
     wrong.map(entry).collect()
 }

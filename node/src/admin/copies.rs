@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weir_cluster::{NodeId, Slot, peer::Report, placement::Placement, words::ids::SLOTS};
+use weir_cluster::{NodeId, Slot, peer::Report, placement::Placement, types::ids::SLOTS};
 
 use super::member_reports::MemberReports;
 use crate::status::SlotCopies;

@@ -10,7 +10,7 @@ use weir_cluster::{
     state::MemberStatus,
 };
 
-use super::{clocks, links, member_reports::MemberReports, room::Room};
+use super::{capacities::OwnerCapacities, clocks, links, member_reports::MemberReports};
 use crate::status::{bytes_text, duration_text, expired_text, share_text};
 
 /// Every degraded promise at the moment of the reports.
@@ -33,7 +33,7 @@ pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(each(volume_trouble));
     weaker.extend(each(raft_reserve_lacking));
     weaker.extend(each(blobs_lacking));
-    weaker.extend(Room::of(reports).unequal_volumes());
+    weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
     weaker.extend(each(certificate_expired));
     weaker.extend(clocks::wrong_clocks(reports));
     weaker
@@ -55,11 +55,11 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
                 "this node cannot reach the leader, {}: its pushes wait",
                 reports.name(leader)
             ),
-            "the leader answers or another is elected",
+            "the leader responds or another is elected",
         ),
         None if is_outside => (
-            "this node knows no leader, because it takes no part in Raft".into(),
-            "it does again; other nodes may have a leader",
+            "this node knows no leader, because it does not participate in Raft".into(),
+            "it participates again; other nodes may have a leader",
         ),
         None if reports.is_starting(me) => (
             "this node has just started, and knows no leader yet: its pushes wait".into(),
@@ -67,7 +67,7 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
         ),
         None => (
             "no leader is known: pushes wait".into(),
-            "a majority of voters answers; if it is permanently lost, see `weir recover --help`",
+            "a majority of voters responds; if it is permanently lost, see `weir recover --help`",
         ),
     };
     Some(Degraded::new("leader", "P3, P4", what, until))
@@ -78,8 +78,8 @@ fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (report, name) = (reports.report(id)?, reports.name(id));
     let (what, until) = if !report.raft_trouble.is_empty() {
         let why = &report.raft_trouble;
-        let what = format!("{name} takes no pushes of refs: {why}");
-        (what, format!("{name} takes part in Raft again"))
+        let what = format!("{name} accepts no pushes of refs: {why}");
+        (what, format!("{name} participates in Raft again"))
     } else if report.leaderless && reports.leader().is_some() && !reports.is_starting(id) {
         let what = format!("{name} knows no leader: pushes through it wait");
         (what, format!("{name} hears from the leader"))
@@ -127,7 +127,7 @@ fn node_down(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     }
     let name = &member.name;
     let what = format!("{name} is down ({why}){}", copies_lost(reports, id));
-    let until = format!("{name} answers or is removed");
+    let until = format!("{name} responds or is removed");
     Some(Degraded::new(format!("down:{id}"), "P2", what, until))
 }
 
@@ -175,7 +175,7 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
         .collect();
     let away = away.join(", ");
     let what = format!(
-        "new blobs are in {} instead of {wanted} zones: no node in {away} takes them",
+        "new blobs are in {} instead of {wanted} zones: no node in {away} accepts them",
         taking.len()
     );
     let until = format!("a node in {away} does, and repair has spread them");
@@ -189,15 +189,15 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     match report.volume {
         VolumeState::Ok | VolumeState::Unknown => None,
         VolumeState::Refusing => {
-            let mut what = format!("{name} refuses uploads: {why}");
+            let mut what = format!("{name} rejects uploads: {why}");
             if report.unkept_pushes > 0 {
                 what += &format!(
-                    " ({} pushes were answered and not kept)",
+                    " ({} pushes were acknowledged but dropped)",
                     report.unkept_pushes
                 );
             }
             // The store knows the cause, and names the remedy in `why`.
-            Some(Degraded::new(key, "P1", what, "it has room again"))
+            Some(Degraded::new(key, "P1", what, "it has free space again"))
         }
         VolumeState::Stalled => {
             let lost = copies_lost(reports, id);
@@ -208,7 +208,7 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
         VolumeState::Fenced => {
             let lost = copies_lost(reports, id);
             let what = format!("the volume of {name} is not in use: {why}{lost}");
-            let until = format!("{name} is started again on a sound volume, or is removed");
+            let until = format!("{name} is restarted on a healthy volume, or is removed");
             Some(Degraded::new(key, "P1, P2", what, until))
         }
     }
@@ -220,10 +220,10 @@ fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded>
     let lacking = reports.report(id)?.raft_lacking_bytes;
     let name = reports.name(id);
     let what = format!(
-        "the disk of {name} is full: {} kept for raft are in use or lacking",
+        "the disk of {name} is full: {} of the space reserved for raft are in use or missing",
         bytes_text(lacking)
     );
-    let until = format!("there is room on the disk that holds the data of {name}");
+    let until = format!("the disk that holds the data of {name} has free space");
     (lacking > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
 }
 
@@ -235,10 +235,10 @@ fn blobs_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     }
     let name = reports.name(id);
     let (blobs, bytes) = (repair.lacking_blobs, repair.lacking_bytes);
-    let what = format!("{name} lacks {blobs} blobs that it owns");
+    let what = format!("{name} is missing {blobs} blobs that it owns");
     let first = match volume {
         VolumeState::Ok | VolumeState::Unknown => "",
-        VolumeState::Refusing => "it has room and ",
+        VolumeState::Refusing => "it has free space and ",
         VolumeState::Fenced | VolumeState::Stalled => "its volume works and ",
     };
     let mut until = format!("{first}it has fetched them: {} left", bytes_text(bytes));
@@ -256,10 +256,10 @@ fn copies_lost(reports: &MemberReports, id: NodeId) -> String {
     let current = reports.view.current();
     match current.map_or(0, |current| current.slots_of(id)) {
         0 => String::new(),
-        slots if Room::of(reports).has_sole_copies(id) => format!(
-            "; {} have a copy less, and older ones that only it had room for cannot be read",
+        slots if OwnerCapacities::of(reports).has_sole_copies(id) => format!(
+            "; {} have one copy fewer, and older ones that only it had space for cannot be read",
             share_text(slots as u64)
         ),
-        slots => format!("; {} have a copy less", share_text(slots as u64)),
+        slots => format!("; {} have one copy fewer", share_text(slots as u64)),
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, path::Path};
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
     NodeId,
-    journal::disk::{Disk, read_exact_at, replace_file},
+    disk::{Disk, read_exact_at, replace_file},
     peer::{Report, Traffic},
 };
 

@@ -71,7 +71,7 @@ impl Admin {
         let has_begun = state.members.values().any(|member| member.boot != 0);
         match token {
             None if !has_begun => Err(Status::unavailable(
-                "the cluster is just being founded; try again",
+                "the cluster is being initialized; try again",
             )),
             token => Ok(token.cloned()),
         }

@@ -174,6 +174,6 @@ pub(super) async fn fetch_report(parts: &AdminParts, id: NodeId) -> Result<Repor
         Ok(Ok(report)) => Ok(report),
         Ok(Err(Error::Unreachable { cause, .. })) => Err(cause),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("it does not answer".into()),
+        Err(_) => Err("it does not respond".into()),
     }
 }

@@ -28,7 +28,7 @@ const ASK_TIMES: u32 = 3;
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 
 /// Longest wait for a cluster that is being founded.
-const FOUND_PATIENCE: Duration = Duration::from_secs(5);
+const INIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limit of member names in one message.
 const NAMES_LISTED: usize = 20;
@@ -40,12 +40,12 @@ impl Admin {
         let mut state = consensus.state();
         // Its first node is added a moment after the cluster is made.
         let founded = state.wait_for(|state| state.cluster.is_some() && !state.members.is_empty());
-        let founded = tokio::time::timeout(FOUND_PATIENCE, founded).await;
+        let founded = tokio::time::timeout(INIT_TIMEOUT, founded).await;
         let is_founded = matches!(founded, Ok(Ok(_)));
         drop(founded);
         if !is_founded {
             return Err(Status::unavailable(
-                "this node knows no cluster yet: it is just being founded, or this node has not \
+                "this node knows no cluster yet: it is being initialized, or this node has not \
                  reached the others; try again",
             ));
         }
@@ -95,7 +95,7 @@ impl Admin {
                 let (old, name) = (*old, &known.name);
                 if self.answer(old).await.is_ok() {
                     return Err(Status::already_exists(format!(
-                        "the name {name:?} is taken by a node that answers ({old} at {}); \
+                        "the name {name:?} is taken by a node that is running ({old} at {}); \
                          choose another node.name",
                         known.peer_address
                     )));
@@ -103,10 +103,10 @@ impl Admin {
                 let slots = self.last_copy_slots(&state, old).await;
                 if slots > 0 {
                     return Err(Status::failed_precondition(format!(
-                        "the name {name:?} is taken by a node that does not answer and may have \
+                        "the name {name:?} is taken by a node that does not respond and may have \
                          the last copies of {slots} of 16384 slots; start it again on its own \
-                         data directory or, if it is gone for good: \
-                         weir node remove --dead {name} --force-lose, and join again"
+                         data directory or, if it is permanently lost: weir node remove --dead \
+                         {name} --force-lose, and join again"
                     )));
                 }
                 tracing::info!(%old, new = %id, name, "a new node replaces a dead one");
@@ -147,13 +147,14 @@ impl Admin {
         let others = owners(&state, id);
         if others < state.settings.replicas as usize {
             message += &format!(
-                "; {others} are left to hold copies, {} are wanted of each blob",
+                "; {others} are left to hold copies, and each blob needs {}",
                 state.settings.replicas
             );
         }
         if let Err(why) = fetch_report(&self.parts, id).await {
-            message +=
-                &format!("; it does not answer now ({why}), so what only it holds cannot move yet");
+            message += &format!(
+                "; it does not respond now ({why}), so what only it holds cannot move yet"
+            );
         }
         Ok(message)
     }
@@ -167,22 +168,22 @@ impl Admin {
         if request.dead {
             if answer.is_ok() {
                 return Err(Status::failed_precondition(format!(
-                    "{name} answers; drain it, so that nothing is lost: \
-                     weir node drain {name} --wait"
+                    "{name} is running; drain it, so that nothing is lost: weir node drain {name} \
+                     --wait"
                 )));
             }
             let slots = self.last_copy_slots(&state, id).await;
             if slots > 0 && !request.force_lose {
                 return Err(Status::failed_precondition(format!(
                     "without {name}, {slots} of 16384 slots would lose their last copies: no \
-                     other owner can serve them, or what {name} had has not moved to them \
-                     yet. Bring {name} or another of their owners back or, if they are gone for \
-                     good: weir node remove --dead {name} --force-lose"
+                     other owner can serve them, or what {name} had has not moved to them yet. \
+                     Bring {name} or another of their owners back or, if they are permanently \
+                     lost: weir node remove --dead {name} --force-lose"
                 )));
             }
             self.propose(Command::Remove { id, force: true }).await?;
             return Ok(format!(
-                "{name} was removed; the others make up for its copies, see `weir status`"
+                "{name} was removed; the other nodes restore its copies, see `weir status`"
             ));
         }
         let report = match answer {
@@ -190,8 +191,8 @@ impl Admin {
             Err(_) if request.force_lose => None,
             Err(why) => {
                 return Err(Status::failed_precondition(format!(
-                    "{name} does not answer ({why}); if it is gone for good: \
-                     weir node remove --dead {name}"
+                    "{name} does not respond ({why}); if it is permanently lost: weir node remove \
+                     --dead {name}"
                 )));
             }
         };
@@ -201,7 +202,7 @@ impl Admin {
         let force = request.force_lose;
         self.propose(Command::Remove { id, force }).await?;
         Ok(format!(
-            "{name} was removed; stop its process. Its data directory is of no use any more"
+            "{name} was removed; stop its process. Its data directory is no longer needed"
         ))
     }
 
@@ -231,7 +232,8 @@ impl Admin {
             ""
         };
         Ok(format!(
-            "{} is in zone {}, on host {}, with weight {}{after}. Say the same in its weir.toml",
+            "{} is in zone {}, on host {}, with weight {}{after}. Set the same values in its \
+             weir.toml",
             row.name, row.zone, row.host, row.weight
         ))
     }
@@ -343,9 +345,9 @@ fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Status> {
         _ => format!("{left} active members"),
     };
     Err(Status::failed_precondition(format!(
-        "{name} cannot drain: {left} would be left, and an upload is answered at {needed} copies \
-         (write_quorum). Let another node join first, or ask for fewer copies: \
-         weir settings set write_quorum=..."
+        "{name} cannot drain: {left} would be left, and an upload is acknowledged at {needed} \
+         copies (write_quorum). Add another node first, or require fewer copies: weir settings \
+         set write_quorum=..."
     )))
 }
 

@@ -86,7 +86,7 @@ impl Page {
         );
         self.gauge(
             "volume_stalled",
-            "1 if a write has not returned for so long that the volume takes no blobs",
+            "1 if a write has been stalled for so long that the volume accepts no blobs",
             u64::from(own.volume == VolumeState::Stalled),
         );
         self.gauge(
@@ -96,7 +96,7 @@ impl Page {
         );
         self.gauge(
             "refusing",
-            "1 if uploads are refused now, since every blob is leased or the disk is full",
+            "1 if uploads are being rejected, because every blob is leased or the disk is full",
             u64::from(own.volume == VolumeState::Refusing),
         );
         self.gauge(
@@ -120,12 +120,12 @@ impl Page {
         );
         self.counter(
             "unkept_pushes",
-            "Pushes and values answered and not kept, since the store was full or away",
+            "Pushes and values acknowledged but dropped, because the store was full or unreachable",
             own.unkept_pushes,
         );
         self.counter(
             "withdrawn_refs",
-            "Refs that this node withdrew, as their blobs were gone",
+            "Refs that this node garbage-collected, because their blobs were gone",
             own.withdrawn_refs,
         );
     }
@@ -133,7 +133,7 @@ impl Page {
     fn incidents(&mut self, own: &Report) {
         self.gauge(
             "raft_ok",
-            "0 if this node takes no part in Raft, for a reason that `weir status` names",
+            "0 if this node does not participate in Raft; `weir status` has the reason",
             u64::from(own.raft_trouble.is_empty()),
         );
         self.counter(
@@ -157,7 +157,7 @@ impl Page {
         );
         self.counter(
             "certificate_failed_reloads",
-            "Changes of TLS files that could not be used; the files before them still are",
+            "Changes of TLS files that could not be loaded; the previous files remain in use",
             certificate.failed_reloads,
         );
     }
@@ -176,7 +176,7 @@ impl Page {
         );
         self.gauge(
             "repair_declined_blobs",
-            "Blobs that this node owns and others hold, but that its full store has no room for",
+            "Blobs that this node owns and others hold, but that its full store has no space for",
             repair.declined_blobs,
         );
         self.gauge(

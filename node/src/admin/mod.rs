@@ -11,6 +11,7 @@
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
 
+mod capacities;
 mod change_settings;
 mod clocks;
 mod copies;
@@ -32,7 +33,6 @@ mod refs;
 mod restore;
 mod results;
 mod retention;
-mod room;
 mod rotate_ca;
 mod safe_to_stop;
 mod scrub;
@@ -58,21 +58,22 @@ use tonic::{
 };
 use weir_cluster::{
     ClusterId, Error, NodeId,
-    journal::disk::Disk,
+    disk::Disk,
     peer::{
         Peers, Report,
         server::{ReportSource, ScrubTrigger},
     },
     placement::view::View,
     raft::Consensus,
-    retention::Keeper,
+    retention::RetentionAdmin,
+    task::{spawn, spawn_blocking},
 };
 use weir_proto::cluster::{admin_server::AdminServer, pins_server::PinsServer};
 
 pub(crate) use self::refs::{
+    convert::{pins_of_row, ref_of_row, row as row_of_ref},
     filter::pin_label,
     keys as artifact_keys,
-    rows::{pins_of_row, ref_of_row, row as row_of_ref},
 };
 use self::{
     history::{History, Period},
@@ -112,8 +113,8 @@ pub struct AdminParts {
     pub consensus: Arc<dyn Consensus>,
     pub view: watch::Receiver<Arc<View>>,
     pub peers: Arc<dyn Peers>,
-    /// Has refs kept that are pinned.
-    pub keeper: Keeper,
+    /// Marks pinned refs, previews rules, and inspects blobs.
+    pub retention: RetentionAdmin,
     pub removal_log: RemovalLog,
     /// Keeps the traffic history through restarts.
     pub history_folder: Arc<dyn Disk>,
@@ -156,7 +157,7 @@ impl Admin {
             last: Mutex::new(None),
             client_turns: Semaphore::new(pins::CLIENT_TURNS),
         });
-        tokio::spawn(poll_in_background(Arc::downgrade(&this)));
+        spawn(poll_in_background(Arc::downgrade(&this)));
         this
     }
 
@@ -209,7 +210,7 @@ impl Admin {
             self.history.lock().clone(),
             Arc::clone(&self.parts.history_folder),
         );
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || history.save(&*folder)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || history.save(&*folder)).await {
             tracing::debug!(%error, "the traffic history is not saved");
         }
     }
@@ -256,7 +257,7 @@ impl Admin {
     }
 
     /// Degraded promises, with how long each has been degraded.
-    fn promises(&self, reports: &MemberReports) -> Vec<crate::status::DegradedPromise> {
+    fn promises(&self, reports: &MemberReports) -> Vec<crate::status::DegradedGuarantee> {
         self.tracker
             .since(Instant::now(), &degraded::promises(reports))
     }
@@ -279,7 +280,7 @@ async fn poll_in_background(weak: Weak<Admin>) {
             saved = Instant::now();
             // A disk that hangs must not end the polls.
             let admin = Arc::clone(&admin);
-            tokio::spawn(async move { admin.save_history().await });
+            spawn(async move { admin.save_history().await });
         }
         drop(admin);
         let members = reports.members().len() as u32;

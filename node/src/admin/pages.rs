@@ -13,7 +13,8 @@ use axum::{
 
 use super::{Admin, dashboard, metrics};
 use crate::{
-    access::Right, http::refusal::Refusal, listen::caller::Connection, status::ClusterStatus,
+    access::Permission, http::error_status::Rejection, listen::caller::Connection,
+    status::ClusterStatus,
 };
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
@@ -30,9 +31,9 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 /// Lets those pass who may look at the cluster. A browser asks others for a token.
 pub(super) async fn check_pull(request: Request, next: Next) -> AxumResponse {
     let connection = request.extensions().get::<Connection>();
-    match connection.map(|connection| connection.check_operator(Right::Pull)) {
+    match connection.map(|connection| connection.check_operator(Permission::Pull)) {
         Some(Ok(())) => next.run(request).await,
-        Some(Err(denied)) => Refusal::from(denied).into_response(),
+        Some(Err(denied)) => Rejection::from(denied).into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

@@ -18,7 +18,7 @@ use weir_cluster::{
         Command, NewPin, Pin, PinId, Ref,
         pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_NAME_BYTES, MAX_PIN_BYTES, MAX_PINS},
     },
-    words::{glob::Glob, printable::printable},
+    types::{glob::Glob, printable::printable},
 };
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 
@@ -29,7 +29,7 @@ pub(super) use self::{
 };
 use super::{
     Admin,
-    refs::{REFS_AT_ONCE, Selected, Selection, rows::named_pin},
+    refs::{REFS_AT_ONCE, Selected, Selection, convert::named_pin},
     to_status,
 };
 use crate::status::time_text;
@@ -255,7 +255,7 @@ impl Admin {
         for one in refs {
             marks.push(async move {
                 let _turn = self.client_turn(actor).await;
-                let lacks = self.parts.keeper.keep(&one.found, pass).await;
+                let lacks = self.parts.retention.keep(&one.found, pass).await;
                 lacks.map_err(to_status)
             });
         }

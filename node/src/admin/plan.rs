@@ -8,6 +8,7 @@ use weir_cluster::{
     membership::choose_voters,
     placement::preview::{Change, Preview, preview},
     state::ClusterState,
+    task::spawn_blocking,
 };
 use weir_proto::cluster::PlanRequest;
 
@@ -25,12 +26,12 @@ impl Admin {
         let (looked_at, looking_at) = (change.clone(), state.clone());
         // Two slot tables: tens of milliseconds in a large cluster.
         let looking = move || preview(&looking_at, &looked_at, &bytes);
-        let seen = tokio::task::spawn_blocking(looking)
+        let seen = spawn_blocking(looking)
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| match error {
                 Error::Invalid(reason) => {
-                    Status::failed_precondition(format!("this would be refused: {reason}"))
+                    Status::failed_precondition(format!("this would be rejected: {reason}"))
                 }
                 error => to_status(error),
             })?;
@@ -63,7 +64,7 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
         !settings.is_empty(),
     ];
     if asked.iter().filter(|asked| **asked).count() > 1 {
-        return Err(Status::invalid_argument("ask about one change at a time"));
+        return Err(Status::invalid_argument("plan one change at a time"));
     }
     let name = |id| &state.members[&id].name;
     if !add_zone.is_empty() {
@@ -101,7 +102,7 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
         let words = change_settings::differences(&state.settings, &settings);
         return Ok((Change::Settle(settings), words));
     }
-    Ok((Change::Nothing, "what moves now".into()))
+    Ok((Change::Nothing, "data that is moving now".into()))
 }
 
 /// Warnings: nodes that would be too small, and nodes that do not answer.
@@ -111,7 +112,7 @@ fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
         let capacity = reports.report(node.id).map(|report| report.capacity_bytes);
         if let Some(capacity) = capacity.filter(|capacity| node.bytes_after > *capacity) {
             notes.push(format!(
-                "{} would hold {} and has room for {}: it evicts, or refuses uploads",
+                "{} would hold {} and has space for {}: it will evict blobs, or reject uploads",
                 reports.name(node.id),
                 bytes_text(node.bytes_after),
                 bytes_text(capacity)
@@ -126,7 +127,7 @@ fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
         .collect();
     if !silent.is_empty() {
         notes.push(format!(
-            "{} do not answer; bytes are estimated without them",
+            "{} do not respond; bytes are estimated without them",
             silent.join(", ")
         ));
     }

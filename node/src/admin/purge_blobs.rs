@@ -19,7 +19,8 @@ use tonic::Status;
 use weir_cluster::{
     BlobHash, Digest, DigestFunction, Error, Keyspace,
     state::{ClusterState, Command, ContentHash, Ref, RefKey},
-    words::hasher::Hasher,
+    task::spawn,
+    types::hasher::Hasher,
 };
 use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgeBlobsResponse, purge_blobs_response::Event,
@@ -89,7 +90,7 @@ impl Admin {
             hashes: BTreeSet::new(),
             clean: HashSet::new(),
         };
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(status) = run.run(&state, blobs, request.confirmed).await {
                 let _ = run.events.send(Err(status)).await;
             }
@@ -121,7 +122,7 @@ impl Admin {
     /// Hashes a stored blob by each digest function.
     async fn all_hashes(&self, blob: Digest) -> Result<BTreeSet<ContentHash>, Error> {
         let mut hashers = DigestFunction::ALL.map(Hasher::new);
-        let mut chunks = self.parts.keeper.read(blob).await?;
+        let mut chunks = self.parts.retention.read(blob).await?;
         while let Some(chunk) = chunks.try_next().await? {
             hashers.iter_mut().for_each(|hasher| hasher.update(&chunk));
             tokio::task::yield_now().await;
@@ -259,7 +260,7 @@ impl Run {
         cursor.searched += refs.len() as u64;
         refs.retain(|(_, found)| !self.clean.contains(&found.revision));
         let rows: Vec<_> = refs.iter().map(|(_, found)| found).collect();
-        let answers = parts.keeper.containing(&rows, &self.hashes).await;
+        let answers = parts.retention.containing(&rows, &self.hashes).await;
         let (mut page, now) = (Page::default(), self.admin.now());
         for ((key, mut found), contains) in refs.into_iter().zip(answers) {
             found.retain_pins(|_, pin| pin.holds_at(now));

@@ -7,7 +7,7 @@ use tonic::Status;
 use weir_cluster::Digest;
 use weir_proto::cluster::ReadBlobsResponse;
 
-use super::{Admin, refs::rows::digest, to_status};
+use super::{Admin, refs::convert::digest, to_status};
 
 impl Admin {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
@@ -20,9 +20,9 @@ impl Admin {
         let blobs = blobs.map_err(Status::invalid_argument)?;
         let admin = Arc::clone(self);
         let read = stream::iter(blobs).then(move |blob| {
-            let keeper = admin.parts.keeper.clone();
+            let retention = admin.parts.retention.clone();
             async move {
-                let bytes = keeper.read(blob).await;
+                let bytes = retention.read(blob).await;
                 let bytes = bytes.map_err(to_status)?;
                 let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
                 let bytes = bytes.map_err(to_status);

@@ -1,8 +1,8 @@
 //! Refs for operators: select, list and remove those that match a filter.
 
+pub(super) mod convert;
 pub(super) mod filter;
 pub(crate) mod keys;
-pub(super) mod rows;
 
 use std::{collections::HashMap, pin::pin, sync::Arc};
 
@@ -11,11 +11,12 @@ use tonic::Status;
 use weir_cluster::{
     retention::RulesSource,
     state::{Ref, RefKey, refs::artifact_name::ArtifactName},
+    task::spawn_blocking,
 };
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 
+pub(super) use self::convert::row;
 use self::filter::Filter;
-pub(super) use self::rows::row;
 use super::{Admin, pins::Actor, to_status};
 use crate::clock::cluster_now;
 
@@ -212,7 +213,7 @@ impl Admin {
     ) -> Result<Vec<RemovedRef>, Status> {
         let log = self.parts.removal_log.clone();
         let reading = move || log.find(fits);
-        let read = tokio::task::spawn_blocking(reading).await;
+        let read = spawn_blocking(reading).await;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let mut removed = Vec::new();
@@ -256,7 +257,10 @@ impl Admin {
     ) -> Result<HashMap<RefKey, Vec<String>>, Status> {
         let consensus = &*self.parts.consensus;
         let rules = RulesSource::new(consensus.state()).rules();
-        let judged = self.parts.keeper.judge(consensus, &rules, page, self.now());
+        let judged = self
+            .parts
+            .retention
+            .evaluate(consensus, &rules, page, self.now());
         let judged = judged.await.map_err(to_status)?;
         let names = judged.into_iter().map(|kept| {
             let names = kept.by.iter().map(|index| rules.name(index).to_owned());

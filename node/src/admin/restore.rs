@@ -6,7 +6,7 @@ use tonic::Status;
 use weir_cluster::state::{Command, NewPin, PinId, Ref, RefKey};
 use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 
-use super::{Admin, refs::rows::ref_of_row, to_status};
+use super::{Admin, refs::convert::ref_of_row, to_status};
 
 /// Proposals that wait for Raft at once. They share its syncs.
 const PROPOSALS: usize = 256;
@@ -106,7 +106,7 @@ impl Admin {
                 } else if in_force.all(|(id, pin)| set.covers(id, pin)) {
                     None
                 } else {
-                    Some("it has no room for all pins of the backup".into())
+                    Some("it would exceed the limit of pins with those of the backup".into())
                 }
             }
             _ => Some("it was changed during the restore; restore again".into()),
@@ -125,7 +125,7 @@ impl Admin {
     /// Marks the blobs of a ref as kept; says why it may be incomplete, if it may.
     async fn find_gap(&self, saved: &Ref) -> Option<String> {
         let pass = self.parts.consensus.state().borrow().retention.next_pass();
-        match self.parts.keeper.keep(saved, pass).await {
+        match self.parts.retention.keep(saved, pass).await {
             Ok(lacks) => lacks.map(|blob| format!("no node has its blob {blob}")),
             Err(error) => Some(format!("its blobs were not all found: {error}")),
         }

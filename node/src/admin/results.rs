@@ -12,7 +12,7 @@ use weir_cluster::{
         written,
     },
     state::Command,
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 use weir_proto::cluster::{
     ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
@@ -88,7 +88,7 @@ impl Admin {
         let is_found = matches!(found, Ok(Finding::Complete { .. }));
         let (why, record) = match found {
             Ok(Finding::Complete { record, .. }) => {
-                let why = "clients get it: all blobs that it names are present";
+                let why = "a hit: all blobs that it names are present";
                 (why.into(), Some(record))
             }
             Ok(Finding::Removed { record }) => {
@@ -102,13 +102,17 @@ impl Admin {
             Ok(Finding::Absent) => {
                 let why = match events.last().map(|event| event.refused.is_some()) {
                     None => "a miss: no node has a result of this action, or remembers one",
-                    Some(false) => "a miss: it was evicted to make room for what was used later",
-                    Some(true) => "a miss: the client that had it has no right to store results",
+                    Some(false) => {
+                        "a miss: it was evicted to free space for more recently used data"
+                    }
+                    Some(true) => {
+                        "a miss: the client that had it has no permission to store results"
+                    }
                 };
                 (why.into(), None)
             }
             Err(error) => (
-                format!("a miss, as long as too few nodes answer: {error}"),
+                format!("a miss, while too few nodes respond: {error}"),
                 None,
             ),
         };

@@ -9,6 +9,7 @@ use tonic::Status;
 use weir_cluster::{
     retention::{rules::Rules, survey::Survey},
     state::ClusterVersion,
+    task::spawn,
 };
 use weir_proto::cluster::PlanRetentionResponse;
 
@@ -44,7 +45,7 @@ impl Admin {
         self.fresh_state().await?;
         let (sender, receiver) = mpsc::channel(MESSAGES);
         let admin = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let progress = |refs| {
                 let json = String::new();
                 let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
@@ -53,7 +54,7 @@ impl Admin {
             let surveyed =
                 admin
                     .parts
-                    .keeper
+                    .retention
                     .survey(consensus, parsed.clone(), admin.now(), progress);
             let surveyed = tokio::select! {
                 surveyed = surveyed => surveyed,

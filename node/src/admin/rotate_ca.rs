@@ -24,6 +24,7 @@ use weir_cluster::{
         ClusterState, ClusterVersion, Command,
         authority::{CaId, Phase, Rotation, RotationStep},
     },
+    task::spawn,
 };
 use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 
@@ -31,7 +32,7 @@ use super::Admin;
 use crate::{status::names_text, tls::ClusterCa};
 
 /// Time for which a failed phase is retried. An election or a quick restart takes less.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Most new CAs in one call. Another one is needed whenever a node leaves during a rotation.
@@ -87,7 +88,7 @@ impl Admin {
             drain_limit: Duration::from_secs(request.drain_seconds.into()),
             progress,
         };
-        tokio::spawn(async move {
+        spawn(async move {
             let work = async {
                 match &request.trusted_by_clients {
                     None => run.rotate().await,
@@ -153,8 +154,8 @@ impl Run {
         }
         if !current.is_in(trusted) {
             return Err(Status::failed_precondition(
-                "clients with this file would reject the nodes, since it lacks the current \
-                 cluster CA. First give them what `weir client-config --print-ca` prints",
+                "clients with this file would reject the nodes, since it does not contain the \
+                 current cluster CA. First give them what `weir client-config --print-ca` prints",
             ));
         }
         let ca = current.id();
@@ -200,7 +201,7 @@ impl Run {
                     }
                 }
                 Err(status) => {
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT {
                         let message = format!(
                             "{}. The rotation is unfinished and the cluster keeps working; run \
                              this command again",

@@ -12,14 +12,14 @@ use weir_cluster::{
     placement::failure_impact::last_copies,
 };
 
-use super::{copies, member_reports::MemberReports, room::Room};
+use super::{capacities::OwnerCapacities, copies, member_reports::MemberReports};
 
 /// Names of the nodes that are safe to stop, sorted.
 pub(super) fn names(reports: &MemberReports) -> Vec<String> {
     if reports.leader().is_none() {
         return Vec::new();
     }
-    let room = Room::of(reports);
+    let room = OwnerCapacities::of(reports);
     let is_safe = |id: &NodeId| {
         let remaining = Remaining::without(reports, *id);
         remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&room)
@@ -83,7 +83,7 @@ impl<'a> Remaining<'a> {
     }
 
     /// `true` if each slot of the stopped node has another owner that holds all that it holds.
-    fn hold_blobs(&self, room: &Room) -> bool {
+    fn hold_blobs(&self, room: &OwnerCapacities) -> bool {
         let view = &self.reports.view;
         let is_empty = copies::holds_nothing(self.reports);
         let is_complete = |report: &Report| {

@@ -49,7 +49,7 @@ impl Admin {
         }
         match timeout(REPORT_DEADLINE, self.parts.peers.scrub(id)).await {
             Ok(begun) => begun.map_err(|error| error.to_string()),
-            Err(_) => Err("it does not answer".into()),
+            Err(_) => Err("it does not respond".into()),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 use weir_cluster::{
     BlobHash, Digest, DigestFunction, Error,
-    retention::Holding,
+    blob::CopyStatus,
     state::{Ref, RefKey, refs::artifact_name::normal_element},
 };
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
@@ -40,7 +40,7 @@ pub(super) struct Findings {
     pub(super) is_partial: bool,
     pub(super) removed: Vec<RemovedRef>,
     /// The blob, with the name of each node that holds it or should.
-    pub(super) blob: Option<(Digest, Vec<(String, Holding)>)>,
+    pub(super) blob: Option<(Digest, Vec<(String, CopyStatus)>)>,
     pub(super) action: Option<ExplainResultResponse>,
     /// Errors of the parts that could not be searched.
     pub(super) failures: Vec<Status>,
@@ -137,7 +137,7 @@ impl Admin {
         hash: BlobHash,
         instance: &str,
         operator: &Connection,
-    ) -> Result<Option<(Digest, Vec<(String, Holding)>)>, Error> {
+    ) -> Result<Option<(Digest, Vec<(String, CopyStatus)>)>, Error> {
         let caller = operator.caller(instance);
         let space = caller
             .map_err(|error| Error::Invalid(error.to_string()))?
@@ -146,7 +146,7 @@ impl Admin {
             let hash = hash.within(space.hashed_by(function));
             if let Some(size) = self.parts.results.store.size_of(hash).await? {
                 let blob = hash.with_size(size);
-                let holdings = self.parts.keeper.locate(blob).await.into_iter();
+                let holdings = self.parts.retention.locate(blob).await.into_iter();
                 let mut named: Vec<_> = holdings.map(|it| (self.name_of(it.node), it)).collect();
                 named.sort_by(|(one, _), (other, _)| one.cmp(other));
                 return Ok(Some((blob, named)));

@@ -21,7 +21,7 @@ use weir_proto::cluster::{
 
 use super::{Admin, pins::Actor, refs::Action};
 use crate::{
-    access::Right, grpc::arguments::connection, listen::caller::Connection,
+    access::Permission, grpc::arguments::connection, listen::caller::Connection,
     telemetry::requests::is_grpc,
 };
 
@@ -40,7 +40,7 @@ type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 /// Refuses callers that may call no method, before their message takes memory.
 pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
-    operator(&request, Right::Pull)?;
+    operator(&request, Permission::Pull)?;
     Ok(request)
 }
 
@@ -56,7 +56,7 @@ pub(super) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
 }
 
 /// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
-fn operator<T>(request: &Request<T>, right: Right) -> Result<Connection, Status> {
+fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
     connection.check_operator(right)?;
     Ok(connection)
@@ -80,7 +80,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        operator(&request, Right::Pull)?;
+        operator(&request, Permission::Pull)?;
         let json = json(&self.admin.status().await)?;
         let client_ca = self.admin.parts.ca.client_bundle().unwrap_or_default();
         Ok(Response::new(StatusResponse { json, client_ca }))
@@ -90,7 +90,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<DiagnosticsRequest>,
     ) -> Result<Response<DiagnosticsResponse>, Status> {
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         let state = self.admin.parts.consensus.state().borrow().clone();
         Ok(Response::new(DiagnosticsResponse {
             metrics: self.admin.metrics_text().await,
@@ -105,7 +105,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RequestFilter>,
     ) -> Result<Response<Self::TailStream>, Status> {
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         Ok(Response::new(Box::pin(
             self.admin.tail(request.into_inner()).map(Ok),
         )))
@@ -115,7 +115,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let CreateJoinTokenRequest { uses, seconds } = request.into_inner();
         let token = self.admin.create_join_token(uses, seconds).await?;
         tracing::info!(%operator, uses, seconds, "an operator created a join token");
@@ -126,7 +126,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RevokeJoinTokensRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         self.admin.revoke_join_tokens().await.map(done(operator))
     }
 
@@ -136,7 +136,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RotateCaRequest>,
     ) -> Result<Response<Self::RotateCaStream>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         tracing::info!(%operator, "an operator rotates the cluster CA");
         let progress = self.admin.rotate_ca(request.into_inner()).await?;
         Ok(Response::new(progress))
@@ -146,7 +146,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<DrainRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let DrainRequest { node, cancel } = request.into_inner();
         let drained = self.admin.drain(&node, cancel).await;
         drained.map(done(operator))
@@ -156,7 +156,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RemoveRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let removed = self.admin.remove(request.get_ref()).await;
         removed.map(done(operator))
     }
@@ -165,7 +165,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RelabelRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let relabelled = self.admin.relabel(request.into_inner()).await;
         relabelled.map(done(operator))
     }
@@ -174,7 +174,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<SettleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let settings = &request.get_ref().settings;
         let changed = self.admin.change_settings(settings).await;
         changed.map(done(operator))
@@ -183,7 +183,7 @@ impl AdminApi for AdminService {
     type ListRefsStream = RefRows;
 
     async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Right::Pull)?;
+        let operator = operator(&request, Permission::Pull)?;
         let rows = self.admin.refs(request.into_inner(), Action::List).await?;
         let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
@@ -192,7 +192,7 @@ impl AdminApi for AdminService {
     type RemoveRefsStream = RefRows;
 
     async fn remove_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes refs");
         let why = format!("an operator removed it: {operator}");
@@ -206,7 +206,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RefFilter>,
     ) -> Result<Response<Self::ListRemovedStream>, Status> {
-        let operator = operator(&request, Right::Pull)?;
+        let operator = operator(&request, Permission::Pull)?;
         let mut removed = self.admin.removed_refs(request.into_inner()).await?;
         removed.retain(|row| operator.may_see(&row.instance));
         let removed = stream::iter(removed.into_iter().map(Ok));
@@ -219,7 +219,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ResultFilter>,
     ) -> Result<Response<Self::ListResultsStream>, Status> {
-        let operator = operator(&request, Right::Pull)?;
+        let operator = operator(&request, Permission::Pull)?;
         let rows = self.admin.results(request.into_inner()).await?;
         let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
@@ -229,7 +229,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ResultFilter>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes action results");
         self.admin.purge_results(filter).await.map(done(operator))
@@ -239,9 +239,9 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ExplainResultRequest>,
     ) -> Result<Response<ExplainResultResponse>, Status> {
-        if !operator(&request, Right::Pull)?.may_see(&request.get_ref().instance) {
+        if !operator(&request, Permission::Pull)?.may_see(&request.get_ref().instance) {
             return Err(Status::permission_denied(
-                "this needs the right to pull in that instance",
+                "this needs permission to pull in that instance",
             ));
         }
         let explained = self.admin.explain_result(request.into_inner()).await?;
@@ -254,7 +254,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ReadBlobsRequest>,
     ) -> Result<Response<Self::ReadBlobsStream>, Status> {
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         let read = self.admin.read_blobs(request.into_inner().blobs)?;
         Ok(Response::new(Box::pin(read)))
     }
@@ -265,7 +265,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<PurgeBlobsRequest>,
     ) -> Result<Response<Self::PurgeBlobsStream>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let events = self
             .admin
             .purge_blobs(request.into_inner(), operator.to_string());
@@ -277,7 +277,7 @@ impl AdminApi for AdminService {
         request: Request<ListPurgesRequest>,
     ) -> Result<Response<ListPurgesResponse>, Status> {
         // The hash of a short secret is enough to guess it.
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         Ok(Response::new(self.admin.list_purges().await))
     }
 
@@ -285,7 +285,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<LiftPurgesRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let lifted = self.admin.lift_purges(&request.get_ref().blobs).await;
         lifted.map(done(operator))
     }
@@ -296,7 +296,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<PinRefsRequest>,
     ) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let PinRefsRequest { filter, pin } = request.into_inner();
         tracing::info!(%operator, ?pin, "an operator pins refs");
         let is_removal = pin.is_none();
@@ -333,7 +333,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<Streaming<RefRow>>,
     ) -> Result<Response<RestoreRefsResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         tracing::info!(%operator, "an operator restores refs");
         let restored = self.admin.restore_refs(request.into_inner()).await;
         restored.map(Response::new)
@@ -343,7 +343,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<GetAccessRequest>,
     ) -> Result<Response<Rules>, Status> {
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         let state = self.admin.fresh_state().await?;
         Ok(Response::new(Rules {
             text: state.access.text.clone(),
@@ -355,7 +355,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let changed = self.admin.set_access(request.into_inner()).await;
         changed.map(done(operator))
     }
@@ -364,7 +364,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<GetRetentionRequest>,
     ) -> Result<Response<Rules>, Status> {
-        operator(&request, Right::Pull)?;
+        operator(&request, Permission::Pull)?;
         let state = self.admin.fresh_state().await?;
         let rules = &state.retention.rules;
         Ok(Response::new(Rules {
@@ -377,7 +377,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
         self.admin.check_rule_syntax(&rules.text).await?;
         let changed = self.admin.set_retention(rules).await;
@@ -391,13 +391,13 @@ impl AdminApi for AdminService {
         request: Request<PlanRetentionRequest>,
     ) -> Result<Response<Self::PlanRetentionStream>, Status> {
         // What rules of one's choice match tells the names of refs in every instance.
-        operator(&request, Right::Admin)?;
+        operator(&request, Permission::Admin)?;
         let planned = self.admin.plan_retention(&request.get_ref().rules).await?;
         Ok(Response::new(planned))
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanResponse>, Status> {
-        operator(&request, Right::Pull)?;
+        operator(&request, Permission::Pull)?;
         let json = json(&self.admin.plan(request.get_ref()).await?)?;
         Ok(Response::new(PlanResponse { json }))
     }
@@ -406,7 +406,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<FinalizeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         self.admin.finalize().await.map(done(operator))
     }
 
@@ -414,7 +414,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ScrubNodesRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Right::Admin)?;
+        let operator = operator(&request, Permission::Admin)?;
         let begun = self.admin.scrub(&request.get_ref().node).await;
         begun.map(done(operator))
     }

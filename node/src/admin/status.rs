@@ -12,22 +12,24 @@ use weir_cluster::{
     state::{ClusterState, Member, MemberStatus, Settings},
 };
 
-use super::{AdminParts, MemberReports, clocks, copies, degraded, room::Room, safe_to_stop};
+use super::{
+    AdminParts, MemberReports, capacities::OwnerCapacities, clocks, copies, degraded, safe_to_stop,
+};
 use crate::status::{
-    ClusterStatus, DegradedPromise, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
-    Setting, ZoneLoss, promises_text,
+    ClusterStatus, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
+    Setting, ZoneLoss, guarantees_text,
 };
 
 pub(super) fn document(
     parts: &AdminParts,
     reports: &MemberReports,
-    promises: Vec<DegradedPromise>,
+    promises: Vec<DegradedGuarantee>,
     last_hour: Traffic,
 ) -> ClusterStatus {
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
-    let (room, now) = (Room::of(reports), clocks::cluster_time(reports));
+    let (room, now) = (OwnerCapacities::of(reports), clocks::cluster_time(reports));
     let mut nodes: Vec<_> = members
         .iter()
         .map(|(id, member)| row(reports, &room, now, *id, member))
@@ -41,7 +43,7 @@ pub(super) fn document(
     let (zones, singles) = losses.unwrap_or_default();
     let (leader, copies) = (reports.leader(), copies::by_slot(reports));
     let weaker = degraded::promises(reports).into_iter().map(|entry| {
-        let promises = promises_text(entry.promises);
+        let promises = guarantees_text(entry.promises);
         format!("{} ({promises})", entry.what)
     });
     let authority = &view.state().authority;
@@ -127,7 +129,13 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
 }
 
 /// The row of a member; `now` is the time of the cluster.
-fn row(reports: &MemberReports, room: &Room, now: u64, id: NodeId, member: &Member) -> NodeStatus {
+fn row(
+    reports: &MemberReports,
+    room: &OwnerCapacities,
+    now: u64,
+    id: NodeId,
+    member: &Member,
+) -> NodeStatus {
     let roles = &reports.roles;
     let role = if reports.leader() == Some(id) {
         "leader"

@@ -11,11 +11,12 @@ use tonic::{Code, Status};
 use weir_cluster::{
     ClusterId, Epoch, NodeId,
     action_cache::ActionCache,
+    action_records::ResultEvents,
     peer::{Report, VolumeState},
     placement::{degraded::Degraded, view},
     raft::Consensus,
-    results::ResultEvents,
-    retention::Keeper,
+    replication::Replicated,
+    retention::RetentionAdmin,
     state::{ClusterState, ClusterVersion, Command, Member, MemberStatus, Settings},
     testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore, init_cluster},
 };
@@ -71,12 +72,12 @@ impl Cluster {
         let peers = FaultyPeers::new(&stores, &view);
         let report = Arc::new(Mutex::new(Report::default()));
         let reporting = Arc::clone(&report);
-        let keeper = Keeper::new(
+        let blobs = Arc::new(Replicated::new(
             NodeId(1),
             Arc::new(stores[&NodeId(1)].clone()),
             Arc::new(peers.clone()),
             view.clone(),
-        );
+        ));
         let results = ResultFinder {
             cache: ActionCache::new(
                 NodeId(1),
@@ -89,7 +90,7 @@ impl Cluster {
             settings: ClusterSettings::new(&*consensus),
         };
         let admin = Admin::start(AdminParts {
-            keeper,
+            retention: RetentionAdmin::new(blobs, consensus.state()),
             results,
             removal_log: RemovalLog::open(std::env::temp_dir().join("no weir")).0,
             me: NodeId(1),
@@ -248,7 +249,7 @@ async fn who_says_that_blobs_may_be_lost_is_obeyed() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_member_is_removed_unless_it_had_the_last_copies() {
     let cluster = Cluster::of(3, 2, 1);
-    let alive = "n3 answers; drain it";
+    let alive = "n3 is running; drain it";
     refused(cluster.remove("n3", true, false).await, NOT_NOW, alive);
     cluster.down(3);
     let dead = "weir node remove --dead n3";
@@ -289,7 +290,7 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
         weight: 1,
         ..JoinRequest::default()
     };
-    let taken = "the name \"n3\" is taken by a node that answers";
+    let taken = "the name \"n3\" is taken by a node that is running";
     let join = cluster.join(request()).await;
     refused(join, Code::AlreadyExists, taken);
     cluster.down(3);
@@ -317,7 +318,7 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
 async fn a_cluster_that_is_not_founded_is_waited_for() {
     let cluster = Cluster::on(MemoryConsensus::empty(NodeId(1)), 1);
     let create = cluster.admin.create_join_token(1, 60).await;
-    refused(create, Code::Unavailable, "just being founded");
+    refused(create, Code::Unavailable, "being initialized");
     let founding = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let (cluster_id, settings) = (ClusterId(1), Settings::default());
@@ -338,7 +339,7 @@ async fn too_few_owners_are_not_drained_further() {
     let cluster = Cluster::of(3, 3, 2);
     let said = cluster.admin.drain("n3", false).await.unwrap();
     assert!(
-        said.contains("2 are left to hold copies, 3 are wanted"),
+        said.contains("2 are left to hold copies, and each blob needs 3"),
         "{said}"
     );
     let refusal = cluster.admin.drain("n2", false).await;
@@ -464,7 +465,7 @@ async fn a_member_that_is_down_or_out_of_use_is_weaker_and_under_replicated() {
     let fenced = status.nodes[0].slots;
     assert_eq!(status.under_replicated, fenced);
     assert!(status.weaker[0].contains("the volume of n1 is not in use: cannot write"));
-    assert!(status.promises[0].until.contains("n1 is started again"));
+    assert!(status.promises[0].until.contains("n1 is restarted"));
     cluster.down(2);
     let status = cluster.admin.status().await;
     assert!(status.under_replicated > fenced);
@@ -473,7 +474,7 @@ async fn a_member_that_is_down_or_out_of_use_is_weaker_and_under_replicated() {
         "{:?}",
         status.weaker
     );
-    assert_eq!(status.promises[0].until, "n2 answers or is removed");
+    assert_eq!(status.promises[0].until, "n2 responds or is removed");
     assert_eq!(status.promises[0].promise_names, ["fault tolerance"]);
     assert!(status.weaker[0].ends_with("(P2 fault tolerance)"));
     assert_eq!(status.nodes[1].status, "active");
@@ -499,13 +500,13 @@ async fn what_is_left_to_move_says_how_long_it_takes() {
         moving.until,
         "blobs have moved: 3.0 GiB left, about 31s (not done: n1, n2, n3)"
     );
-    assert_eq!(lacking.what, "n1 lacks 7 blobs that it owns");
+    assert_eq!(lacking.what, "n1 is missing 7 blobs that it owns");
 }
 
 #[tokio::test]
 async fn zones_that_take_no_new_blobs_are_named() {
     let cluster = Cluster::of(3, 3, 2);
-    let told = "new blobs are in 1 instead of 2 zones: no node in zone-2, zone-3 takes them";
+    let told = "new blobs are in 1 instead of 2 zones: no node in zone-2, zone-3 accepts them";
     cluster.down(3);
     let weaker = cluster.weaker().await.join("\n");
     assert!(!weaker.contains("new blobs"), "two are left: {weaker}");
@@ -514,7 +515,7 @@ async fn zones_that_take_no_new_blobs_are_named() {
     assert!(weaker.contains(told), "{weaker}");
     cluster.report.lock().unwrap().volume = VolumeState::Refusing;
     let weaker = cluster.weaker().await.join("\n");
-    assert!(weaker.contains("n1 refuses uploads"), "{weaker}");
+    assert!(weaker.contains("n1 rejects uploads"), "{weaker}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Instant};
 use parking_lot::Mutex;
 use weir_cluster::placement::degraded::Degraded;
 
-use crate::status::{DegradedPromise, promise_name};
+use crate::status::{DegradedGuarantee, guarantee_name};
 
 /// Start times of degradations. One that is absent from a single poll is forgotten.
 #[derive(Default)]
@@ -26,11 +26,11 @@ impl Tracker {
     }
 
     /// The same degradations, with how long each has lasted.
-    pub(super) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedPromise> {
+    pub(super) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedGuarantee> {
         let since = self.since.lock();
         let entry = |entry: &Degraded| {
             let first = since.get(&entry.key).copied().unwrap_or(now);
-            DegradedPromise {
+            DegradedGuarantee {
                 promise: entry.promises.into(),
                 promise_names: names(entry.promises),
                 what: entry.what.clone(),
@@ -44,6 +44,6 @@ impl Tracker {
 
 /// Names of promises by their numbers, e.g. `P1, P2`.
 fn names(numbers: &str) -> Vec<String> {
-    let names = numbers.split(", ").filter_map(promise_name);
+    let names = numbers.split(", ").filter_map(guarantee_name);
     names.map(str::to_owned).collect()
 }

@@ -16,8 +16,8 @@ impl Admin {
         let silent: Vec<_> = silent.map(|id| reports.name(*id)).collect();
         if !silent.is_empty() {
             return Err(Status::failed_precondition(format!(
-                "it is not known which versions {} would support: no answer. Start what is down, \
-                 or remove it, and try again",
+                "cannot tell which versions {} would support: no response. Start or remove the \
+                 nodes that are down, and try again",
                 silent.join(", ")
             )));
         }

@@ -15,7 +15,7 @@ use crate::{
     grpc::{self, Health},
     http::{HttpCache, JsonMapping, UsageSource},
     listen::admission::Limits,
-    service::{ServiceParts, Services, publish::RefusalSource, result_finder::ResultFinder},
+    service::{ServiceParts, Services, publish::RejectionSource, result_finder::ResultFinder},
     telemetry::{metrics::Lookups, requests::is_grpc},
 };
 
@@ -29,7 +29,7 @@ pub struct ClientPortParts {
     /// Says how much the store of this node holds.
     pub usage: UsageSource,
     /// Says whether a node of the cluster refuses uploads.
-    pub refusals: RefusalSource,
+    pub refusals: RejectionSource,
     pub config: ApiConfig,
 }
 

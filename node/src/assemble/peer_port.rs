@@ -73,11 +73,11 @@ fn authorize(request: &Request) -> Result<(), Status> {
         }
         // Plain text, where tls.peer allows it.
         Some(Identity::Anonymous) if !joins => Ok(()),
-        Some(Identity::Anonymous) => Err(Status::unauthenticated("a node joins by TLS alone")),
+        Some(Identity::Anonymous) => Err(Status::unauthenticated("a node can join only over TLS")),
         _ if joins => Ok(()),
         _ => Err(Status::unauthenticated(
-            "this port is for the nodes of the cluster, by their certificates; clients have \
-             another port (listen.client)",
+            "this port is only for cluster nodes with their certificates; clients use another \
+             port (listen.client)",
         )),
     }
 }
@@ -106,9 +106,10 @@ mod tests {
     use super::*;
     use crate::{
         access::{Access, AccessSource},
+        config::PeerTlsMode,
         listen::{Listener, PortSettings, RunningServer},
         tls::{
-            ClusterCa, NodeTls, PeerTlsMode,
+            ClusterCa, NodeTls,
             authority::{Authority, Purpose},
             cluster_ca::tests::phases,
         },

@@ -14,8 +14,10 @@ use std::{
 use anyhow::{Context, anyhow};
 use arc_swap::ArcSwap;
 use weir_cluster::{
-    journal::{JournalError, disk::RealDisk, reserve::ReservedDisk},
+    disk::RealDisk,
+    journal::{JournalError, reserve::ReservedDisk},
     raft::{LogStore, StartError, StateCache},
+    task::{spawn, spawn_blocking},
 };
 
 use crate::data_dir::{self, DataDir, RAFT};
@@ -42,7 +44,7 @@ impl RaftFiles {
             disk: ArcSwap::from_pointee(disk),
             replaced: AtomicU64::new(0),
         });
-        tokio::spawn(Arc::clone(&files).refill_reserve());
+        spawn(Arc::clone(&files).refill_reserve());
         Ok((files, state_cache, log))
     }
 
@@ -54,7 +56,7 @@ impl RaftFiles {
     pub(super) async fn replace(&self) -> anyhow::Result<LogStore> {
         let data = self.data.clone();
         let moving = move || data_dir::set_aside(&data);
-        let aside = tokio::task::spawn_blocking(moving).await??;
+        let aside = spawn_blocking(moving).await??;
         tracing::warn!(to = %aside.display(), "the Raft log and the applied state were set aside");
         let (disk, _, log) = open(&self.data.join(RAFT), &self.name).await?;
         self.disk.store(Arc::new(disk));
@@ -73,10 +75,7 @@ impl RaftFiles {
             tokio::time::sleep(REFILL_INTERVAL).await;
             let disk = self.disk();
             // It blocks for one call to the file system.
-            if tokio::task::spawn_blocking(move || disk.refill())
-                .await
-                .is_err()
-            {
+            if spawn_blocking(move || disk.refill()).await.is_err() {
                 return;
             }
         }
@@ -95,7 +94,7 @@ async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCach
         let log = LogStore::open(Arc::new(disk.clone()), Default::default())?;
         Ok((disk, state_cache, log))
     };
-    let opened = tokio::task::spawn_blocking(opening).await?;
+    let opened = spawn_blocking(opening).await?;
     opened.map_err(|error| {
         let damaged = matches!(error.downcast_ref(), Some(JournalError::Damaged { .. }));
         let what = format!("cannot open the Raft journal in {}", dir.display());
@@ -109,16 +108,16 @@ async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCach
 /// Advice for a node whose Raft data are damaged: join again as a new node.
 fn rejoin_advice(name: &str) -> String {
     format!(
-        "Do this: run `weir node remove --dead {name}` on another node of the cluster, choose an \
-         empty folder as node.data, and run `weir join`. The other nodes have the whole cluster \
-         state, and this one fetches its blobs from them. If it is the only node, or the majority \
-         is lost, run `weir recover` here instead"
+        "To fix it, run `weir node remove --dead {name}` on another node of the cluster, choose \
+         an empty directory as node.data, and run `weir join`. The other nodes have the whole \
+         cluster state, and this one fetches its blobs from them. If it is the only node, or the \
+         majority is lost, run `weir recover` here instead"
     )
 }
 
 /// The error of a failed start of Raft. Settings and threads can be corrected in
 /// place; a damaged snapshot cannot, so the node has to join again.
-pub(super) fn cannot_take_part(error: StartError, name: &str) -> anyhow::Error {
+pub(super) fn start_error(error: StartError, name: &str) -> anyhow::Error {
     match error {
         StartError::Config(_) | StartError::Threads(_) => error.into(),
         // Another version wrote it.

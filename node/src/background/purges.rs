@@ -9,6 +9,7 @@ use weir_cluster::{
     NodeId,
     raft::Consensus,
     state::{BlobPurges, ClusterState, Command, Response},
+    task::spawn,
 };
 
 use crate::store::LocalStore;
@@ -32,8 +33,8 @@ pub(super) fn start(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn Conse
     if was_serving || known.list().keys().any(|purge| purge.number > erased) {
         numbers.mark_changed();
     }
-    tokio::spawn(follow(Arc::clone(&store), states, known, due));
-    tokio::spawn(erase(me, store, consensus, numbers));
+    spawn(follow(Arc::clone(&store), states, known, due));
+    spawn(erase(me, store, consensus, numbers));
 }
 
 /// Passes changes on to the store; then sends the latest number if there is something new to erase.

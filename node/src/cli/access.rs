@@ -12,7 +12,7 @@ use weir_proto::cluster::{GetAccessRequest, Rules};
 
 use super::{NodeArgs, admin_client, block_on, rules_file, say, say_json, terminal::note};
 use crate::{
-    access::{self, Identity, Right, edit, token_hash},
+    access::{self, Identity, Permission, edit, token_hash},
     tls::CertificateNames,
 };
 
@@ -27,9 +27,9 @@ const ATTEMPTS: usize = 8;
 
 /// Show or change the access rules and the tokens of clients
 ///
-/// The rules say who may pull, store (upload blobs), push (set refs) and admin (change the
-/// cluster). They are one TOML document for all nodes. Without rules everybody may do
-/// everything; then a sample is printed.
+/// The rules define who may pull, store (upload blobs), push (set refs) and admin
+/// (change the cluster). They are one TOML document for all nodes. Without rules,
+/// everyone has every permission, and this command prints a sample.
 ///
 /// Examples:
 ///   weir access > access.toml
@@ -62,20 +62,22 @@ enum AccessCommand {
 
 /// Replace the access rules
 ///
-/// They apply to all nodes at once. A call that has begun goes on.
+/// The rules apply to all nodes immediately. Requests in progress are not interrupted.
 ///
-/// `weir access` prints a line with the revision of the rules. A document that has it, anywhere,
-/// is refused if the rules have changed since; one without it replaces what there is.
+/// `weir access` prints a line with the revision of the rules. A document that
+/// contains this line is rejected if the rules have changed since. A document without
+/// it replaces the rules unconditionally.
 #[derive(Args)]
 struct Set {
     /// The new document; - for standard input
     file: PathBuf,
 }
 
-/// Replace the public keys of a service that signs tokens
+/// Replace the public keys of a token issuer
 ///
-/// Takes the JWKS file that the service publishes, and leaves the rest of the rules as it is.
-/// Only for nodes that cannot reach the service: with keys_url they fetch the keys themselves.
+/// Reads the JWKS file that the issuer publishes, and leaves the other rules
+/// unchanged. Use it only if nodes cannot reach the issuer: with keys_url, they fetch
+/// the keys themselves.
 ///
 /// Example:
 ///   curl -f https://gitlab.example.com/oauth/discovery/keys | weir access keys gitlab -
@@ -88,7 +90,7 @@ struct Keys {
     file: PathBuf,
 }
 
-/// Say what somebody may do, and which rule decides it
+/// Show the permissions of an identity, and the rule that grants them
 ///
 /// Example:
 ///   weir access explain certificate:ci.example --instance main
@@ -100,10 +102,10 @@ struct Explain {
     who: Identity,
     #[arg(long, default_value = "", hide_default_value = true)]
     instance: String,
-    /// Client port that it connects to
+    /// Client port that the identity connects to
     #[arg(long, default_value_t = 8980)]
     port: u16,
-    /// Rules that are not in force yet
+    /// Check these rules instead of the active ones
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -171,7 +173,7 @@ async fn show(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
     let rules = get(node).await?;
     match json {
         true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
-        false => rules_file::print(&rules, "everybody may do everything", SAMPLE),
+        false => rules_file::print(&rules, "everyone may do everything", SAMPLE),
     }
     Ok(())
 }
@@ -275,16 +277,16 @@ impl Explain {
                 "who": self.who.to_string(),
                 "instance": self.instance,
                 "port": self.port,
-                "may": verdict.may.map_or("nothing", Right::name),
+                "may": verdict.may.map_or("nothing", Permission::name),
                 "rule": verdict.rule,
             }));
             return Ok(());
         }
-        let may = verdict.may.map_or("do nothing", Right::name);
+        let may = verdict.may.map_or("do nothing", Permission::name);
         let why = match verdict.rule {
             Some(number) => format!("rule {number} says so"),
             None if verdict.may.is_some() => "there are no rules".into(),
-            None => "no rule is for it".into(),
+            None => "no rule matches".into(),
         };
         say(format_args!("{} may {may}: {why}", self.who));
         Ok(())

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use weir_cluster::{BlobHash, words::printable::printable};
+use weir_cluster::{BlobHash, types::printable::printable};
 use weir_proto::cluster::{ExplainResultRequest, ResultEvent, ResultFilter, ResultRow};
 
 use super::{
@@ -16,10 +16,10 @@ use super::{
 };
 use crate::status::time_text;
 
-/// Look into the action cache, and remove results from it
+/// Inspect and remove results in the action cache
 ///
-/// When a client has stored wrong results, find them by who wrote them and when, and remove
-/// them. They do not come back, not even with a node that was away:
+/// If a client has stored wrong results, select them by writer and time, and remove
+/// them. The removal also applies to nodes that are down:
 ///   weir ac purge --by token:ci --since 2026-11-02T08:00:00Z
 ///   weir ac purge --by token:ci --since 2026-11-02T08:00:00Z --yes
 ///
@@ -45,9 +45,9 @@ enum AcCommand {
     Purge(Purge),
 }
 
-/// List results: when each was written, by whom, with which tool, its instance and its action
+/// List results with their time, writer, tool, instance and action
 ///
-/// All nodes read the results that they hold, since there is no index of this.
+/// There is no index, so every node scans its results.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Show {
@@ -55,9 +55,9 @@ struct Show {
     selection: Selection,
 }
 
-/// Say why clients get the result of an action, or why they do not
+/// Explain why an action is a cache hit or a miss
 ///
-/// Nodes remember some 100,000 results that were evicted or refused since they started.
+/// Nodes remember about 100,000 results that were evicted or rejected since they started.
 ///
 /// Example:
 ///   weir ac explain 2c26b46b68ffc68ff99b453c1d30413413422d706483bfa0f98a5e886266e7ae
@@ -83,7 +83,7 @@ struct Rm {
     instance: Option<String>,
 }
 
-/// Remove the results that fit. Without --yes it only lists them
+/// Remove matching results. Without --yes, only list them
 #[derive(Args)]
 struct Purge {
     #[command(flatten)]
@@ -95,10 +95,10 @@ struct Purge {
 
 #[derive(Args)]
 struct Selection {
-    /// Only those of this instance and of those below it
+    /// Only this instance and those below it
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
-    /// Only those that this identity has written, e.g. certificate:ci or token:*
+    /// Only those written by this identity, e.g. certificate:ci or token:*
     #[arg(
         long,
         value_name = "IDENTITY",
@@ -106,10 +106,10 @@ struct Selection {
         hide_default_value = true
     )]
     by: String,
-    /// Only those that were written since then: 2026-11-02T08:00:00Z, or 2d for two days ago
+    /// Only those written since this time: 2026-11-02T08:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<u64>,
-    /// Only those that were written until then
+    /// Only those written until this time
     #[arg(long, visible_alias = "before", value_name = "TIME", value_parser = moment)]
     until: Option<u64>,
 }
@@ -146,7 +146,8 @@ impl ActionCache {
             AcCommand::Purge(Purge { selection, yes }) => {
                 anyhow::ensure!(
                     selection.is_narrow(),
-                    "say which: --by, --since, --until or --instance; --by '*' is every result"
+                    "select results with --by, --since, --until or --instance; --by '*' is every \
+                     result"
                 );
                 let filter = selection.filter();
                 if yes {
@@ -191,7 +192,7 @@ pub(super) async fn each_result(
             visit(row);
         } else {
             note(&format!(
-                "node {node} does not answer: what it alone holds is not listed"
+                "node {node} does not respond: results that only it holds are not listed"
             ));
         }
     }
@@ -256,7 +257,7 @@ fn event_text(event: &ResultEvent) -> String {
     let at = time_text(event.at);
     match &event.refused {
         None => format!("{at}  evicted"),
-        Some(client) => format!("{at}  not stored: {client} has no right to push"),
+        Some(client) => format!("{at}  not stored: {client} has no permission to push"),
     }
 }
 

@@ -25,15 +25,15 @@ use crate::{
 /// Time before its end from which on --keep renews a certificate.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
-/// Issue certificates for servers and clients, where there is no CA yet
+/// Issue server and client certificates, if you have no CA of your own
 ///
-/// The first certificate creates a CA in the folder. Keep its ca.key secret: whoever has
-/// it can pass for any server and any client. Its ca.pem is for tls.client_ca on every node,
-/// and for clients if the nodes have certificates of `weir certs server`.
+/// The first certificate creates a CA in the directory. Keep ca.key secret: with it,
+/// anyone can impersonate any server or client. Use ca.pem as tls.client_ca on every
+/// node, and on clients if the nodes have certificates from `weir certs server`.
 ///
-/// With --keep it may run at every start of a machine.
+/// With --keep, the command is safe to run at every boot.
 ///
-/// `rotate` and `switch` are about another CA: the one between the nodes of a cluster.
+/// `rotate` and `switch` manage a different CA: the one between the nodes of a cluster.
 ///
 /// Examples:
 ///   weir certs server cache.example.com 10.0.0.7
@@ -47,7 +47,7 @@ pub(super) struct Certs {
     #[command(subcommand)]
     command: CertsCommand,
 
-    /// The folder of the CA and its certificates
+    /// Directory of the CA and its certificates
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 
@@ -60,7 +60,7 @@ pub(super) struct Certs {
 enum CertsCommand {
     /// Issue a certificate for a node
     ///
-    /// Name it as clients do: each host name and IP address in their URLs.
+    /// List each host name and IP address that clients use in their URLs.
     Server(Names),
     /// Issue a certificate for a client
     ///
@@ -68,8 +68,8 @@ enum CertsCommand {
     Client(Name),
     /// Revoke all certificates of a name, or the one in a file
     ///
-    /// Nodes refuse them once they have the new crl.pem (tls.client_crl), and close their open
-    /// connections.
+    /// Nodes reject them, and close their open connections, once they have the new
+    /// crl.pem (tls.client_crl).
     Revoke {
         /// The name that they were issued for, or the path of a certificate
         name: String,
@@ -105,7 +105,7 @@ struct Life {
     /// Time until it expires, e.g. 90d or 1y
     #[arg(long, value_name = "TIME", value_parser = lifetime, conflicts_with = "days")]
     valid: Option<Duration>,
-    /// Issue nothing if there is a certificate of this name that is good for another 30 days
+    /// Do nothing if a certificate with this name is valid for another 30 days
     #[arg(long)]
     keep: bool,
 }
@@ -224,7 +224,7 @@ impl Certs {
     fn revoke(&self, name: &str) -> anyhow::Result<()> {
         ensure!(
             Authority::is_in(&self.dir),
-            "{} holds no CA; name its folder with --dir",
+            "{} holds no CA; name its directory with --dir",
             self.dir.display()
         );
         let authority = Authority::open(&self.dir)?;

@@ -26,7 +26,7 @@ use super::{
     terminal::note,
 };
 use crate::{
-    access::{Access, Identity, Right},
+    access::{Access, Identity, Permission},
     listen::instance::{InstanceScope, is_unprintable},
 };
 
@@ -39,9 +39,9 @@ use crate::{
 /// --auth selects how the build tool authenticates. --token, --cert and --ca are the
 /// credentials with which this command calls --node.
 ///
-/// BuildStream can keep blobs and refs on different servers. With --storage another server
-/// keeps the blobs, as for remote execution. With --index another server keeps the refs. With
-/// both, no node is contacted, and the default is to push.
+/// BuildStream can store blobs and refs on different servers. With --storage, another
+/// server stores the blobs, as for remote execution. With --index, another server
+/// stores the refs. With both, no node is contacted, and the default is to push.
 ///
 /// Examples:
 ///   weir client-config --read-only > ~/.config/buildstream.conf
@@ -85,10 +85,10 @@ pub(super) struct ClientConfig {
     /// the workspace unless ~/.config/weir exists on this machine
     #[arg(long, value_name = "DIR")]
     credentials_dir: Option<String>,
-    /// Client address of the server that keeps the refs
+    /// Client address of the server that stores the refs
     #[arg(long, value_name = "URL")]
     index: Option<Address>,
-    /// Client address of the server that keeps the blobs
+    /// Client address of the server that stores the blobs
     #[arg(long, value_name = "URL")]
     storage: Option<Address>,
     /// Print the CA of the cluster's certificates instead
@@ -106,7 +106,7 @@ struct Cluster {
     url: String,
     private_ca: bool,
     /// The highest right of a client without credentials.
-    anonymous: Option<Right>,
+    anonymous: Option<Permission>,
 }
 
 /// The BuildStream configuration for a server, with credentials in `~/.config/weir`.
@@ -132,7 +132,7 @@ impl ClientConfig {
             (Some(index), Some(_)) => Cluster {
                 url: client_url(index).context("--index")?,
                 private_ca: false,
-                anonymous: Some(Right::Push),
+                anonymous: Some(Permission::Push),
             },
             _ => block_on(self.ask_cluster())??,
         };
@@ -164,7 +164,7 @@ impl ClientConfig {
         let ca = ca.with_context(|| {
             let node = &self.node.node;
             format!(
-                "{node} has no certificate by the cluster's CA: set tls.names, and restart it. \
+                "{node} has no certificate from the cluster's CA: set tls.names, and restart it. \
                  With tls.certificate, clients need the CA of that file instead, e.g. the ca.pem \
                  of `weir certs`"
             )
@@ -191,11 +191,11 @@ impl ClientConfig {
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
             private_ca: ca.is_some(),
-            anonymous: anonymous.unwrap_or(Some(Right::Pull)),
+            anonymous: anonymous.unwrap_or(Some(Permission::Pull)),
         })
     }
 
-    async fn anonymous_right(&self, address: &str) -> anyhow::Result<Option<Right>> {
+    async fn anonymous_right(&self, address: &str) -> anyhow::Result<Option<Permission>> {
         let (_, port) = address.rsplit_once(':').context("an address has a port")?;
         let mut admin = admin_client::connect(&self.node).await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
@@ -231,7 +231,7 @@ impl ClientConfig {
         // By default, nodes reject plain-text uploads from other machines.
         let is_offline = self.index.is_some() && self.storage.is_some();
         let takes_uploads = client.has_tls() || is_loopback(&client.url) || is_offline;
-        let anyone_may_push = cluster.anonymous >= Some(Right::Push);
+        let anyone_may_push = cluster.anonymous >= Some(Permission::Push);
         if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
             client.role = Role::Push;
         }

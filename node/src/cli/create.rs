@@ -21,14 +21,14 @@ use self::introduction::{TokenSource, introduction};
 use super::{
     block_on,
     init::{JoinSecretArgs, apply_setting, init},
-    join::{self, Patience},
+    join::{self, JoinWait},
     say,
     terminal::note,
 };
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding},
-    joining::{Gathering, Invitation},
+    joining::{Bootstrap, Invitation},
     listen::{Listener, PortSettings},
     tls::ClusterCa,
 };
@@ -39,19 +39,20 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Args)]
 #[command(next_help_heading = "Creating the node")]
 pub(super) struct Create {
-    /// Create the node if the data directory is empty: for containers and other machines
-    /// that start by themselves
+    /// Create the node if the data directory is empty: for containers and other
+    /// unattended machines
     ///
-    /// It begins a new cluster, unless --peers or --join-token says otherwise. Everybody may
-    /// pull from that, and push with the token that `weir push-token` prints; --access replaces
-    /// these rules.
+    /// Creates a new cluster, unless --peers or --join-token is given. Anyone may pull
+    /// from it, and pushes need the token that `weir push-token` prints; --access
+    /// replaces these rules.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
 
-    /// Peer addresses of the nodes that begin a cluster together, as host:port
+    /// Peer addresses of the nodes that bootstrap a cluster together, as host:port
     ///
-    /// Give all of them the same list and the same --join-secret. The first founds the cluster
-    /// when the others have come. Later, any of them takes in nodes that are not in the list.
+    /// Give all of them the same list and the same --join-secret. The first creates the
+    /// cluster once the others have started. Later, any of them admits nodes that are not
+    /// in the list.
     #[arg(
         long,
         env = "WEIR_PEERS",
@@ -64,7 +65,7 @@ pub(super) struct Create {
     #[command(flatten)]
     secret: JoinSecretArgs,
 
-    /// Token of `weir token create`, to join the cluster that created it
+    /// Token from `weir token create`, to join an existing cluster
     #[arg(
         long,
         env = "WEIR_JOIN_TOKEN",
@@ -82,7 +83,7 @@ pub(super) struct Create {
     )]
     settings: Vec<String>,
 
-    /// Access rules of a new cluster, as `weir access` has them
+    /// Access rules of a new cluster, in the format of `weir access`
     #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
 
@@ -90,10 +91,11 @@ pub(super) struct Create {
     #[arg(long, env = "WEIR_PRINT_TOKEN")]
     print_token: bool,
 
-    /// File outside of the data directory that notes that the node was created
+    /// File outside the data directory that records that the node was created
     ///
-    /// If it is there and the data directory is empty, the volume is not mounted: that is an
-    /// error then, and no new node. Delete the file to begin anew.
+    /// If this file exists and the data directory is empty, the volume is not mounted:
+    /// the command then fails instead of creating a new node. Delete the file to start
+    /// over.
     #[arg(long, env = "WEIR_MARK", value_name = "FILE")]
     mark: Option<PathBuf>,
 }
@@ -110,7 +112,7 @@ impl Create {
             if let Some(mark) = mark.filter(|mark| mark.exists()) {
                 bail!(
                     "{} is empty, but this machine has had a node: is its volume mounted? To \
-                     begin anew all the same, delete {}, or the container that has it",
+                     start over anyway, delete {}, or the container that has it",
                     data.display(),
                     mark.display()
                 );
@@ -138,7 +140,7 @@ impl Create {
     async fn create(&self, config: &Config) -> anyhow::Result<()> {
         if let Some(text) = self.join_token.as_deref().filter(|text| !text.is_empty()) {
             let invitation = join::parse_token(text)?;
-            join::join(config, &invitation, new_id(), Patience::Endless).await?;
+            join::join(config, &invitation, new_id(), JoinWait::Endless).await?;
             return Ok(());
         }
         let secret = self.secret.read()?;
@@ -156,12 +158,12 @@ impl Create {
             addresses: others,
         };
         if peers.first() != Some(&&*own) {
-            join::join(config, &invitation, new_id(), Patience::Endless).await?;
+            join::join(config, &invitation, new_id(), JoinWait::Endless).await?;
             return Ok(());
         }
         match gather(config, &invitation).await? {
-            Found::NoCluster => self.found(config, peers.len()),
-            Found::Joined => Ok(()),
+            PeerState::NoCluster => self.found(config, peers.len()),
+            PeerState::Joined => Ok(()),
         }
     }
 
@@ -202,7 +204,7 @@ impl Create {
 }
 
 /// State of the other nodes, as a first node has found it.
-enum Found {
+enum PeerState {
     /// All of them are as new as this one.
     NoCluster,
     /// There was a cluster, and this node is one of it now.
@@ -210,28 +212,28 @@ enum Found {
 }
 
 /// Waits until all others have come, or one of them takes this node in.
-async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<Found> {
+async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<PeerState> {
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await?;
     let others = invitation.addresses.iter().cloned();
     let node = new_id();
-    let gathering = Gathering::start(port, node, &invitation.secret, others)?;
+    let bootstrap = Bootstrap::start(port, node, &invitation.secret, others)?;
     let found = tokio::select! {
-        complete = gathering.complete() => complete.map(|()| Found::NoCluster),
-        joined = join::register_and_create(config, invitation, node, Patience::Endless) => {
-            joined.map(|_| Found::Joined)
+        complete = bootstrap.complete() => complete.map(|()| PeerState::NoCluster),
+        joined = join::register_and_create(config, invitation, node, JoinWait::Endless) => {
+            joined.map(|_| PeerState::Joined)
         }
-        never = say_who_is_missing(&gathering) => match never {},
+        never = say_who_is_missing(&bootstrap) => match never {},
     };
-    gathering.stop().await;
+    bootstrap.stop().await;
     found
 }
 
-async fn say_who_is_missing(gathering: &Gathering) -> std::convert::Infallible {
+async fn say_who_is_missing(bootstrap: &Bootstrap) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(LINE_INTERVAL).await;
         note(&format!(
-            "this node founds the cluster when {} come",
-            gathering.missing().join(", ")
+            "this node initializes the cluster once {} have started",
+            bootstrap.missing().join(", ")
         ));
     }
 }
@@ -252,7 +254,7 @@ fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
     if is_inside {
         let data = data.display();
         note(&format!(
-            "{data} is on no volume: everything is gone with this container. Mount one there, \
+            "{data} is not on a volume: its data is lost with this container. Mount one there, \
              e.g. docker run -v weir:{data}"
         ));
     }

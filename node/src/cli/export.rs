@@ -23,7 +23,7 @@ use weir_cluster::{
     Digest,
     blob::SMALL_BLOB_BYTES,
     state::refs::manifest::{self, ArtifactParts},
-    words::hasher::Hasher,
+    types::hasher::Hasher,
 };
 use weir_proto::{
     cluster::{ReadBlobsRequest, RefRow},
@@ -74,7 +74,7 @@ pub(super) async fn run(
             Ok(found) => export.add(found)?,
             Err(error) => {
                 let why = format!("{error:#}");
-                tally.fail(&uri, &format!("is left out: {why}"));
+                tally.fail(&uri, &format!("is skipped: {why}"));
                 left_out.push(json!({"instance": instance, "uri": uri, "why": why}));
             }
         }
@@ -104,7 +104,7 @@ pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef
     let mut refs = BTreeMap::new();
     for line in list.split_inclusive(|byte| *byte == b'\n') {
         if !line.ends_with(b"\n") {
-            note(&format!("the last line of {REFS} is cut off"));
+            note(&format!("the last line of {REFS} is truncated"));
             break;
         }
         let found: BackupRef = serde_json::from_slice(line)?;
@@ -205,7 +205,7 @@ impl Export {
         let mut parts = answer.map_err(admin_client::explain)?.into_inner();
         for blob in missing {
             let path = object(&self.dir, &blob);
-            let folder = path.parent().context("a blob is in a folder")?;
+            let folder = path.parent().context("a blob is in a directory")?;
             fs::create_dir_all(folder)?;
             let temporary = path.with_extension("part");
             let mut file = BufWriter::new(File::create(&temporary)?);
@@ -216,7 +216,7 @@ impl Export {
                     Code::NotFound => anyhow::anyhow!("no node has its blob {blob}"),
                     _ => admin_client::explain(status),
                 })?;
-                let part = part.context("the answer ended early")?;
+                let part = part.context("the response ended early")?;
                 sum.update(&part.data);
                 file.write_all(&part.data)?;
                 if part.ends {

@@ -7,11 +7,12 @@ use weir_proto::cluster::FinalizeRequest;
 
 use super::{NodeArgs, Output, admin_client, block_on};
 
-/// End an upgrade, after which no node can go back to the version before
+/// Finalize an upgrade, after which no node can be downgraded
 ///
-/// Nodes of a new version of weir write nothing that the version before cannot read, so that
-/// both run side by side and each node can go back. What needs a new format is refused until
-/// all nodes run the new version and you run this.
+/// Until then, upgraded nodes write nothing that the previous version cannot read, so
+/// both versions can run together and each node can be downgraded. Features that need
+/// a new format are rejected until all nodes run the new version and you run this
+/// command.
 ///
 /// Examples:
 ///   weir status

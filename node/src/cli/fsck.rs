@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
 use anyhow::Context;
 use clap::Args;
 use serde::Serialize;
-use weir_cluster::{Digest, journal::disk::RealDisk, raft};
+use weir_cluster::{Digest, disk::RealDisk, raft};
 
 use super::{say, terminal::note};
 use crate::{
@@ -19,15 +19,14 @@ const DAMAGED: u8 = 3;
 /// Check the blobs and the Raft files of a stopped node
 ///
 /// Reads and verifies every blob in the data directory, the Raft journal and its
-/// snapshot, and reports damage. After a clean stop, missing segments and files are
-/// damage too. With --repair damaged copies are quarantined, and the index is rebuilt
-/// from the segments; the node fetches these blobs again from the others. Raft files
-/// are never changed or repaired.
+/// snapshot, and reports damage. After a clean shutdown, missing segments and files
+/// count as damage too. With --repair, damaged copies are quarantined and the index
+/// is rebuilt from the segments; the node later fetches these blobs from other nodes.
+/// Raft files are never changed or repaired.
 ///
-/// With --list it prints every blob that the node holds, one a line: hash and size;
-/// kind, digest function and namespace (0 is shared by all instances); and the segment or
-/// file. Damaged copies are left out, and so are deleted ones whose
-/// record is still there. The report goes to standard error then.
+/// With --list, prints one line per blob: hash and size; kind, digest function and
+/// namespace (0 is shared by all instances); and the segment or file. Damaged and
+/// deleted copies are omitted. The report then goes to standard error.
 ///
 /// Exits with 0 if there is no damage or it was repaired, with 3 if there is damage,
 /// and with 1 if the check failed.
@@ -45,7 +44,7 @@ pub(super) struct Fsck {
     /// Quarantine damaged copies and rebuild the index
     #[arg(long, conflicts_with = "list")]
     repair: bool,
-    /// Print every blob that the node holds, and its place
+    /// Print every blob that the node stores, and its location
     #[arg(long)]
     list: bool,
     /// Print one JSON document

@@ -29,11 +29,12 @@ const ANONYMOUS_SECONDS: u64 = 1;
 /// The same for a token from a variable or a file, which the next build may have changed.
 const TOKEN_SECONDS: u64 = 10;
 
-/// Give a token to Bazel or buildbox-casd
+/// Credential helper for Bazel and buildbox-casd
 ///
-/// They run `weir get` when weir is their credential helper. The response has the token in
-/// WEIR_TOKEN, or else in the file that WEIR_TOKEN_FILE names, or else a new OIDC token of
-/// GitHub Actions if WEIR_GITHUB_AUDIENCE is set. Without any, they go on anonymously.
+/// These tools run `weir get` when weir is their credential helper. The response
+/// contains the token in WEIR_TOKEN, or else the one in the file named by
+/// WEIR_TOKEN_FILE, or else a new GitHub Actions OIDC token if WEIR_GITHUB_AUDIENCE
+/// is set. Without a token, the tools continue anonymously.
 ///
 /// Examples:
 ///   bazel build --credential_helper=cache.example=/usr/bin/weir //...

@@ -17,7 +17,7 @@ use crate::{
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
     joining::JoinSecret,
-    store::leaving::end_marks,
+    store::reset_retention_marks,
     tls::ClusterCa,
 };
 
@@ -43,32 +43,32 @@ pub(super) struct Init {
     #[command(flatten)]
     secret: JoinSecretArgs,
 
-    /// Begin with access rules: anyone may pull, and push with the token that `weir push-token`
-    /// prints
+    /// Start with access rules: anyone may pull, and pushes need the token that `weir
+    /// push-token` prints
     ///
-    /// Without this or --access, a cluster has no rules, and anyone may do everything.
+    /// Without this or --access, a cluster has no rules, and everyone has every permission.
     #[arg(long, conflicts_with_all = ["access", "restore"])]
     secure: bool,
 
-    /// Begin with these access rules, as `weir access` has them
+    /// Start with these access rules, in the format of `weir access`
     #[arg(long, value_name = "FILE", conflicts_with = "restore")]
     access: Option<PathBuf>,
 
     /// Keep the blobs in the data directory of a node whose cluster is lost
     ///
-    /// It keeps its id, too, so that no blob moves. What it knew of the old cluster is put
-    /// aside in DATA/left. To keep the refs as well, use `weir recover`, or add --restore.
+    /// The node also keeps its id, so no blob moves. The old cluster's state is moved to
+    /// DATA/left. To keep the refs as well, use `weir recover`, or add --restore.
     #[arg(long)]
     keep_blobs: bool,
 
-    /// Begin with the refs, settings and rules of a file of `weir backup`; - is standard input
+    /// Start with the refs, settings and rules from a `weir backup` file; - is standard input
     ///
-    /// Its access rules are in force from the first request.
+    /// Its access rules apply from the first request.
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
 
-    /// Begin with this CA between nodes instead of a new one: the ca.pem of a node's data
-    /// directory. Clients that trust it go on
+    /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
+    /// directory. Clients that trust it keep working
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
 
@@ -79,8 +79,8 @@ pub(super) struct Init {
 /// Arguments for a secret with which the other nodes of a new cluster join.
 #[derive(Args)]
 pub(super) struct JoinSecretArgs {
-    /// File with a secret with which other nodes may join, where machines start by
-    /// themselves: at least 32 characters, as `openssl rand -hex 32` prints
+    /// File with a secret that lets unattended nodes join: at least 32 characters, e.g.
+    /// from `openssl rand -hex 32`
     #[arg(
         long,
         visible_alias = "secret",
@@ -99,7 +99,7 @@ pub(super) struct JoinSecretArgs {
     )]
     join_uses: u32,
 
-    /// Time for which they may, e.g. 1h
+    /// How long nodes may join with it, e.g. 1h
     #[arg(long, value_name = "TIME", env = "WEIR_JOIN_VALID", value_parser = duration,
           default_value = "1h", requires = "join_secret")]
     join_valid: Duration,
@@ -161,7 +161,7 @@ impl Init {
             }
         } else if summary.is_none() {
             note(
-                "warning: the cluster has no access rules, so anyone who reaches it by TLS may \
+                "warning: the cluster has no access rules, so anyone who reaches it over TLS may \
                  push. Set some with `weir access set`, or create it with --secure",
             );
         }
@@ -192,9 +192,11 @@ pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeI
     let blobs = config.node.data.join(BLOBS);
     if blobs.exists() {
         // A full disk must not keep a cluster from coming back.
-        if let Err(error) = end_marks(config.store.clone(), &blobs) {
+        if let Err(error) = reset_retention_marks(&config.store, &blobs) {
+            let error = anyhow::Error::from(error);
             note(&format!(
-                "What the old cluster kept may stay on this node for long: {error:#}"
+                "Data that the old cluster retained may stay on this node for a long time: \
+                 {error:#}"
             ));
         }
     }
@@ -237,7 +239,7 @@ mod tests {
 
     use weir_cluster::{
         blob::{BlobStore, Inventory, Lease, put_bytes},
-        journal::disk::RealDisk,
+        disk::RealDisk,
         testing::sample,
     };
 

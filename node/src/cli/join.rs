@@ -20,7 +20,7 @@ use crate::{
     config::Config,
     data_dir::{DataDir, Identity, Origin},
     joining::{
-        Gathering, Invitation, JoinSecret,
+        Bootstrap, Invitation, JoinSecret,
         client::{self, JoinError, Joined},
     },
     listen::{Listener, PortSettings},
@@ -28,12 +28,12 @@ use crate::{
 };
 
 /// Longest wait for a cluster that is being founded or elects a leader.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Length of the wait for a cluster that takes no nodes in yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum JoinWait {
     /// Somebody waits for the command.
     Short,
     /// Machines start by themselves, in any order.
@@ -45,20 +45,20 @@ const INVITATION_TIME: Duration = Duration::from_secs(600);
 
 /// Add this machine to an existing cluster
 ///
-/// Run `weir token create` on a node of the cluster, and give the token to this command.
-/// Without one, it asks the node at --node for a token, which needs the right `admin`
-/// there.
+/// Run `weir token create` on a node of the cluster, and pass the token to this
+/// command. Without a token, it requests one from --node, which needs the `admin`
+/// permission.
 ///
-/// It registers the node with the cluster and creates the data directory; start the
-/// node with `weir serve`. It then catches up, fetches its share of the blobs and
-/// becomes a voter if the cluster needs one.
+/// Registers the node with the cluster and creates the data directory; start the node
+/// with `weir serve`. It then catches up, fetches its share of the blobs and becomes
+/// a voter if the cluster needs one.
 ///
-/// A node that joins under the name of a dead node replaces it: the old id is
-/// removed for ever, and the blobs are copied from the others. The name of a node
-/// that answers is refused.
+/// A node that joins under the name of a dead node replaces it: the old id is removed
+/// permanently, and the blobs are copied from other nodes. The name of a running node
+/// is rejected.
 ///
-/// The cluster refuses a node whose peer address does not lead to it; set
-/// advertise.peer to an address that every node reaches.
+/// The cluster rejects a node that it cannot reach at its peer address; set
+/// advertise.peer to an address that every node can reach.
 ///
 /// Examples:
 ///   weir join --config /etc/weir/weir.toml SECRET@cache-1:8981
@@ -74,7 +74,7 @@ pub(super) struct Join {
     #[arg(value_name = "TOKEN", env = "WEIR_JOIN_TOKEN", hide_env_values = true)]
     invitation: Option<String>,
 
-    /// File with the secret that `weir init --join-secret` has read
+    /// File with the secret given to `weir init --join-secret`
     #[arg(
         long,
         visible_alias = "join-secret",
@@ -96,8 +96,8 @@ pub(super) struct Join {
 
     /// Keep the blobs in the data directory of a node whose cluster is lost
     ///
-    /// It keeps its id, too, so that no blob moves. What it knew of the old cluster is put
-    /// aside in DATA/left. See `weir recover`.
+    /// The node also keeps its id, so no blob moves. The old cluster's state is moved to
+    /// DATA/left. See `weir recover`.
     #[arg(long)]
     keep_blobs: bool,
 
@@ -128,7 +128,7 @@ impl Join {
             Some(invitation) => invitation,
             None => block_on(invite(&self.node))??,
         };
-        let node = block_on(join(&config, &invitation, id, Patience::Short))??;
+        let node = block_on(join(&config, &invitation, id, JoinWait::Short))??;
         let data = config.node.data.display().to_string();
         let text = format!(
             "{data} is node {node} of the cluster.\nStart it: weir serve --config {}",
@@ -142,7 +142,7 @@ impl Join {
 
 /// Reads a join token.
 pub(super) fn parse_token(text: &str) -> anyhow::Result<Invitation> {
-    Invitation::parse(text).map_err(|why| anyhow::anyhow!("this is no join token: {why}"))
+    Invitation::parse(text).map_err(|why| anyhow::anyhow!("this is not a join token: {why}"))
 }
 
 /// Reads the secret of a join token from a file.
@@ -164,27 +164,27 @@ pub(super) async fn join(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: Patience,
+    patience: JoinWait,
 ) -> anyhow::Result<NodeId> {
     // Before the cluster changes: a refusal must leave no trace there.
     DataDir::prepare(&config.node.data)?;
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await;
     let port = port.with_context(|| {
         let address = config.listen.peer;
-        format!("cannot listen on {address}; does listen.peer name a port that is taken?")
+        format!("cannot listen on {address}; does listen.peer name a port that is in use?")
     })?;
-    let waiting = Gathering::start(port, node, &invitation.secret, [])?;
+    let waiting = Bootstrap::start(port, node, &invitation.secret, [])?;
     let joined = register_and_create(config, invitation, node, patience).await;
     waiting.stop().await;
     joined
 }
 
-/// As [`join()`], while a [`Gathering`] serves the peer port.
+/// As [`join()`], while a [`Bootstrap`] serves the peer port.
 pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: Patience,
+    patience: JoinWait,
 ) -> anyhow::Result<NodeId> {
     let addresses = config.addresses();
     let request = JoinRequest {
@@ -213,7 +213,7 @@ pub(super) async fn register_and_create(
 async fn register(
     invitation: &Invitation,
     request: JoinRequest,
-    patience: Patience,
+    patience: JoinWait,
 ) -> anyhow::Result<Joined> {
     let began = Instant::now();
     let mut line = ProgressLine::default();
@@ -226,14 +226,14 @@ async fn register(
             Err(failed) => failed,
         };
         if let JoinError::Refused(why) = error {
-            anyhow::bail!("{address} refused this node: {why}");
+            anyhow::bail!("{address} rejected this node: {why}");
         }
         match patience {
-            Patience::Short if began.elapsed() > PATIENCE => {
-                anyhow::bail!("{address} cannot take this node in: {error}");
+            JoinWait::Short if began.elapsed() > TIMEOUT => {
+                anyhow::bail!("{address} cannot add this node: {error}");
             }
-            Patience::Short => {}
-            Patience::Endless => line.show(&format!("waiting for {address}: {error}")),
+            JoinWait::Short => {}
+            JoinWait::Endless => line.show(&format!("waiting for {address}: {error}")),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }

@@ -17,10 +17,10 @@ use crate::{
     status::{bytes_text, table, time_text},
 };
 
-/// Look at the spaces of the key-value cache, and clear them
+/// List and clear the spaces of the key-value cache
 ///
-/// ccache, sccache, Gradle and others keep their files there, each team or tool in a space of its
-/// own: http://NODE/kv/SPACE
+/// ccache, sccache, Gradle and others store their files there, each team or tool in
+/// its own space: http://NODE/kv/SPACE
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct KeyValue {
@@ -38,21 +38,21 @@ enum KvCommand {
     Clear(Clear),
 }
 
-/// List the spaces: values, their size, and when the last was written
+/// List the spaces with their number of values, size and last write
 ///
-/// All nodes read the values that they hold, since there is no index of this.
+/// There is no index, so every node scans its values.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct List {
-    /// Print one JSON document for each
+    /// Print one JSON document per purge
     #[arg(long)]
     json: bool,
 }
 
-/// Clear a space: its clients start over, on all nodes at once
+/// Clear a space on all nodes
 ///
-/// Nothing comes back, not even with a node that was away. The disk space is used for what is
-/// stored next.
+/// The removal also applies to nodes that are down. The disk space is reused for new
+/// data.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Clear {
@@ -62,7 +62,7 @@ struct Clear {
     /// Only count the values that would be removed
     #[arg(long)]
     dry_run: bool,
-    /// Accepted as by `weir ac purge`; this command does not need it
+    /// Ignored; accepted for consistency with `weir ac purge`
     #[arg(long, hide = true, conflicts_with = "dry_run")]
     yes: bool,
     /// Print the outcome as JSON
@@ -72,7 +72,7 @@ struct Clear {
 
 /// Values and bytes in a space.
 #[derive(Default)]
-struct Usage {
+struct SpaceUsage {
     values: u64,
     bytes: u64,
     /// Unix second.
@@ -119,7 +119,7 @@ impl Clear {
         // Counting reads every record of the cluster, which clearing does not need.
         let text = if self.dry_run {
             let found = usage(admin, instance).await?.remove(space);
-            let Usage { values, bytes, .. } = found.unwrap_or_default();
+            let SpaceUsage { values, bytes, .. } = found.unwrap_or_default();
             document["values"] = values.into();
             document["bytes"] = bytes.into();
             let size = bytes_text(bytes);
@@ -144,8 +144,11 @@ fn within(instance: String) -> ResultFilter {
 }
 
 /// The usage of the spaces within an instance.
-async fn usage(admin: &mut Client, instance: String) -> anyhow::Result<BTreeMap<String, Usage>> {
-    let mut spaces: BTreeMap<String, Usage> = BTreeMap::new();
+async fn usage(
+    admin: &mut Client,
+    instance: String,
+) -> anyhow::Result<BTreeMap<String, SpaceUsage>> {
+    let mut spaces: BTreeMap<String, SpaceUsage> = BTreeMap::new();
     each_result(admin, within(instance), |row: ResultRow| {
         let space = row.instance.strip_prefix(SPACES);
         let space = space.and_then(|space| space.strip_prefix('/'));
@@ -160,7 +163,7 @@ async fn usage(admin: &mut Client, instance: String) -> anyhow::Result<BTreeMap<
     Ok(spaces)
 }
 
-impl Usage {
+impl SpaceUsage {
     fn row(&self, space: &str) -> [String; 4] {
         [
             space.to_owned(),

@@ -25,7 +25,7 @@ pub(super) struct Completions {
 /// Example: weir man /usr/local/share/man/man1
 #[derive(Args)]
 pub(super) struct Man {
-    /// Folder for the pages
+    /// Directory for the pages
     dir: PathBuf,
 }
 

@@ -29,6 +29,8 @@ mod node;
 mod plan;
 mod ready;
 mod recover;
+#[cfg(test)]
+mod reference_pages;
 mod refs;
 mod retention;
 mod rules_file;
@@ -44,12 +46,16 @@ mod token;
 mod variables;
 mod whoami;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    path::PathBuf,
+    pin::{Pin, pin},
+    process::ExitCode,
+};
 
 use clap::{Args, Parser, Subcommand};
 use rustix::fs::Mode;
 
-use weir_cluster::words::units::parse_duration as duration;
+use weir_cluster::types::units::parse_duration as duration;
 
 use self::{
     connection::NodeArgs,
@@ -197,10 +203,18 @@ fn create_files_for_owner_alone() {
 
 /// Runs a future on a runtime of one thread, for commands that make a few calls.
 fn block_on<F: Future>(future: F) -> anyhow::Result<F::Output> {
-    Ok(tokio::runtime::Builder::new_current_thread()
+    let mut output = None;
+    block_on_erased(pin!(async { output = Some(future.await) }))?;
+    Ok(output.expect("the future has completed"))
+}
+
+/// Not generic, so that the runtime's loop is compiled once and not for each command.
+fn block_on_erased(future: Pin<&mut dyn Future<Output = ()>>) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build()?
-        .block_on(future))
+        .build()?;
+    runtime.block_on(future);
+    Ok(())
 }
 
 #[cfg(test)]

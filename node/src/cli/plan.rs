@@ -11,8 +11,8 @@ use crate::status;
 /// Show the effects of a change without making it
 ///
 /// Shows how many slots (of 16,384) get a new owner, about how many bytes move, how
-/// much each node holds afterwards, and the impact of losing a zone then. Without a
-/// change it shows the blobs that move now.
+/// much each node stores afterwards, and the impact of then losing a zone. Without a
+/// change, shows the data that is moving now.
 ///
 /// Examples:
 ///   weir plan
@@ -34,7 +34,7 @@ pub(super) struct Plan {
 
 #[derive(Subcommand)]
 enum Change {
-    /// A node joins
+    /// Add a node
     Join {
         /// Its zone
         #[arg(long)]
@@ -43,21 +43,21 @@ enum Change {
         #[arg(long, value_name = "N", default_value_t = 1)]
         weight: u32,
     },
-    /// A node drains
+    /// Drain a node
     Drain {
         /// The node, by name or id
         #[arg(value_name = "NODE")]
         member: String,
     },
-    /// A node is removed as dead
+    /// Remove a dead node
     Remove {
         /// The node, by name or id
         #[arg(value_name = "NODE")]
         member: String,
     },
-    /// Zone, host or weight of a node change
+    /// Change zone, host or weight of a node
     Set(Labels),
-    /// Settings of the cluster change
+    /// Change cluster settings
     Settings {
         /// The settings that would change
         #[arg(value_name = "NAME=VALUE", required = true)]

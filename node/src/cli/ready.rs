@@ -16,10 +16,10 @@ use super::{NodeArgs, block_on, duration};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Ask whether a node can answer reads
+/// Check whether a node can serve reads
 ///
-/// Ends with 0 if it can, and else with 1 and the reason: for health checks of containers,
-/// and for scripts that start a node. It needs no rights.
+/// Exits with 0 if it can, and otherwise with 1 and the reason: for container health
+/// checks and for scripts that start a node. Needs no permissions.
 ///
 /// Examples:
 ///   weir ready
@@ -30,10 +30,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Ready {
     #[command(flatten)]
     node: NodeArgs,
-    /// Time in which it may become ready
+    /// How long to wait for the node to become ready
     #[arg(long, visible_alias = "timeout", value_name = "TIME", value_parser = duration, default_value = "0s")]
     wait: Duration,
-    /// Also require contact with a quorum, without which the node takes no pushes
+    /// Also require contact with a quorum, without which the node accepts no pushes
     #[arg(long)]
     quorum: bool,
 }

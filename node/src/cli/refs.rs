@@ -18,9 +18,9 @@ pub(super) use self::{
 use super::{admin_client, block_on, export, say, terminal::note};
 use crate::{admin::pins_of_row, clock::unix_now};
 
-/// List, pin and remove refs: what artifacts, sources and other results are found by
+/// List, pin and remove refs: the names of artifacts, sources and other results
 ///
-/// To keep a release with all that it was built from, whatever the disks have to evict:
+/// To protect a release and everything it was built from against eviction:
 ///   bst show --deps all --format '%{full-key}' app.bst \
 ///     | weir ref pin --keys - --name 4.2 --until 2031-01-01
 ///
@@ -39,26 +39,26 @@ pub(super) struct Refs {
 
 #[derive(Subcommand)]
 enum RefsCommand {
-    /// List refs: when each was pushed, by whom, its instance and its URI
+    /// List refs with their push time, pusher, instance and URI
     #[command(visible_alias = "ls")]
     List(Reading),
-    /// Show refs with everything that is known of them, and which rules keep them
+    /// Show all details of refs, and which rules retain them
     Show(Reading),
     Explain(Explain),
     Pin(pins::Add),
-    /// List pins by name: their refs, the size of these, and the end
+    /// List pins by name, with their number of refs, size and expiry
     Pins(Reading),
     Unpin(pins::Unpin),
     Export(Export),
-    /// Remove refs, and list them. Those that are pinned stay
+    /// Remove refs, and list them. Pinned refs remain
     #[command(visible_alias = "remove", alias = "delete")]
     Rm(Remove),
 }
 
-/// Say why refs are there, or why they are gone
+/// Explain why refs exist, or why they were removed
 ///
-/// Each node remembers some 200,000 refs that were removed while it ran: another one may know
-/// more.
+/// Each node remembers about 200,000 refs that were removed while it was running, so
+/// another node may know more.
 ///
 /// Example: weir ref explain --element components/gcc.bst
 #[derive(Args)]
@@ -68,10 +68,10 @@ struct Explain {
     selection: Selection,
 }
 
-/// Write refs to a directory, with all blobs that they need
+/// Export refs and all their blobs to a directory
 ///
-/// For tape, or for another cluster: `weir import` reads it. Writes only what is not there yet,
-/// and verifies it. It does not count as a use.
+/// For tape, or for another cluster: `weir import` reads the directory. Writes and
+/// verifies only missing files. An export does not count as a use.
 ///
 /// Examples:
 ///   weir ref export /srv/archive --pinned
@@ -99,7 +99,7 @@ struct Remove {
     /// Succeed if no ref matches, or a key has no artifact
     #[arg(long)]
     allow_empty: bool,
-    /// Has no effect; accepted as by the commands that need it
+    /// Ignored; accepted for consistency with other commands
     #[arg(long = "yes", hide = true, conflicts_with = "dry_run")]
     _yes: bool,
 }
@@ -109,7 +109,7 @@ struct Remove {
 struct Reading {
     #[command(flatten)]
     selection: Selection,
-    /// Work without a quorum: take the refs that this node has, which may be outdated
+    /// Work without a quorum: use this node's refs, which may be stale
     #[arg(long)]
     stale: bool,
 }

@@ -16,11 +16,12 @@ use crate::status::{RetentionPlan, evicted_text, time_text, usage_text};
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/retention.toml");
 
-/// Show, try out or change the retention rules
+/// Show, preview or change the retention rules
 ///
-/// The rules say which refs the cluster keeps, and for how long, whatever its disks have to
-/// evict. They are one TOML document for all nodes. Without rules all lives by last use; then a
-/// sample is printed. Single refs are kept by `weir ref pin`.
+/// The rules define which refs are protected against eviction, and for how long. They
+/// are one TOML document for all nodes. Without rules, the least recently used data
+/// is evicted first, and this command prints a sample. To protect single refs, use
+/// `weir ref pin`.
 ///
 /// Examples:
 ///   weir retention > retention.toml
@@ -57,12 +58,13 @@ struct Show {
 
 /// Replace the retention rules
 ///
-/// What a new rule is for is kept as soon as the cluster has looked at all refs, if it is still
-/// there; what no rule keeps any more may be evicted from then on. `weir retention plan` tells
-/// beforehand how much that is.
+/// A new rule protects existing refs once the next retention pass has finished. Refs
+/// that no rule matches any more can be evicted from then on. `weir retention plan`
+/// shows the effect beforehand.
 ///
-/// The first line of what `weir retention` prints is the revision of the rules. A document with
-/// it is refused if somebody has changed them since; one without it replaces what there is.
+/// The first line that `weir retention` prints has the revision of the rules. A
+/// document that contains this line is rejected if the rules have changed since. A
+/// document without it replaces the rules unconditionally.
 #[derive(Args)]
 struct Set {
     #[command(flatten)]
@@ -74,25 +76,25 @@ struct Set {
     json: bool,
 }
 
-/// Try out retention rules: how much each would keep, and how long the disks suffice
+/// Preview retention rules: how much each would keep, and when the disks would be full
 ///
-/// Reads the list of blobs of each ref, which takes some minutes for a million refs. Changes
-/// nothing.
+/// Reads the manifest of each ref, which takes a few minutes for a million refs.
+/// Changes nothing.
 #[derive(Args)]
 struct Plan {
     #[command(flatten)]
     node: NodeArgs,
-    /// The document; - for standard input. Without it, the rules that are in force
+    /// The document; - for standard input. Default: the active rules
     file: Option<PathBuf>,
     /// Print one JSON document
     #[arg(long)]
     json: bool,
 }
 
-/// Show how much each rule, instance and part of artifacts has
+/// Show the space used by each rule, instance and artifact part
 ///
-/// As counted when the cluster last looked at all refs, which it does each day and after a
-/// change of the rules.
+/// The figures are from the last retention pass, which runs daily and after a change
+/// of the rules.
 #[derive(Args)]
 struct Usage {
     #[command(flatten)]
@@ -140,7 +142,11 @@ impl Show {
             true => say_json(
                 &json!({"revision": rules.revision, "text": rules.text, "warnings": warnings}),
             ),
-            false => rules_file::print(&rules, "everything lives by its last use", SAMPLE),
+            false => rules_file::print(
+                &rules,
+                "the least recently used data is evicted first",
+                SAMPLE,
+            ),
         }
         Ok(())
     }
@@ -208,15 +214,19 @@ impl Usage {
             document["outdated"] = is_outdated.into();
             say(serde_json::to_string_pretty(&document)?);
         } else if usage.at == 0 && is_outdated {
-            note("the cluster is counting for the first time; try again in a moment");
+            note("the first retention pass is running; try again in a moment");
         } else if usage.at == 0 {
-            note("the cluster has not looked at all refs yet; it does an hour after its start");
+            note(
+                "no retention pass has run yet; the first begins an hour after the cluster starts",
+            );
         } else {
             say(usage_text(usage).trim_end());
             say(evicted_text(&status.nodes));
             say(format_args!("Counted at {}.", time_text(usage.at)));
             if is_outdated {
-                warn_once("these figures predate the latest change; the cluster is counting again");
+                warn_once(
+                    "these figures predate the latest change; a new retention pass is running",
+                );
             }
         }
         Ok(())

@@ -17,12 +17,12 @@ use crate::status::{ClusterStatus, NodeStatus, bytes_text, table};
 /// Interval of status polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Show the progress of verifying copies at rest, or start it now
+/// Show the progress of the background verification of stored blobs, or start it now
 ///
-/// Every node verifies all its copies in the background, once per `scrub.every`
-/// (see `weir settings`). Damaged copies are quarantined and fetched again from other
-/// nodes. With --now a node also compares its blobs with those of the others at once,
-/// and fetches the ones that it lacks.
+/// Every node verifies all its copies in the background, once per `scrub.every` (see
+/// `weir settings`). Damaged copies are quarantined and fetched again from other
+/// nodes. With --now, a node also compares its blobs with those of other nodes, and
+/// fetches the missing ones.
 ///
 /// Examples:
 ///   weir scrub
@@ -36,13 +36,13 @@ pub(super) struct Scrub {
     /// The node, by name or id; all nodes by default
     #[arg(value_name = "NODE")]
     member: Option<String>,
-    /// Start to verify now
+    /// Start verifying now
     #[arg(long)]
     now: bool,
     /// Wait until every copy is verified
     #[arg(long, requires = "now")]
     wait: bool,
-    /// Stop waiting after this time and end with 1, e.g. 30m
+    /// Timeout of --wait, e.g. 30m. The command then exits with 1
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "wait")]
     timeout: Option<Duration>,
     /// Print one JSON document
@@ -125,7 +125,7 @@ impl Scrub {
             line.show(&text);
             if self.timeout.is_some_and(|limit| began.elapsed() >= limit) {
                 line.end();
-                note("the time is up; the nodes go on verifying");
+                note("timed out; the nodes continue verifying");
                 return Ok(None);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use weir_cluster::words::printable::printable;
+use weir_cluster::types::printable::printable;
 
 use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
 use crate::{
@@ -32,7 +32,7 @@ pub(super) struct Serve {
     #[command(flatten)]
     create: Create,
 
-    /// Stop when the process that started this one ends
+    /// Stop when the parent process exits
     #[arg(long, hide = true)]
     stop_with_parent: bool,
 }

@@ -10,8 +10,8 @@ use crate::status::table;
 
 /// Show or change the cluster settings
 ///
-/// They apply to all nodes at once, without a restart. The configuration of a single
-/// node is in its weir.toml.
+/// Settings apply to all nodes immediately, without a restart. The configuration of a
+/// single node is in its weir.toml.
 ///
 /// Examples:
 ///   weir settings
@@ -37,8 +37,8 @@ enum SettingsCommand {
 
 /// Change cluster settings
 ///
-/// All settings of one call change in one step, or none. Blobs move when `replicas`
-/// changes; `weir plan settings replicas=...` shows how many before you change it.
+/// The settings of one command change atomically. Blobs move when `replicas` changes;
+/// `weir plan settings replicas=...` shows how many before you change it.
 ///
 /// Examples:
 ///   weir settings set repair.rate=100MiB

@@ -7,7 +7,7 @@ use clap::Args;
 use super::{NodeArgs, admin_client, block_on, say};
 use crate::status::Health;
 
-/// Show the nodes, the leader, and promises that are weaker than configured
+/// Show the nodes, the leader, and any degraded guarantees
 ///
 /// Examples:
 ///   weir status
@@ -21,7 +21,7 @@ pub(super) struct Status {
     /// Print one JSON document
     #[arg(long)]
     json: bool,
-    /// Exit with 3 if the cluster is degraded, and with 4 if it is unavailable (1: no answer)
+    /// Exit with 3 if the cluster is degraded, and with 4 if it is unavailable (1: no response)
     #[arg(long)]
     check: bool,
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use futures::{StreamExt, future::join_all, stream::SelectAll};
 use serde_json::json;
 use tonic::Streaming;
-use weir_cluster::words::{printable::printable, units::parse_duration_ms};
+use weir_cluster::types::{printable::printable, units::parse_duration_ms};
 use weir_proto::cluster::{RequestFilter, RequestRow};
 
 use super::{
@@ -15,10 +15,11 @@ use super::{
 };
 use crate::status::time_text;
 
-/// Show the requests of clients as they are answered
+/// Show client requests as they complete
 ///
-/// A line has time, node, status, duration, method, client and instance, and then the message of
-/// an error or the path of an HTTP request. Needs the right admin.
+/// Each line has the time, node, status, duration, method, client and instance,
+/// followed by the error message or the path of an HTTP request. Needs the admin
+/// permission.
 ///
 /// Examples:
 ///   weir tail --client 192.0.2.7
@@ -41,16 +42,16 @@ pub(super) struct Tail {
     /// Only methods with this in their name, e.g. Push
     #[arg(long, value_name = "TEXT")]
     method: Option<String>,
-    /// Only requests that failed; a miss is no failure
+    /// Only failed requests; a cache miss is not a failure
     #[arg(long)]
     errors: bool,
     /// Only requests that took at least this long, e.g. 500ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     slower: Option<u64>,
-    /// End after so many requests
+    /// Exit after this many requests
     #[arg(long, short = 'n', value_name = "NUMBER")]
     count: Option<u64>,
-    /// Print a JSON document a line
+    /// Print JSON, one document per line
     #[arg(long)]
     json: bool,
 }
@@ -68,7 +69,7 @@ impl Tail {
         for ((name, _), opened) in nodes.iter().zip(opened) {
             match opened {
                 Ok(rows) => requests.push(rows.map(move |row| (name, row))),
-                Err(error) if self.all => note(&format!("{name} is left out: {error:#}")),
+                Err(error) if self.all => note(&format!("{name} is skipped: {error:#}")),
                 Err(error) => return Err(error),
             }
         }
@@ -119,7 +120,8 @@ impl Tail {
                 > 1
             {
                 note(&format!(
-                    "{name} is left out: {admin} is on its own machine (listen.admin)"
+                    "{name} is skipped: {admin} is reachable only on its own machine \
+                     (listen.admin)"
                 ));
                 continue;
             }

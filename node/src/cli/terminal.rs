@@ -2,60 +2,72 @@
 
 use std::{
     fmt::Display,
-    io::{IsTerminal, Write},
+    io::Write,
     time::{Duration, Instant},
 };
 
 use clap::Args;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
-use weir_cluster::words::printable::{printable, printable_lines};
+use weir_cluster::types::printable::{printable, printable_lines};
 
-/// Interval of lines where they are not overwritten, as in a log.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between progress lines in a log.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Progress on standard error: one line that is overwritten on a terminal, a new line from time
-/// to time elsewhere.
+/// Progress on standard error: one line that is redrawn on a terminal, and an occasional new line
+/// elsewhere.
 #[derive(Default)]
 pub(super) struct ProgressLine {
-    /// Length of the shown text, which the next one has to overwrite.
-    shown: usize,
-    last: Option<(Instant, String)>,
+    /// The line that is on the terminal.
+    bar: Option<ProgressBar>,
+    last_logged: Option<(Instant, String)>,
 }
 
 impl ProgressLine {
     pub(super) fn show(&mut self, text: &str) {
-        let text = &*printable(text);
-        let mut out = std::io::stderr();
-        // A closed pipe is no error.
-        if out.is_terminal() {
-            let width = text.chars().count();
-            let _ = write!(
-                out,
-                "\r{text}{}",
-                " ".repeat(self.shown.saturating_sub(width))
-            );
-            let _ = out.flush();
-            self.shown = width;
-            return;
+        let text = printable(text);
+        if self.bar.is_none() {
+            self.bar = terminal_bar();
         }
-        let due = match &self.last {
-            Some((at, before)) => at.elapsed() >= LINE_INTERVAL && before != text,
-            None => true,
-        };
-        if due {
-            let _ = writeln!(out, "{text}");
-            self.last = Some((Instant::now(), text.to_owned()));
+        match &self.bar {
+            Some(bar) => bar.set_message(text.into_owned()),
+            None => self.log(&text),
         }
     }
 
-    /// Ends the line, so that other output follows on a new one.
+    /// Leaves the last text on the terminal, so that other output follows on a new line.
     pub(super) fn end(&mut self) {
-        if self.shown > 0 {
-            let _ = writeln!(std::io::stderr());
-            self.shown = 0;
+        if let Some(bar) = self.bar.take() {
+            // `finish` would pad the text to the width of the terminal, without a line break.
+            bar.finish_and_clear();
+            note(&bar.message());
         }
     }
+
+    fn log(&mut self, text: &str) {
+        let last = self.last_logged.as_ref();
+        if last.is_none_or(|(at, last)| at.elapsed() >= LOG_INTERVAL && last != text) {
+            note(text);
+            self.last_logged = Some((Instant::now(), text.to_owned()));
+        }
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// A bar that shows only its message; none unless standard error is a terminal that can redraw.
+fn terminal_bar() -> Option<ProgressBar> {
+    let target = ProgressDrawTarget::stderr();
+    if target.is_hidden() {
+        return None;
+    }
+    let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
+    Some(ProgressBar::with_draw_target(None, target).with_style(style))
 }
 
 /// The choice between text and JSON.

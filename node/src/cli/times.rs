@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use weir_cluster::words::units::parse_duration;
+use weir_cluster::types::units::parse_duration;
 
 const EXPECTED: &str = "expected a date such as 2026-11-02, a time such as \"2026-11-02 08:00\" \
                         (UTC) or 2026-11-02T08:00:00+01:00, or a duration such as 30d";

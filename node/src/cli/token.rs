@@ -15,8 +15,9 @@ use super::{NodeArgs, admin_client, block_on, duration, say, say_json};
 
 /// Create and revoke join tokens for machines, or write a client's token to a file
 ///
-/// A join token is a secret: whoever has it can add a node, and a node can read and change
-/// everything. Build tools and CI use client tokens instead: see `weir access token`.
+/// A join token is a secret: anyone who has it can add a node, and a node can read
+/// and change everything. Build tools and CI use client tokens instead: see `weir
+/// access token`.
 ///
 /// --write is for BuildStream, which reads its token from a file. In GitHub Actions it
 /// requests an OIDC token, and renews it for as long as the command after -- runs.
@@ -56,13 +57,13 @@ enum TokenCommand {
     Create(Create),
     /// Revoke all join tokens, and the secret of `weir init --join-secret`
     ///
-    /// Nodes that have joined stay. Tokens that are created afterwards work.
+    /// Nodes that have already joined remain members. Tokens created afterwards are valid.
     Revoke {
-        /// Only to tell those who mean a client token.
+        /// Exists only to point to the command for client tokens.
         #[arg(hide = true)]
         name: Option<String>,
     },
-    /// Only to tell those who mean client tokens.
+    /// Exists only to point to the command that lists client tokens.
     #[command(hide = true)]
     List,
 }
@@ -72,10 +73,10 @@ struct Create {
     /// Number of nodes that may join with it
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     uses: u32,
-    /// Time for which they may, e.g. 30m
+    /// How long nodes may join with it, e.g. 30m
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "1h")]
     valid: Duration,
-    /// Only to tell those who mean a client token.
+    /// Exists only to point to the command for client tokens.
     #[arg(hide = true)]
     name: Option<String>,
 }

@@ -31,8 +31,7 @@ fn known() -> Vec<String> {
     }
     let mut names = vec!["WEIR_LOG".to_owned()];
     collect(&Cli::command(), &mut names);
-    let keys = Config::keys().into_iter();
-    names.extend(keys.map(|key| format!("WEIR_{}", key.replace('.', "__").to_uppercase())));
+    names.extend(Config::keys().iter().map(|key| Config::variable(key)));
     names
 }
 

@@ -20,7 +20,7 @@ use crate::{
     grpc::capabilities::{CALLER_KEY, MAY_KEY},
 };
 
-/// Ask a node who you are to it, and what you may do
+/// Show your identity and permissions, as a node sees them
 ///
 /// Connects as a client does, with the same files. Exits with 1 if the node rejects the
 /// credentials. `weir doctor` checks more.

@@ -6,9 +6,17 @@ mod cgroup;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::words::units::deserialize::{bytes, seconds};
+use weir_cluster::types::units::deserialize::{bytes, seconds};
 
-use crate::{grpc::capabilities::BATCH_BYTES, service::closure_builder::CLOSURE_DIGESTS};
+/// The batch size that is announced to clients, for uploads and reads. A gRPC client accepts
+/// messages of up to 4 MiB, and each blob adds about 90 bytes of overhead. This leaves 1 MiB for
+/// that, which is enough if the blobs of a full batch average 300 bytes or more. A lower limit would
+/// cost more requests, a higher one would exclude smaller blobs.
+pub(crate) const ANNOUNCED_BATCH_BYTES: u64 = 3 << 20;
+
+/// Upper bound of `api.closure_digests`: a manifest of 60 MB, which each fetch that
+/// checks it holds in memory.
+pub(crate) const MAX_CLOSURE_DIGESTS: usize = 1_500_000;
 
 /// The `[api]` section of `weir.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -140,7 +148,7 @@ impl ApiConfig {
             (
                 "api.max_batch_bytes",
                 self.max_batch_bytes,
-                BATCH_BYTES,
+                ANNOUNCED_BATCH_BYTES,
                 1 << 30,
             ),
             // A page of GetTree has up to 3 MiB.
@@ -176,7 +184,7 @@ impl ApiConfig {
                 "api.closure_digests",
                 closure_digests,
                 1,
-                CLOSURE_DIGESTS as u64,
+                MAX_CLOSURE_DIGESTS as u64,
             ),
             (
                 "api.closure_directory_bytes",

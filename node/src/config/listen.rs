@@ -10,7 +10,8 @@ use serde::{
     de::{Error, Visitor},
 };
 
-use crate::listen::CONNECTIONS;
+/// Default of `listen.connections`: enough for several thousand machines.
+pub(crate) const DEFAULT_CONNECTIONS: usize = 8_192;
 
 const EXPECTED: &str = "an IP address and a port, such as \"0.0.0.0:8980\", \":8980\", \
                         \"localhost:8980\" or \"[::]:8980\"";
@@ -45,7 +46,7 @@ impl Default for ListenConfig {
             client_extra: Vec::new(),
             peer: ([0, 0, 0, 0], 8981).into(),
             admin: ([127, 0, 0, 1], 8982).into(),
-            connections: CONNECTIONS,
+            connections: DEFAULT_CONNECTIONS,
         }
     }
 }

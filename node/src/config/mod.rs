@@ -1,7 +1,8 @@
 //! Configuration file of one node (`weir.toml`).
 //!
-//! It has one section for each part of the program, with the struct that the part
-//! itself defines. Values that must be the same on all nodes are cluster settings
+//! It has one section for each component. Components import their section from here, and this
+//! module imports none of them, apart from the store and Raft, which define their own.
+//! Values that must be the same on all nodes are cluster settings
 //! instead ([`weir_cluster::state::Settings`]).
 //!
 //! Every key has a default. All faults are reported at once, each with its file,
@@ -13,6 +14,8 @@ mod capacity;
 mod correct;
 mod listen;
 mod read;
+mod tls;
+mod trace;
 
 use std::{
     env,
@@ -25,12 +28,16 @@ use weir_cluster::{raft::RaftConfig, ring::WEIGHT_LIMIT};
 
 pub use advertise::{Addresses, AdvertiseConfig};
 pub use api::ApiConfig;
+pub(crate) use api::{ANNOUNCED_BATCH_BYTES, MAX_CLOSURE_DIGESTS};
 pub(crate) use correct::log_filter;
+pub(crate) use listen::DEFAULT_CONNECTIONS;
 pub use listen::ListenConfig;
 use read::Override;
 pub use read::{ConfigError, Fault};
+pub use tls::{PeerTlsMode, TlsConfig};
+pub use trace::TraceConfig;
 
-use crate::{store::StoreConfig, telemetry::TraceConfig, text_file, tls::TlsConfig};
+use crate::{store::StoreConfig, text_file};
 
 /// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
 const MAX_SEEDS: usize = 128;
@@ -124,8 +131,8 @@ impl Default for LogConfig {
 }
 
 impl Config {
-    /// Reads a file; environment variables of the form `WEIR_SECTION__KEY` count more, and
-    /// overrides of the form `section.key=value` still more.
+    /// Reads a file; environment variables of the form `WEIR_SECTION__KEY` override it, and
+    /// `overrides` of the form `section.key=value` override both.
     pub fn load(path: &Path, overrides: &[String]) -> Result<Self, ConfigError> {
         let text = text_file::read(path).map_err(|error| ConfigError::unreadable(path, &error))?;
         let variables = env::vars_os().filter_map(Override::variable);
@@ -173,6 +180,11 @@ impl Config {
             keys.map(move |(key, _)| format!("{section}.{key}"))
         });
         keys.collect()
+    }
+
+    /// The environment variable that overrides a key.
+    pub(crate) fn variable(key: &str) -> String {
+        format!("WEIR_{}", key.replace('.', "__").to_uppercase())
     }
 
     /// Checks the ranges and relations that the types do not express.

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, fmt, io, path::Path};
 
-use weir_cluster::words::toml_error::hidden_cause;
+use weir_cluster::types::toml_error::hidden_cause;
 
 use super::Config;
 
@@ -169,7 +169,7 @@ impl ConfigError {
         let count = faults.len();
         let s = if count == 1 { "" } else { "s" };
         let lines: String = faults.iter().map(|fault| format!("\n  {fault}")).collect();
-        format!("{count} fault{s} in the configuration{lines}")
+        format!("{count} error{s} in the configuration{lines}")
     }
 
     pub(super) fn unreadable(path: &Path, error: &io::Error) -> Self {

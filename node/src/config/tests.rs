@@ -52,33 +52,12 @@ fn what_is_written_out_reads_back() {
     assert_eq!(Config::parse("x", &text, &[]).unwrap().to_toml(), text);
 }
 
-/// The sample is the manual of the file: it names every key, at its default.
+/// `docs/configuration.md` is generated from the sample; its test checks that no key is missing.
 #[test]
-fn the_sample_names_every_key_with_its_default() {
+fn the_values_in_the_sample_are_the_defaults() {
     let sample = include_str!("../../../deploy/config/weir.toml");
-    assert_eq!(faults(sample, &[]), []);
-    let node = Config::default().node;
-    let names = [
-        format!("node.name={}", node.name),
-        format!("node.host={}", node.host),
-    ];
-    let read = Config::parse("sample", sample, &names).unwrap();
+    let read = Config::parse("sample", sample, &[]).unwrap();
     assert_eq!(read.to_toml(), Config::default().to_toml());
-    let uncommented = sample
-        .replace("# client =", "client =")
-        .replace("# max_result_bytes =", "max_result_bytes =")
-        .replace("# memory_bytes =", "memory_bytes =")
-        .replace("# peer =", "peer =");
-    let sample: toml::Table = uncommented.parse().unwrap();
-    let all: toml::Table = Config::default().to_toml().parse().unwrap();
-    for (section, keys) in &all {
-        for key in keys.as_table().unwrap().keys() {
-            assert!(
-                sample[section].get(key).is_some(),
-                "{section}.{key} is not in the sample"
-            );
-        }
-    }
 }
 
 #[test]

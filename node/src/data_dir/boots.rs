@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
     ClusterId,
-    journal::disk::{RealDisk, replace_file},
+    disk::{RealDisk, replace_file},
     membership::Start,
     raft::CatchUp,
 };

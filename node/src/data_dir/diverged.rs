@@ -5,9 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weir_cluster::journal::{
+use weir_cluster::{
     disk::{Disk, RealDisk},
-    reserve,
+    journal::reserve,
 };
 
 use super::{DataDirError, LEFT, RAFT, STATE, create_subfolder, failed, remove_tree};

@@ -14,13 +14,13 @@ use super::FORMAT;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
-        "{path} holds no node yet; run `weir init` to begin a cluster with it, \
-         or `weir join` to make it a node of one that exists"
+        "{path} holds no node yet; run `weir init` to create a cluster, or `weir join` to join an \
+         existing one"
     )]
     Empty { path: PathBuf },
     #[error(
-        "{path} already holds node {node} of cluster {cluster}; start it with `weir serve`, \
-         or choose an empty folder as node.data"
+        "{path} already holds node {node} of cluster {cluster}; start it with `weir serve`, or \
+         choose an empty directory as node.data"
     )]
     Taken {
         path: PathBuf,
@@ -45,18 +45,18 @@ pub enum DataDirError {
     #[error("{path} was written by an earlier weir; run `weir serve`, which migrates it")]
     NotMigrated { path: PathBuf, found: u32 },
     #[error(
-        "{path} does not say who this node is: {cause}; restore the file, or join anew with an empty folder"
+        "{path} has no valid node identity: {cause}; restore the file, or rejoin with an empty \
+         directory"
     )]
     Unreadable { path: PathBuf, cause: String },
     #[error(
-        "{path} does not say when this node started last: {cause}; restore the file, or join anew \
-         with an empty folder"
+        "{path} has no valid record of this node's last start: {cause}; restore the file, or \
+         rejoin with an empty directory"
     )]
     UnreadableBoots { path: PathBuf, cause: String },
     #[error(
-        "{path} belongs to user {owner}, and weir runs as user {user}. As root, run \
-         `chown -R {user} {folder}`; for a container, with the path of the folder that is \
-         mounted there"
+        "{path} belongs to user {owner}, and weir runs as user {user}. As root, run `chown -R \
+         {user} {folder}`; for a container, with the path of the directory that is mounted there"
     )]
     OtherOwner {
         path: PathBuf,

@@ -5,7 +5,7 @@ use std::{fs, io, path::Path};
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
     ClusterId, NodeId,
-    journal::disk::{RealDisk, replace_file},
+    disk::{RealDisk, replace_file},
     state::{JoinToken, Settings},
 };
 

@@ -14,9 +14,9 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::journal::{
+use weir_cluster::{
     disk::{Disk, RealDisk},
-    reserve,
+    journal::reserve,
 };
 
 use super::{
@@ -122,7 +122,7 @@ fn if_present(outcome: io::Result<()>, path: &Path) -> Result<(), DataDirError> 
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{ClusterId, NodeId, journal::disk::replace_file};
+    use weir_cluster::{ClusterId, NodeId, disk::replace_file};
 
     use super::*;
     use crate::data_dir::Origin;

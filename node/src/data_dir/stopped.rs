@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 use weir_cluster::{
-    journal::disk::RealDisk,
+    disk::RealDisk,
     raft::recovery::{NodeFiles, Salvage},
 };
 

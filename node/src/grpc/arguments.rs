@@ -9,7 +9,8 @@ use crate::listen::caller::{Caller, Connection};
 /// The connection that a request came by.
 pub(crate) fn connection(extensions: &Extensions) -> Result<Connection, Status> {
     let connection = extensions.get::<Connection>().cloned();
-    connection.ok_or_else(|| Status::internal("the request came by no listener of this node"))
+    connection
+        .ok_or_else(|| Status::internal("the request did not come through a listener of this node"))
 }
 
 /// The caller of a request that names this instance.

@@ -9,7 +9,7 @@ use crate::{
     listen::instance::{InstanceScope, is_unprintable},
     service::{
         publish::Published,
-        refs::{Found, Hit, RefNames},
+        refs::{Hit, RefLookup, RefNames},
     },
 };
 
@@ -63,11 +63,11 @@ fn ref_names<'a>(
 }
 
 /// The hit of a lookup, or NOT_FOUND with this message.
-pub(super) fn hit(found: Found, miss: &'static str) -> Result<Hit, Status> {
+pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     match found {
-        Found::Hit(hit) => Ok(hit),
-        Found::Miss => Err(Status::not_found(miss)),
-        Found::Unconfirmed(reason) => {
+        RefLookup::Hit(hit) => Ok(hit),
+        RefLookup::Miss => Err(Status::not_found(miss)),
+        RefLookup::Unconfirmed(reason) => {
             let reason = reason.name();
             let message = format!("{miss} that can be served now ({reason}); see `weir status`");
             let mut status = Status::not_found(message);
@@ -130,7 +130,7 @@ fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Statu
 
 /// Converts a timestamp to Unix seconds, rounded down as the time of a push is.
 fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
-    let refuse = || Status::invalid_argument(format!("{field} is no time since 1970"));
+    let refuse = || Status::invalid_argument(format!("{field} is not a time after 1970"));
     if !(0..1_000_000_000).contains(&timestamp.nanos) {
         return Err(refuse());
     }

@@ -11,18 +11,15 @@ use weir_proto::{
 };
 
 use super::arguments::caller;
-use crate::{access::Right, config::ApiConfig};
+use crate::{
+    access::Permission,
+    config::{ANNOUNCED_BATCH_BYTES, ApiConfig},
+};
 
 /// Headers of the answer: who the caller is taken for, and what it may do in the instance
 /// that it names. For `weir whoami`.
 pub(crate) const CALLER_KEY: &str = "weir-caller";
 pub(crate) const MAY_KEY: &str = "weir-may";
-
-/// Announced limit of bytes in one batch, for uploads and reads. A gRPC client takes
-/// messages up to 4 MiB, and each blob costs some 90 bytes beside its own. This leaves
-/// 1 MiB for them: the response to a full batch is within that if its blobs have 300 bytes or more
-/// on average. A lower limit would cost calls, a higher one would exclude smaller blobs.
-pub(crate) const BATCH_BYTES: u64 = 3 << 20;
 
 /// The Capabilities service.
 pub(crate) struct Capabilities {
@@ -62,10 +59,10 @@ impl capabilities_server::Capabilities for Capabilities {
                 digest_functions: digest_functions(caller.keyspace().function),
                 action_cache_update_capabilities: Some(ActionCacheUpdateCapabilities {
                     // For Bazel before version 6 that is the way to be told.
-                    update_enabled: caller.may() >= Some(Right::Push),
+                    update_enabled: caller.may() >= Some(Permission::Push),
                 }),
                 cache_priority_capabilities: None,
-                max_batch_total_size_bytes: BATCH_BYTES as i64,
+                max_batch_total_size_bytes: ANNOUNCED_BATCH_BYTES as i64,
                 symlink_absolute_path_strategy: symlink_absolute_path_strategy::Value::Allowed
                     as i32,
                 supported_compressors: self.compressors.clone(),
@@ -79,7 +76,7 @@ impl capabilities_server::Capabilities for Capabilities {
             low_api_version: version(0),
             high_api_version: version(3),
         });
-        let may = caller.may().map_or("nothing", Right::name);
+        let may = caller.may().map_or("nothing", Permission::name);
         for (key, value) in [
             (CALLER_KEY, ascii(&caller.identity())),
             (MAY_KEY, may.into()),

@@ -11,7 +11,7 @@ use tonic::{
     Status,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
-use weir_cluster::{Digest, words::digest::hash_of_hex};
+use weir_cluster::{Digest, types::digest::hash_of_hex};
 
 use crate::service::reapi_digest;
 
@@ -193,13 +193,13 @@ fn slice<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Status> {
     let (slice, tail) = usize::try_from(length)
         .ok()
         .and_then(|length| rest.split_at_checked(length))
-        .ok_or_else(|| malformed("a field is cut short"))?;
+        .ok_or_else(|| malformed("a field is truncated"))?;
     *rest = tail;
     Ok(slice)
 }
 
 fn text(bytes: &[u8]) -> Result<&str, Status> {
-    str::from_utf8(bytes).map_err(|_| malformed("a string is no UTF-8"))
+    str::from_utf8(bytes).map_err(|_| malformed("a string is not UTF-8"))
 }
 
 /// Skips an unknown field.
@@ -213,7 +213,7 @@ fn skip(key: u64, rest: &mut &[u8]) -> Result<(), Status> {
     };
     *rest = rest
         .split_at_checked(fixed)
-        .ok_or_else(|| malformed("a field is cut short"))?
+        .ok_or_else(|| malformed("a field is truncated"))?
         .1;
     Ok(())
 }

@@ -108,7 +108,7 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
             .parse()
             .ok()
             .filter(|skip| (1..=TREE_DIRECTORIES).contains(skip))
-            .ok_or_else(|| Status::invalid_argument("page_token is not one of this server's"))?,
+            .ok_or_else(|| Status::invalid_argument("page_token is not from this server"))?,
     };
     let page = PageLimits {
         directories,

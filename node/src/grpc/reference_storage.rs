@@ -15,7 +15,7 @@ use super::{
     asset::{answer, check_uri, hit},
 };
 use crate::{
-    access::Right,
+    access::Permission,
     service::{
         closure_builder::{Roots, Target},
         publish::Publisher,
@@ -89,7 +89,7 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
     ) -> Result<Response<StatusResponse>, Status> {
         let caller = caller(&request, &request.get_ref().instance_name)?;
         let allow_updates =
-            caller.check(Right::Push).is_ok() && self.publisher.probe(&caller).await.is_ok();
+            caller.check(Permission::Push).is_ok() && self.publisher.probe(&caller).await.is_ok();
         Ok(Response::new(StatusResponse { allow_updates }))
     }
 }

@@ -203,7 +203,7 @@ fn digest(
     let size = rest.next().ok_or(NameError::Form(form))?;
     let canonical = size == "0" || !size.starts_with('0');
     if !canonical || size.is_empty() || !size.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(NameError::Digest("size is no decimal number".into()));
+        return Err(NameError::Digest("size is not a decimal number".into()));
     }
     let size = size
         .parse()

@@ -74,7 +74,7 @@ impl From<RequestError<Status>> for Status {
         match error {
             RequestError::Body(status) => status,
             RequestError::TooLong(error) if error.limit_bytes == 0 => {
-                Self::invalid_argument("this method takes one message; begin another call")
+                Self::invalid_argument("this method takes one message; start a new call")
             }
             RequestError::TooLong(error) => Self::invalid_argument(format!(
                 "{error}; send less in one message, or use ByteStream"
@@ -178,7 +178,7 @@ struct RetryInfo {
 mod tests {
     use std::io;
 
-    use weir_cluster::{Digest, Epoch, NodeId, words::error::Mismatch};
+    use weir_cluster::{Digest, Epoch, NodeId, types::error::Mismatch};
 
     use super::*;
 

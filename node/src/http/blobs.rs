@@ -14,20 +14,20 @@ use http::{
 };
 use weir_cluster::{
     BlobHash, Digest, DigestFunction, Error,
-    blob::{BlobStream, CHUNK_BYTES, SMALL_BLOB_BYTES},
-    words::error::Mismatch,
+    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES},
+    types::error::Mismatch,
 };
 
 use super::{
     HttpCache,
     coding::{ZSTD, accepts_zstd, uncompressed_size},
+    error_status::Rejection,
     range::Selection,
-    refusal::Refusal,
     upload_body::UploadBody,
     whole,
 };
 use crate::{
-    access::Right,
+    access::Permission,
     listen::{
         admission::{Limits, response::hold_permit},
         caller::Caller,
@@ -36,9 +36,10 @@ use crate::{
 };
 
 /// Advice for those whose uploads are refused.
-pub(super) const READ_ONLY: &str = "To use the cache for reading alone, switch uploads off: \
-     --noremote_upload_local_results for Bazel, TURBO_CACHE=local:rw,remote:r for Turborepo, \
-     `push = false` for others";
+pub(super) const READ_ONLY: &str = "To use the cache read-only, disable uploads: \
+                                    --noremote_upload_local_results for Bazel, \
+                                    TURBO_CACHE=local:rw,remote:r for Turborepo, `push = false` \
+                                    for others";
 
 impl HttpCache {
     /// Answers GET: the blob, or the part of it that is asked for.
@@ -47,7 +48,7 @@ impl HttpCache {
         caller: &Caller,
         blob: BlobHash,
         headers: &HeaderMap,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let digest = self.find(caller, blob).await?;
         let mut response = Response::new(Body::empty());
         describe(response.headers_mut(), caller, blob)?;
@@ -78,7 +79,7 @@ impl HttpCache {
         caller: &Caller,
         digest: Digest,
         mut response: Response<Body>,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let headers = response.headers_mut();
         headers.insert(CONTENT_ENCODING, ZSTD);
         // A weak tag: a part of these bytes does not fit a part of the blob.
@@ -93,7 +94,7 @@ impl HttpCache {
         &self,
         caller: &Caller,
         blob: BlobHash,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let digest = self.find(caller, blob).await?;
         if !self.blobs.is_present(caller, digest).await? {
             return Err(absent(blob));
@@ -112,14 +113,13 @@ impl HttpCache {
         blob: BlobHash,
         headers: &HeaderMap,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
-        let checked = caller.check(Right::Store).map(drop);
-        checked.map_err(|denied| Refusal::from(denied).advising(READ_ONLY))?;
+    ) -> Result<Response<Body>, Rejection> {
+        let checked = caller.check(Permission::Store).map(drop);
+        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
         let uncompressed = uncompressed_size(headers)?;
         let size = uncompressed.or(body.length()).ok_or_else(|| {
-            let text = "the upload has no Content-Length, by which its size is known beforehand; \
-                        send it from a file, not from a pipe";
-            Refusal::new(StatusCode::LENGTH_REQUIRED, text)
+            let text = "the upload has no Content-Length; send it from a file, not from a pipe";
+            Rejection::new(StatusCode::LENGTH_REQUIRED, text)
         })?;
         let digest = reapi_digest::check_empty(blob.with_size(size))?;
         self.blobs.check_size(digest)?;
@@ -146,14 +146,14 @@ impl HttpCache {
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
 
-    async fn find(&self, caller: &Caller, blob: BlobHash) -> Result<Digest, Refusal> {
+    async fn find(&self, caller: &Caller, blob: BlobHash) -> Result<Digest, Rejection> {
         let found = self.blobs.find(caller, blob).await?;
         found.ok_or_else(|| absent(blob))
     }
 }
 
 /// A path does not name its digest function, so a wrong hash often means another function.
-fn upload_refusal(error: service::Error) -> Refusal {
+fn upload_refusal(error: service::Error) -> Rejection {
     let service::Error::Cluster(Error::Mismatch {
         digest,
         mismatch: Mismatch::Hash { .. },
@@ -170,15 +170,15 @@ fn upload_refusal(error: service::Error) -> Refusal {
             "This instance expects BLAKE3, as its digest_function in the access rules says"
         }
     };
-    Refusal::from(error).advising(advice)
+    Rejection::from(error).advising(advice)
 }
 
-fn absent(blob: BlobHash) -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, format!("blob {blob} is not here"))
+fn absent(blob: BlobHash) -> Rejection {
+    Rejection::new(StatusCode::NOT_FOUND, format!("blob {blob} is not here"))
 }
 
 /// Adds the headers by which caches keep a blob: it never changes.
-fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<(), Refusal> {
+fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<(), Rejection> {
     headers.typed_insert(tag(blob, "")?);
     headers.typed_insert(AcceptRanges::bytes());
     let keep = match caller.is_public() {
@@ -191,15 +191,15 @@ fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<
     Ok(())
 }
 
-pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Refusal> {
-    let internal = |_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "a hash is no ETag");
+pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Rejection> {
+    let internal = |_| Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "a hash is no ETag");
     format!("{weak}\"{blob}\"").parse().map_err(internal)
 }
 
 /// Sends a blob as the store gives it. Each piece has its place in the memory budget until the
 /// client has received it.
 pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: &Limits) -> Body {
-    let piece_bytes = length.min(CHUNK_BYTES as u64);
+    let piece_bytes = length.min(STREAM_BUFFER_BYTES as u64);
     let share = limits.answers.share_of(caller);
     Body::from_stream(stream::unfold(stream, move |mut stream| {
         let share = share.clone();
@@ -213,7 +213,7 @@ pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: &Li
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = &piece {
-                tracing::debug!(%error, "a download is cut off");
+                tracing::debug!(%error, "a download was interrupted");
             }
             Some((piece, stream))
         }

@@ -5,7 +5,7 @@ use http::{
     header::{ACCEPT_ENCODING, CONTENT_ENCODING},
 };
 
-use super::refusal::Refusal;
+use super::error_status::Rejection;
 
 /// The name of the coding.
 pub(super) const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
@@ -26,22 +26,21 @@ pub(super) fn accepts_zstd(headers: &HeaderMap) -> bool {
 }
 
 /// The size of the blob in an upload that is compressed by zstd; none if it is sent as it is.
-pub(super) fn uncompressed_size(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
+pub(super) fn uncompressed_size(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
     match headers.get(CONTENT_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"" | b"identity") => return Ok(None),
         Some(b"zstd") => {}
         Some(_) => {
-            let text = "uploads are taken as they are, or compressed by zstd";
-            let refusal = Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
+            let text = "uploads must be uncompressed, or compressed with zstd";
+            let refusal = Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
             return Err(refusal.with(ACCEPT_ENCODING, ZSTD));
         }
     }
     let size = headers.get(SIZE).and_then(|size| size.to_str().ok());
     let size = size.and_then(|size| size.parse().ok());
     size.map(Some).ok_or_else(|| {
-        let text = "a compressed upload has to say the size of the uncompressed blob in \
-                    X-Digest-SizeBytes";
-        Refusal::new(StatusCode::LENGTH_REQUIRED, text)
+        let text = "a compressed upload must state the uncompressed size in X-Digest-SizeBytes";
+        Rejection::new(StatusCode::LENGTH_REQUIRED, text)
     })
 }
 

@@ -22,9 +22,9 @@
 
 mod blobs;
 mod coding;
+pub(crate) mod error_status;
 mod pages;
 mod range;
-pub(crate) mod refusal;
 mod results;
 mod target;
 mod turborepo;
@@ -44,7 +44,7 @@ use http::{
 pub use self::pages::{Usage, UsageSource};
 pub(crate) use self::results::JsonMapping;
 use self::{
-    refusal::Refusal,
+    error_status::Rejection,
     target::{Door, Target},
     upload_body::UploadBody,
     values::Entry,
@@ -81,13 +81,13 @@ impl HttpCache {
         let (head, body) = request.into_parts();
         let call = match self.limits.calls.admit(&head.extensions) {
             Ok(call) => call,
-            Err(error) => return Refusal::from(error).into_response(),
+            Err(error) => return Rejection::from(error).into_response(),
         };
         let mut body = UploadBody::new(&head, body, &self.limits);
         let target = target::parse(head.uri.path());
         let refuse = match &target {
             Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => turborepo::refuse,
-            _ => Refusal::into_response,
+            _ => Rejection::into_response,
         };
         let outcome = match target {
             Ok(target) => self.serve(target, &head, &mut body).await,
@@ -110,7 +110,7 @@ impl HttpCache {
         target: Target<'_>,
         head: &Parts,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let connection = head
             .extensions
             .get::<Connection>()
@@ -119,7 +119,7 @@ impl HttpCache {
         let (door, instance, hash) = match target {
             Target::Welcome if is_read(method) => return Ok(pages::welcome(head, connection)),
             Target::Status if is_read(method) => return Ok(pages::status(&(self.usage)())),
-            Target::Welcome | Target::Status => return Err(Refusal::method("GET, HEAD")),
+            Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
                 let caller = turborepo::caller(connection, instance, &head.headers)?;
                 return self.answer_turborepo(&caller, &path, head, body).await;
@@ -138,7 +138,7 @@ impl HttpCache {
             (Door::Blobs, "PUT") => self.put_blob(&caller, hash, &head.headers, body).await,
             (Door::Results, "GET" | "HEAD") => self.get_result(&caller, hash, &head.headers).await,
             (Door::Results, "PUT") => self.put_result(&caller, hash, &head.headers, body).await,
-            _ => Err(Refusal::method("GET, HEAD, PUT")),
+            _ => Err(Rejection::method("GET, HEAD, PUT")),
         }
     }
 }
@@ -157,9 +157,9 @@ fn program(headers: &HeaderMap) -> String {
     )
 }
 
-fn no_listener() -> Refusal {
-    let text = "the request came by no listener of this node";
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+fn no_listener() -> Rejection {
+    let text = "the request did not come through a listener of this node";
+    Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
 /// An answer from memory.

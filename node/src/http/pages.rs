@@ -90,7 +90,7 @@ BuildStream, in ~/.config/buildstream.conf:
     servers:
     - url: {http}://{host}
       push: true
-    - url: {http}://{host}  # for pulls while the cache cannot take pushes
+    - url: {http}://{host}  # for pulls while the cache cannot accept pushes
 
 Bazel, in .bazelrc:
 
@@ -106,7 +106,7 @@ ccache, in ~/.config/ccache/ccache.conf:
 
 sccache and Gradle: {http}://{host}/kv/sccache, {http}://{host}/kv/gradle/
 
-Figures of this node: {http}://{host}/status
+Statistics of this node: {http}://{host}/status
 "
     );
     whole(StatusCode::OK, "text/plain; charset=utf-8", text)

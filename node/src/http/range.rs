@@ -6,7 +6,7 @@ use http::{HeaderMap, Response, StatusCode, header::RANGE};
 use http_range_header::{RangeUnsatisfiableError, parse_range_header};
 use weir_cluster::blob::ByteRange;
 
-use super::refusal::Refusal;
+use super::error_status::Rejection;
 
 /// The bytes that a response carries.
 pub(super) struct Selection {
@@ -19,7 +19,11 @@ pub(super) struct Selection {
 impl Selection {
     /// Reads `Range` and `If-Range`. A request for several ranges gets the whole, and so does a
     /// malformed one.
-    pub(super) fn of(size: u64, tag: Option<&ETag>, headers: &HeaderMap) -> Result<Self, Refusal> {
+    pub(super) fn of(
+        size: u64,
+        tag: Option<&ETag>,
+        headers: &HeaderMap,
+    ) -> Result<Self, Rejection> {
         let whole = Self {
             range: ByteRange::ALL,
             length: size,
@@ -33,7 +37,7 @@ impl Selection {
         let ranges = match range.map(|range| parse_range_header(range)?.validate(size)) {
             Some(Err(RangeUnsatisfiableError::Unsatisfiable)) => {
                 let text = format!("there are {size} bytes, and none of them in this range");
-                let refusal = Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
+                let refusal = Rejection::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
                 return Err(refusal.with_header(ContentRange::unsatisfied_bytes(size)));
             }
             Some(Ok(ranges)) if size > 0 => ranges,

@@ -14,7 +14,7 @@ use weir_cluster::BlobHash;
 use weir_proto::reapi::ActionResult;
 
 use super::{
-    HttpCache, blobs::READ_ONLY, program, refusal::Refusal, upload_body::UploadBody, whole,
+    HttpCache, blobs::READ_ONLY, error_status::Rejection, program, upload_body::UploadBody, whole,
 };
 use crate::{
     listen::{
@@ -39,11 +39,11 @@ impl HttpCache {
         caller: &Caller,
         action: BlobHash,
         headers: &HeaderMap,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let found = self.results.get(caller, action, &Inline::default()).await?;
         let (result, permit) = found.ok_or_else(|| {
             let text = format!("no result of action {action}");
-            Refusal::new(StatusCode::NOT_FOUND, text)
+            Rejection::new(StatusCode::NOT_FOUND, text)
         })?;
         let (kind, result) = match names_json(headers, &ACCEPT) {
             true => (JSON, self.json.write(result)?.into()),
@@ -64,12 +64,12 @@ impl HttpCache {
         action: BlobHash,
         headers: &HeaderMap,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let checked = self.results.check_update(caller, action);
-        checked.map_err(|denied| Refusal::from(denied).advising(READ_ONLY))?;
+        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
         let result = match names_json(headers, &CONTENT_TYPE) {
             true => {
-                let too_large = || Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
+                let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
                 self.json.read(&read(body, JSON_BYTES, too_large).await?)?
             }
             false => {
@@ -89,8 +89,8 @@ impl HttpCache {
 async fn read(
     body: &mut UploadBody,
     limit: u64,
-    too_large: impl Fn() -> Refusal,
-) -> Result<Bytes, Refusal> {
+    too_large: impl Fn() -> Rejection,
+) -> Result<Bytes, Rejection> {
     let length = body.length().unwrap_or(limit);
     if length > limit {
         return Err(too_large());
@@ -110,12 +110,12 @@ fn no_json() -> String {
     format!("an action result in JSON may have {JSON_BYTES} bytes; use Protobuf")
 }
 
-fn no_result(error: impl std::fmt::Display) -> Refusal {
-    Refusal::new(
+fn no_result(error: impl std::fmt::Display) -> Rejection {
+    Rejection::new(
         StatusCode::BAD_REQUEST,
         format!(
-            "this is no ActionResult of the Remote Execution API: {error}. Only action results \
-             belong here; the files of ccache, sccache, Gradle and others go to /kv/SPACE/"
+            "this is not an ActionResult of the Remote Execution API: {error}. Only action \
+             results belong here; the files of ccache, sccache, Gradle and others go to /kv/SPACE/"
         ),
     )
 }
@@ -146,7 +146,7 @@ impl JsonMapping {
     }
 
     /// The Protobuf encoding of a result in JSON.
-    fn read(&self, json: &[u8]) -> Result<Bytes, Refusal> {
+    fn read(&self, json: &[u8]) -> Result<Bytes, Rejection> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let message = DynamicMessage::deserialize(self.0.clone(), &mut reader);
         let message = message.and_then(|message| reader.end().map(|()| message));
@@ -154,13 +154,14 @@ impl JsonMapping {
     }
 
     /// A result in JSON.
-    fn write(&self, result: Bytes) -> Result<Vec<u8>, Refusal> {
+    fn write(&self, result: Bytes) -> Result<Vec<u8>, Rejection> {
         if result.len() as u64 > JSON_BYTES {
-            return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, no_json()));
+            return Err(Rejection::new(StatusCode::NOT_ACCEPTABLE, no_json()));
         }
         let unsaid = |error: String| {
-            let text = format!("this result cannot be said in JSON: {error}; ask for Protobuf");
-            Refusal::new(StatusCode::NOT_ACCEPTABLE, text)
+            let text =
+                format!("this result cannot be represented in JSON: {error}; request Protobuf");
+            Rejection::new(StatusCode::NOT_ACCEPTABLE, text)
         };
         let message = DynamicMessage::decode(self.0.clone(), result);
         let message = message.map_err(|error| unsaid(error.to_string()))?;

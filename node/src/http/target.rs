@@ -6,7 +6,7 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use weir_cluster::BlobHash;
 
-use super::refusal::Refusal;
+use super::error_status::Rejection;
 use crate::access::SPACES;
 
 /// Resource that a path names.
@@ -47,7 +47,7 @@ pub(super) enum Door {
 /// Reads the path of a request. Instance names and keys may be percent-encoded; whether the names
 /// are good is checked where a caller is made of them. Repeated slashes count as one, except inside
 /// a key: clients append their paths to a URL that may already end in a slash.
-pub(super) fn parse(path: &str) -> Result<Target<'_>, Refusal> {
+pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     let path = path.trim_start_matches('/');
     match path {
         "" => return Ok(Target::Welcome),
@@ -63,8 +63,8 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Refusal> {
         let (space, key) = path.split_once('/').unwrap_or((path, ""));
         let space = decode(space)?;
         if space.contains('/') {
-            let text = "the name of a space has no slash";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
+            let text = "the name of a space cannot contain a slash";
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         let key = KeyPath {
             whole: percent_decode_str(key).into(),
@@ -80,7 +80,7 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Refusal> {
         _ => return Err(unknown()),
     };
     let hash = BlobHash::parse(hash)
-        .map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, format!("the path: {error}")))?;
+        .map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, format!("the path: {error}")))?;
     let instance = match instance.contains("//") {
         false => decode(instance)?,
         true => {
@@ -97,19 +97,18 @@ fn split_last(path: &str) -> (&str, &str) {
     (rest.trim_end_matches('/'), last)
 }
 
-fn decode(instance: &str) -> Result<Cow<'_, str>, Refusal> {
-    let no_text = |_| Refusal::new(StatusCode::BAD_REQUEST, "the instance name is no UTF-8");
+fn decode(instance: &str) -> Result<Cow<'_, str>, Rejection> {
+    let no_text = |_| Rejection::new(StatusCode::BAD_REQUEST, "the instance name is not UTF-8");
     percent_decode_str(instance).decode_utf8().map_err(no_text)
 }
 
-fn unknown() -> Refusal {
-    Refusal::new(
+fn unknown() -> Rejection {
+    Rejection::new(
         StatusCode::NOT_FOUND,
-        "there is nothing at this path. This is a Weir cache, with\n  \
-         /cas/HASH or /INSTANCE/cas/HASH  blobs by their SHA-256\n  \
-         /ac/HASH or /INSTANCE/ac/HASH    results of actions\n  \
-         /kv/SPACE/KEY                    files of ccache, sccache, Gradle and others\n  \
-         /status                          figures of this node\n  \
+        "there is nothing at this path. This is a Weir cache, with\n  /cas/HASH or \
+         /INSTANCE/cas/HASH  blobs by their SHA-256\n  /ac/HASH or /INSTANCE/ac/HASH    results \
+         of actions\n  /kv/SPACE/KEY                    files of ccache, sccache, Gradle and \
+         others\n  /status                          statistics of this node\n  \
          /                                how to use it",
     )
 }

@@ -20,7 +20,8 @@ use serde_json::json;
 use weir_proto::cluster::StoredHeader;
 
 use super::{
-    HttpCache, refusal::Refusal, target::KeyPath, upload_body::UploadBody, values::Entry, whole,
+    HttpCache, error_status::Rejection, target::KeyPath, upload_body::UploadBody, values::Entry,
+    whole,
 };
 use crate::{
     access::Identity,
@@ -82,7 +83,7 @@ impl HttpCache {
         path: &KeyPath<'_>,
         head: &Parts,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         match (&head.method, path.key()) {
             (&Method::GET, b"v8/artifacts/status") => fixed(caller, r#"{"status":"enabled"}"#),
             (&Method::POST, b"v8/artifacts/events") => fixed(caller, "{}"),
@@ -103,7 +104,7 @@ impl HttpCache {
 }
 
 /// An error in the form that Turborepo parses.
-pub(super) fn refuse(refusal: Refusal) -> Response<Body> {
+pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
     let code = match refusal.status() {
         StatusCode::UNAUTHORIZED => "unauthorized",
         // The usual code is `forbidden`. On that, Turborepo hides the message and stops reading
@@ -119,8 +120,8 @@ pub(super) fn refuse(refusal: Refusal) -> Response<Body> {
 
 /// A response that needs no lookup. Only missing permission is an error: a node that is not ready
 /// yet is a cache that misses.
-fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Refusal> {
-    match caller.check_pull().map_err(Refusal::from) {
+fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejection> {
+    match caller.check_pull().map_err(Rejection::from) {
         Err(refusal) if !refusal.is_of_cluster() => Err(refusal),
         _ => Ok(whole(StatusCode::OK, JSON, json)),
     }
@@ -136,7 +137,7 @@ fn team(uri: &Uri) -> Option<Vec<u8>> {
     Some(percent_decode_str(&team.replace('+', " ")).collect())
 }
 
-fn stored_headers(headers: &HeaderMap) -> Result<Vec<StoredHeader>, Refusal> {
+fn stored_headers(headers: &HeaderMap) -> Result<Vec<StoredHeader>, Rejection> {
     let present = STORED_HEADERS
         .into_iter()
         .filter_map(|name| Some((name, headers.get(name)?)));
@@ -147,7 +148,7 @@ fn stored_headers(headers: &HeaderMap) -> Result<Vec<StoredHeader>, Refusal> {
         }),
         _ => {
             let text = format!("{name}: expected at most {HEADER_BYTES} ASCII characters");
-            Err(Refusal::new(StatusCode::BAD_REQUEST, text))
+            Err(Rejection::new(StatusCode::BAD_REQUEST, text))
         }
     });
     stored.collect()

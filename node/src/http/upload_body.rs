@@ -8,7 +8,7 @@ use http::{StatusCode, header::EXPECT, request::Parts};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
-use super::refusal::Refusal;
+use super::error_status::Rejection;
 use crate::listen::admission::{
     Limits,
     call_memory::CallMemory,
@@ -71,7 +71,7 @@ impl UploadBody {
     }
 
     /// The next bytes; none at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Rejection> {
         self.is_held_back = false;
         while let Some(frame) = self.inner.frame().await {
             if let Ok(data) = frame?.into_data()
@@ -87,7 +87,7 @@ impl UploadBody {
         // To hyper, a stream of HTTP/2 that is reset with NO_ERROR has simply ended.
         if self.length.is_some_and(|length| self.received < length) {
             let text = "the upload ended before its Content-Length; nothing was stored";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         Ok(None)
     }

@@ -21,16 +21,16 @@ use weir_proto::cluster::StoredHeader;
 use super::{
     HttpCache,
     blobs::{READ_ONLY, send, tag},
+    error_status::Rejection,
     program,
     range::Selection,
-    refusal::Refusal,
     target::KeyPath,
     upload_body::UploadBody,
     webdav::{self, Resource},
     whole,
 };
 use crate::{
-    access::Right,
+    access::Permission,
     listen::caller::Caller,
     service::values::{FoundValue, PIECE_BYTES, ValueKey},
 };
@@ -79,7 +79,7 @@ impl HttpCache {
         entry: Entry,
         head: &Parts,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let Some(key) = entry.key else {
             return answer_folder(caller, head);
         };
@@ -104,7 +104,7 @@ impl HttpCache {
             }
             "DELETE" => self.delete_value(caller, key).await,
             "MKCOL" => make_folder(caller),
-            _ => Err(Refusal::method("GET, HEAD, PUT, DELETE, PROPFIND, MKCOL")),
+            _ => Err(Rejection::method("GET, HEAD, PUT, DELETE, PROPFIND, MKCOL")),
         }
     }
 
@@ -113,7 +113,7 @@ impl HttpCache {
         caller: &Caller,
         key: ValueKey,
         headers: &HeaderMap,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         let select = |found: &FoundValue| Selection::of(found.size, etag(found).as_ref(), headers);
         let nothing = ByteRange {
             offset: 0,
@@ -132,11 +132,15 @@ impl HttpCache {
         Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
     }
 
-    async fn head_value(&self, caller: &Caller, key: ValueKey) -> Result<Response<Body>, Refusal> {
+    async fn head_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+    ) -> Result<Response<Body>, Rejection> {
         Ok(describe(&self.find_value(caller, key).await?))
     }
 
-    async fn find_value(&self, caller: &Caller, key: ValueKey) -> Result<FoundValue, Refusal> {
+    async fn find_value(&self, caller: &Caller, key: ValueKey) -> Result<FoundValue, Rejection> {
         self.values.find(caller, key).await?.ok_or_else(no_value)
     }
 
@@ -147,11 +151,11 @@ impl HttpCache {
         stored_headers: Vec<StoredHeader>,
         headers: &HeaderMap,
         body: &mut UploadBody,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
         if headers.contains_key(CONTENT_RANGE) {
             let text = "a value is not stored in parts; send all of it, without Content-Range";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, text));
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         self.values.check_size(body.length().unwrap_or(0))?;
         let piece_bytes = PIECE_BYTES as u64;
@@ -172,7 +176,7 @@ impl HttpCache {
         &self,
         caller: &Caller,
         key: ValueKey,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
         match self.values.remove(caller, key).await? {
             true => Ok(whole(StatusCode::OK, "text/plain", "")),
@@ -181,52 +185,55 @@ impl HttpCache {
     }
 
     /// An upload that the cluster could not take is no error for its client.
-    fn skip(&self, refusal: Refusal, status: StatusCode) -> Result<Response<Body>, Refusal> {
+    fn skip(&self, refusal: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
         if !refusal.is_of_cluster() {
             return Err(refusal);
         }
         self.unkept.fetch_add(1, Relaxed);
-        tracing::warn!(reason = refusal.text(), "a value was answered and not kept");
+        tracing::warn!(
+            reason = refusal.text(),
+            "a value was acknowledged but dropped"
+        );
         let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
         Ok(refusal.with_status(status).into_response())
     }
 }
 
 /// Turns a failure of the cluster into a miss.
-fn miss(refusal: Refusal) -> Refusal {
+fn miss(refusal: Rejection) -> Rejection {
     match refusal.is_of_cluster() {
         true => refusal.with_status(StatusCode::NOT_FOUND),
         false => refusal,
     }
 }
 
-fn no_value() -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, "there is no value of this key")
+fn no_value() -> Rejection {
+    Rejection::new(StatusCode::NOT_FOUND, "this key has no value")
 }
 
-fn check_push(caller: &Caller) -> Result<(), Refusal> {
-    let checked = caller.check(Right::Push).map(drop);
-    checked.map_err(|denied| Refusal::from(denied).advising(READ_ONLY))
+fn check_push(caller: &Caller) -> Result<(), Rejection> {
+    let checked = caller.check(Permission::Push).map(drop);
+    checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))
 }
 
 /// Folders are a matter of WebDAV clients: each is there, and none is listed.
-fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Refusal> {
+fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
     match head.method.as_str() {
         "PROPFIND" => {
             caller.check_pull()?;
             Ok(webdav::describe(head.uri.path(), &Resource::Folder))
         }
         "MKCOL" => make_folder(caller),
-        "GET" | "HEAD" => Err(Refusal::new(
+        "GET" | "HEAD" => Err(Rejection::new(
             StatusCode::NOT_FOUND,
-            "this is a folder of the key-value cache; the files of clients are below it, and are \
-             not listed",
+            "this is a directory of the key-value cache; the files of clients are below it, and \
+             are not listed",
         )),
-        _ => Err(Refusal::method("GET, HEAD, PROPFIND, MKCOL")),
+        _ => Err(Rejection::method("GET, HEAD, PROPFIND, MKCOL")),
     }
 }
 
-fn make_folder(caller: &Caller) -> Result<Response<Body>, Refusal> {
+fn make_folder(caller: &Caller) -> Result<Response<Body>, Rejection> {
     check_push(caller)?;
     Ok(whole(StatusCode::CREATED, "text/plain", ""))
 }

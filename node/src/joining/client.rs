@@ -29,7 +29,7 @@ use crate::tls::ClusterCa;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// Longer than a node waits for a leader, and tries to reach the new node.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cluster's answer to a node that has joined.
 pub(crate) struct Joined {
@@ -64,7 +64,7 @@ pub(crate) async fn join(
     let answer = answer.map_err(refusal)?.into_inner();
     let proof = mac(&key, Prover::Cluster, &certificate).verify_slice(&answer.proof);
     proof.map_err(|_| {
-        let why = "it does not know the join token itself: somebody answers in its place";
+        let why = "it does not know the join token: another program is responding at its address";
         JoinError::Refused(why.to_owned())
     })?;
     let cluster = answer.cluster_id.parse();
@@ -88,7 +88,7 @@ pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, Certifica
     // Outside the deadline: the resolver has its own, and one silent name server takes as long.
     let found: Vec<_> = lookup_host(address).await?.collect();
     let connected = timeout(CONNECT_LIMIT, TcpStream::connect(&*found)).await;
-    let stream = connected.context("no answer")??;
+    let stream = connected.context("no response")??;
     let shaken = timeout(CONNECT_LIMIT, shake_hands(stream)).await;
     let stream = shaken.context("no TLS handshake")?.context(
         "no TLS handshake; is this the peer address of a node, with port 8981 unless listen.peer \
@@ -101,7 +101,7 @@ pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, Certifica
         let stream = stream.take().ok_or(io::ErrorKind::NotConnected.into());
         async move { stream as io::Result<_> }
     });
-    let endpoint = Endpoint::from_static("http://node.weir").timeout(ANSWER_LIMIT);
+    let endpoint = Endpoint::from_static("http://node.weir").timeout(RESPONSE_TIMEOUT);
     let channel = endpoint.connect_with_connector(connector).await?;
     Ok((channel, certificate))
 }
@@ -146,7 +146,7 @@ impl ServerCertVerifier for AnyCertificate {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        Err(RustlsError::General("only TLS 1.3 is spoken".into()))
+        Err(RustlsError::General("only TLS 1.3 is supported".into()))
     }
 
     fn verify_tls13_signature(

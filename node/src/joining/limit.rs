@@ -28,7 +28,7 @@ impl Default for Joins {
 /// Middleware for a call to join: UNAVAILABLE if it is one too many, or takes too long.
 pub(crate) async fn limit(State(joins): State<Joins>, request: Request, next: Next) -> Response {
     let Ok(_place) = joins.0.try_acquire() else {
-        return Status::unavailable("too many machines ask to join at once; try again").into_http();
+        return Status::unavailable("too many concurrent join requests; try again").into_http();
     };
     let answer = timeout(JOIN_LIMIT, next.run(request)).await;
     answer.unwrap_or_else(|_| Status::unavailable("joining took too long; try again").into_http())

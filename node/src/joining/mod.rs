@@ -13,8 +13,8 @@
 //! in between has another certificate, and can pass no proof on. (RFC 5929 calls that
 //! channel binding with `tls-server-end-point`.)
 
+mod bootstrap;
 pub(crate) mod client;
-mod gathering;
 pub(crate) mod limit;
 mod reachability;
 mod service;
@@ -29,7 +29,7 @@ use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use weir_cluster::state::{JoinKey, JoinToken};
 
-pub(crate) use gathering::Gathering;
+pub(crate) use bootstrap::Bootstrap;
 pub(crate) use service::JoiningService;
 
 use crate::{clock::unix_now, tls::NodeTls};

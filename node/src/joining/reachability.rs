@@ -32,7 +32,7 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
     for _ in 0..TRIES {
         if found.is_empty() {
             let Ok(lookup) = timeout(LOOKUP_LIMIT, lookup_host(address)).await else {
-                why = format!("no answer from DNS in {} s", LOOKUP_LIMIT.as_secs());
+                why = format!("no response from DNS in {} s", LOOKUP_LIMIT.as_secs());
                 break;
             };
             match lookup {
@@ -47,7 +47,7 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
         match timeout(TRY_LIMIT, TcpStream::connect(&*found)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => why = error.to_string(),
-            Err(_) => why = format!("no answer in {} s", TRY_LIMIT.as_secs()),
+            Err(_) => why = format!("no response in {} s", TRY_LIMIT.as_secs()),
         }
         sleep(PAUSE).await;
     }

@@ -20,8 +20,9 @@ use crate::{
     access::{Access, AccessSource},
     admin::tests::Cluster,
     clock::unix_now,
+    config::PeerTlsMode,
     listen::{Listener, PortSettings, RunningServer},
-    tls::{ClusterCa, NodeTls, PeerTlsMode},
+    tls::{ClusterCa, NodeTls},
 };
 
 struct Scene {

@@ -18,13 +18,14 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
+use weir_cluster::task::spawn;
 
 use super::{
     batched_writes::BatchedWrites,
     caller::Connection,
     connections::Place,
     flood::{self, FloodMeter},
-    greeting::Greeting,
+    handshake::Handshake,
     port::Port,
 };
 use crate::tls::Revocation;
@@ -40,19 +41,19 @@ const PREFACE_LIMIT: Duration = Duration::from_secs(10);
 /// waits for another one.
 pub(super) fn accept(
     socket: TcpListener,
-    greeting: Greeting,
+    handshake: Handshake,
 ) -> impl Stream<Item = io::Result<Accepted>> + Send {
-    let greeting = Arc::new(greeting);
+    let handshake = Arc::new(handshake);
     let sockets = stream::unfold(socket, async |socket| Some((next(&socket).await, socket)));
     let greeted = sockets.map(move |stream| {
-        let mut greeted = Box::pin(Arc::clone(&greeting).greet(stream));
+        let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
         // The first poll closes a connection that is one too many. Left to a task, a burst of
         // them could take all open files before any was refused.
         if let Some(outcome) = (&mut greeted).now_or_never() {
             return ready(outcome).left_future();
         }
         // A handshake takes a millisecond of CPU: not on the thread that accepts.
-        let greeted = tokio::spawn(greeted);
+        let greeted = spawn(greeted);
         greeted.map(|outcome| outcome.ok().flatten()).right_future()
     });
     // The port's limit of connections bounds them.
@@ -157,7 +158,7 @@ impl AsyncRead for Accepted {
         {
             // It may be asked again.
             self.revocation = Some(poll_fn(|_| Poll::Ready(())).boxed());
-            let why = "the certificate of the other end is no longer accepted";
+            let why = "the peer's certificate is no longer accepted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
         if let Some(pause) = &mut self.pause
@@ -179,7 +180,7 @@ impl AsyncRead for Accepted {
             if preface.missing == 0 {
                 self.preface = None;
             } else if preface.deadline.as_mut().poll(context).is_ready() {
-                let why = "the other end has begun no request in time";
+                let why = "the peer sent no request in time";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)));
             }
         }

@@ -14,7 +14,7 @@ use super::{
     instance::{InstanceError, InstanceScope},
     port::Port,
 };
-use crate::access::{AppliedAccess, Denied, Identity, Permit, Right, Verdict};
+use crate::access::{AppliedAccess, Denied, Identity, Permission, Permit, Verdict};
 
 /// The connection that a request came by, and who has sent it. Each request carries it as
 /// an extension.
@@ -62,7 +62,7 @@ impl Connection {
 
     /// Checks that an operator may look at the cluster (`pull`) or change it (`admin`).
     /// Whoever is on the node's own machine may: no rule can lock everybody out.
-    pub(crate) fn check_operator(&self, right: Right) -> Result<(), Denied> {
+    pub(crate) fn check_operator(&self, right: Permission) -> Result<(), Denied> {
         if self.is_local_operator() {
             return Ok(());
         }
@@ -73,9 +73,9 @@ impl Connection {
     pub(crate) fn may_see(&self, instance: &str) -> bool {
         let is_admin = || {
             self.verdict("")
-                .is_ok_and(|verdict| verdict.may == Some(Right::Admin))
+                .is_ok_and(|verdict| verdict.may == Some(Permission::Admin))
         };
-        self.is_local_operator() || is_admin() || self.check(Right::Pull, instance).is_ok()
+        self.is_local_operator() || is_admin() || self.check(Permission::Pull, instance).is_ok()
     }
 
     /// `true` if the sender may be anybody who can reach the port: it has no right in any instance,
@@ -85,7 +85,7 @@ impl Connection {
         let may = rules.and_then(|rules| rules.highest_right(&self.identity, self.local_port));
         match self.identity {
             Identity::Rejected(_) | Identity::Expired => true,
-            Identity::Anonymous => may < Some(Right::Store) || !self.is_secure,
+            Identity::Anonymous => may < Some(Permission::Store) || !self.is_secure,
             Identity::Certificate(_) | Identity::Token(_) | Identity::Node(_) => may.is_none(),
         }
     }
@@ -95,10 +95,10 @@ impl Connection {
         self.port == Port::Admin && self.address.as_ref().is_some_and(is_local)
     }
 
-    fn check(&self, right: Right, instance: &str) -> Result<Permit, Denied> {
+    fn check(&self, right: Permission, instance: &str) -> Result<Permit, Denied> {
         let verdict = self.verdict(instance)?;
         let permit = verdict.check(right, &self.identity, instance)?;
-        if permit == Permit::Keep && right > Right::Pull && !self.is_secure {
+        if permit == Permit::Keep && right > Permission::Pull && !self.is_secure {
             return Err(Denied::Insecure);
         }
         Ok(permit)
@@ -129,17 +129,17 @@ impl Caller {
 
     /// Checks that the caller may read in its instance.
     pub(crate) fn check_pull(&self) -> Result<(), Denied> {
-        self.check(Right::Pull).map(drop)
+        self.check(Permission::Pull).map(drop)
     }
 
     /// Checks a right of the caller in its instance, before something that writes nothing.
-    pub(crate) fn check(&self, right: Right) -> Result<Permit, Denied> {
+    pub(crate) fn check(&self, right: Permission) -> Result<Permit, Denied> {
         self.connection.check(right, self.instance())
     }
 
     /// Checks that the caller may write in its instance, and says what to do with what it
     /// sends. Counts what is not kept.
-    pub(crate) fn permit(&self, right: Right) -> Result<Permit, Denied> {
+    pub(crate) fn permit(&self, right: Permission) -> Result<Permit, Denied> {
         let permit = self.check(right)?;
         if let (Permit::Skip, Some(access)) = (permit, &self.connection.access) {
             access.skipped.inc();
@@ -148,12 +148,12 @@ impl Caller {
     }
 
     /// The highest right of the caller in its instance; none if it may do nothing.
-    pub(crate) fn may(&self) -> Option<Right> {
+    pub(crate) fn may(&self) -> Option<Permission> {
         let verdict = self.connection.verdict(self.instance()).ok()?;
         let limit = match (&self.connection.identity, self.connection.is_secure) {
             (Identity::Rejected(_), _) => return None,
-            (_, true) => Right::Admin,
-            (_, false) => Right::Pull,
+            (_, true) => Permission::Admin,
+            (_, false) => Permission::Pull,
         };
         verdict.may.map(|right| right.min(limit))
     }
@@ -164,7 +164,7 @@ impl Caller {
         connection.access.as_ref().is_some_and(|access| {
             let (port, instance) = (connection.local_port, self.instance());
             let verdict = access.rules.decide(&Identity::Anonymous, port, instance);
-            verdict.may >= Some(Right::Pull)
+            verdict.may >= Some(Permission::Pull)
         })
     }
 

@@ -70,7 +70,7 @@ impl ConnectionCounts {
         page.register("connections", "Open connections by port", self.open.clone());
         page.register(
             "refused_connections",
-            "Connections that were closed at once, at the limit listen.connections",
+            "Connections that were closed immediately, at the limit listen.connections",
             self.refused.clone(),
         );
     }

@@ -3,7 +3,7 @@
 //! All ports have one stack; a port differs by its [`PortSettings`] alone:
 //!
 //! ```text
-//! accept, greeting (TLS) ─► HTTP/2, HTTP/1.1 ─► identify ─► layers (crate::serve) ─► routes
+//! accept, handshake (TLS) ─► HTTP/2, HTTP/1.1 ─► identify ─► layers (crate::serve) ─► routes
 //!   Connection                                  identity,        a protocol: Caller, admission │
 //!                                               access rules                                   ▼
 //!                                                                                        service
@@ -22,7 +22,7 @@ mod batched_writes;
 pub(crate) mod caller;
 mod connections;
 mod flood;
-mod greeting;
+mod handshake;
 mod hangup;
 mod identify;
 pub(crate) mod instance;
@@ -34,6 +34,5 @@ mod tls_tests;
 mod wrong_protocol;
 
 pub use connections::ConnectionCounts;
-pub(crate) use port::CONNECTIONS;
 pub use port::{Port, PortSettings};
 pub use server::{Listener, RunningServer};

@@ -4,7 +4,10 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_cluster::peer::http2::{BETWEEN_NODES, Http2Settings, WINDOW_MAX};
 
-use crate::tls::{NodeTls, Tls, TlsConfig};
+use crate::{
+    config::{DEFAULT_CONNECTIONS, TlsConfig},
+    tls::{NodeTls, Tls},
+};
 
 /// Limit of open streams on a connection. BuildStream opens tens, a
 /// proxy in front of a build farm some hundreds.
@@ -16,9 +19,6 @@ const STREAM_WINDOW: u32 = 512 << 10;
 /// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the send
 /// buffer of the socket, up to 4 MiB on Linux, which takes 262 s at 128 kbit/s.
 const PING_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Limit of open connections by default: enough for some thousand machines.
-pub(crate) const CONNECTIONS: usize = 8_192;
 
 /// HTTP/2 settings of the ports for clients and operators. The window of a connection is
 /// enough for all its streams: with less, calls that wait would hold back the bytes of
@@ -86,7 +86,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: false,
             allow_insecure_push: false,
-            connections: CONNECTIONS,
+            connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(4),
         }
     }
@@ -102,7 +102,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: true,
             allow_insecure_push: false,
-            connections: CONNECTIONS,
+            connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -119,7 +119,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: true,
             allow_insecure_push: false,
-            connections: CONNECTIONS,
+            connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
         }
     }

@@ -11,9 +11,10 @@ use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::{BoxError, Service};
+use weir_cluster::task::spawn;
 
 use super::{
-    ConnectionCounts, accept::accept, connections::Connections, greeting::Greeting,
+    ConnectionCounts, accept::accept, connections::Connections, handshake::Handshake,
     hangup::Closable, identify::Identified, port::PortSettings,
 };
 use crate::{access::AccessSource, tls::NodeTls};
@@ -38,7 +39,7 @@ impl Listener {
         let socket = TcpListener::bind(address).await.with_context(|| {
             format!(
                 "cannot listen on {address}; is another node running, or does listen.{port} name \
-                 a port that is taken?"
+                 a port that is in use?"
             )
         })?;
         Ok(Self {
@@ -87,7 +88,7 @@ impl Listener {
             connections,
             stop_limit,
         } = self.settings;
-        let greeting = Greeting {
+        let handshake = Handshake {
             port,
             tls,
             plain,
@@ -101,13 +102,13 @@ impl Listener {
         };
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
-        let incoming = accept(self.socket, greeting).map_ok(Closable::new);
+        let incoming = accept(self.socket, handshake).map_ok(Closable::new);
         let server = http2
             .server()
             .accept_http1(http1)
             .serve_with_incoming_shutdown(service, incoming, stopped);
         RunningServer {
-            task: tokio::spawn(server),
+            task: spawn(server),
             stop,
             stop_limit,
         }

@@ -21,9 +21,10 @@ use tonic::body::Body;
 
 use super::{Listener, PortSettings, RunningServer, caller::Connection};
 use crate::{
-    access::{Access, AccessSource, Right},
+    access::{Access, AccessSource, Permission},
+    config::TlsConfig,
     tls::{
-        Tls, TlsConfig,
+        Tls,
         authority::{Authority, Issued, PRIVATE, Purpose, write},
     },
 };
@@ -45,7 +46,11 @@ fn issue(ca: &Authority, purpose: Purpose, name: &str) -> Issued {
 /// Answers who the caller is, and whether it may upload.
 async fn whoami(request: Request<Body>) -> Result<Response<Full<Bytes>>, Infallible> {
     let connection = request.extensions().get::<Connection>().unwrap();
-    let may = connection.caller("").unwrap().permit(Right::Store).is_ok();
+    let may = connection
+        .caller("")
+        .unwrap()
+        .permit(Permission::Store)
+        .is_ok();
     let text = format!("{connection} {may}");
     Ok(Response::new(Full::new(Bytes::from(text))))
 }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Largest answer with contents inside; clients take messages up to 4 MiB.
-const ANSWER_BYTES: usize = 3 << 20;
+const RESPONSE_BYTES: usize = 3 << 20;
 
 /// Longest name of a program that is kept.
 const TOOL_BYTES: usize = 256;
@@ -106,7 +106,7 @@ impl ActionResults {
             Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Some((result, permit))),
             Ok((Finding::Absent | Finding::Removed { .. }, _)) => (Lookup::Absent, None),
             Ok((Finding::Incomplete { blob, .. }, _)) => {
-                tracing::debug!(%blob, "a result lacks a blob");
+                tracing::debug!(%blob, "a result has a missing blob");
                 (Lookup::Incomplete, None)
             }
             Err(error) => {
@@ -135,7 +135,7 @@ impl ActionResults {
         let contents_bytes = if inline.is_empty() {
             0
         } else {
-            ANSWER_BYTES as u64
+            RESPONSE_BYTES as u64
         };
         let mut reserved = RECORD_BYTES;
         loop {
@@ -163,11 +163,11 @@ impl ActionResults {
         space: Keyspace,
         inline: &Inline,
     ) -> Result<Bytes, prost::DecodeError> {
-        if inline.is_empty() || result.len() >= ANSWER_BYTES {
+        if inline.is_empty() || result.len() >= RESPONSE_BYTES {
             return result_bytes::with_metadata(result);
         }
         let message = ActionResult::decode(result.clone())?;
-        let mut room = ANSWER_BYTES.saturating_sub(result.len());
+        let mut room = RESPONSE_BYTES.saturating_sub(result.len());
         let mut small = |digest: &Option<reapi::Digest>| {
             let digest = reapi_digest::parse(digest.as_ref()?).ok()?.within(space);
             room = room.checked_sub(usize::try_from(digest.size).ok()?)?;

@@ -5,6 +5,7 @@ use tracing::instrument;
 use weir_cluster::{
     Digest, Error as BlobError,
     blob::{ByteRange, SMALL_BLOB_BYTES, Verified, collect, put_blob},
+    task::spawn_blocking,
 };
 
 use super::{
@@ -13,7 +14,7 @@ use super::{
     compression::Content,
 };
 use crate::{
-    access::{Permit, Right},
+    access::{Permission, Permit},
     listen::caller::Caller,
 };
 
@@ -45,7 +46,7 @@ impl Blobs {
         let mut answers = Vec::with_capacity(digests.len());
         for digest in digests {
             answers.push(if is_small(digest) {
-                let lost = || Err(BlobError::Internal("a store left out an answer".into()));
+                let lost = || Err(BlobError::Internal("a store omitted a result".into()));
                 small.next().unwrap_or_else(lost)
             } else {
                 // Few of them fit into a batch.
@@ -66,7 +67,7 @@ impl Blobs {
         caller: &Caller,
         mut blobs: Vec<(Digest, Content)>,
     ) -> Result<Vec<Result<(), BlobError>>, Error> {
-        if caller.permit(Right::Store)? == Permit::Skip {
+        if caller.permit(Permission::Store)? == Permit::Skip {
             return Ok(blobs.iter().map(|_| Ok(())).collect());
         }
         let growth = blobs
@@ -138,7 +139,7 @@ async fn verify(blobs: Vec<(Digest, Content)>) -> Result<Checked, BlobError> {
 }
 
 fn hash_elsewhere(piece: Vec<(Digest, Content)>) -> tokio::task::JoinHandle<Checked> {
-    tokio::task::spawn_blocking(move || check_all(piece))
+    spawn_blocking(move || check_all(piece))
 }
 
 fn check_all(blobs: Vec<(Digest, Content)>) -> Checked {

@@ -4,11 +4,12 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use tokio::sync::Semaphore;
 use weir_cluster::{
     Digest, Error, Keyspace,
     blob::{BlobStore, Lease, SMALL_BLOB_BYTES, Verified, put_blob},
     state::refs::manifest::{self, ArtifactParts},
+    task::spawn_blocking,
 };
 
 use super::{
@@ -17,17 +18,13 @@ use super::{
     directories, read_repair,
     settings::ClusterSettings,
 };
-use crate::config::ApiConfig;
+use crate::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
 
 /// Digests in one FindMissing call: 4 MiB on the wire between nodes.
 const ASKED_AT_ONCE: usize = 100_000;
 
 /// Limit of the walks of one push, which holds its turn meanwhile.
 const WALKS: usize = 3;
-
-/// Upper bound of `api.closure_digests`: a manifest of 60 MB, which each fetch that
-/// checks it holds in memory.
-pub(crate) const CLOSURE_DIGESTS: usize = 1_500_000;
 
 /// The references in a push.
 #[derive(Default, Debug)]
@@ -123,7 +120,7 @@ impl ClosureBuilder {
             store,
             settings,
             limits: ClosureLimits {
-                digests: config.closure_digests.min(CLOSURE_DIGESTS),
+                digests: config.closure_digests.min(MAX_CLOSURE_DIGESTS),
                 directory_bytes: config.closure_directory_bytes,
                 depth: config.closure_depth,
             },

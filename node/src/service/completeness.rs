@@ -12,11 +12,12 @@
 //! probably evicted, as most blobs of old refs are, and counts as a miss.
 
 use std::{
-    collections::HashMap,
+    num::NonZeroUsize,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_cluster::{
@@ -35,12 +36,12 @@ use super::{
 };
 use crate::{clock::unix_seconds, config::ApiConfig, listen::admission::Limits};
 
-/// Limit of cached results in each of two generations; one takes some 60 bytes.
-const REMEMBERED: usize = 65_536;
+/// Limit of cached checks. Each takes about 100 bytes, with its share of the hash table.
+const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
-/// A result is cached for at most the lease divided by this: after a fetch at least three
-/// quarters of a lease are left.
-const REMEMBERED_PART: u32 = 4;
+/// A check is cached for at most the lease divided by this, so that at least three quarters of a
+/// lease are left after a fetch.
+const LEASE_DIVISOR: u32 = 4;
 
 /// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
 const CLOSURE_COPIES: u64 = 3;
@@ -52,8 +53,9 @@ pub(crate) struct CompletenessChecker {
     settings: ClusterSettings,
     limits: Arc<Limits>,
     trust: Duration,
-    // A blocking mutex: held for map operations only, never across an await.
-    remembered: Mutex<CompleteRevisions>,
+    /// The last successful check of each revision. A blocking mutex: held for single map
+    /// operations, never across an await.
+    cache: Mutex<LruCache<u64, Check>>,
 }
 
 /// The result of a check.
@@ -82,7 +84,7 @@ impl CompletenessChecker {
             settings,
             limits,
             trust: config.closure_trust(),
-            remembered: Mutex::default(),
+            cache: Mutex::new(LruCache::sparse(CACHED_CHECKS)),
         }
     }
 
@@ -97,9 +99,9 @@ impl CompletenessChecker {
             leased,
             purge: known,
             ..
-        }) = self.remembered(found)
+        }) = self.cached(found)
             && known == purge
-            && now - leased < self.trust.min(lease / REMEMBERED_PART)
+            && now - leased < self.trust.min(lease / LEASE_DIVISOR)
             && self.readable.earlier_checks_hold()
         {
             return Ok(Completeness::Complete {
@@ -113,7 +115,7 @@ impl CompletenessChecker {
         match self.check_blobs(found, granted).await {
             Ok(Readable::Lacks(absent)) => {
                 tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
-                self.remembered.lock().forget(found.revision);
+                self.cache.lock().pop(&found.revision);
                 Ok(Completeness::Lacks(absent))
             }
             Err(error)
@@ -124,7 +126,7 @@ impl CompletenessChecker {
             }
             Err(error) => Err(error.into()),
             Ok(Readable::Degraded) => {
-                self.remembered.lock().forget(found.revision);
+                self.cache.lock().pop(&found.revision);
                 Ok(Completeness::Complete { leased_until })
             }
             Ok(Readable::Replicated) => {
@@ -133,7 +135,7 @@ impl CompletenessChecker {
                     parts: found.parts(),
                     purge,
                 };
-                self.remembered.lock().remember(found.revision, check);
+                self.cache.lock().put(found.revision, check);
                 Ok(Completeness::Complete { leased_until })
             }
         }
@@ -191,14 +193,15 @@ impl CompletenessChecker {
     /// clocks may differ, so this decides no more than the error code of an
     /// inconclusive check.
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
-        let fetched = self.remembered(found);
+        let fetched = self.cached(found);
         push_may_lease(found.value.pushed_at, SystemTime::now(), lease)
             || fetched.is_some_and(|check| check.leased.elapsed() < lease)
     }
 
-    /// The keys of one push have the same revision, but may promise different parts.
-    fn remembered(&self, found: &Ref) -> Option<Check> {
-        let check = self.remembered.lock().get(found.revision)?;
+    /// The keys of one push have the same revision, but may cover different parts.
+    fn cached(&self, found: &Ref) -> Option<Check> {
+        // A lookup leaves the order alone: the oldest check is the first to expire anyway.
+        let check = *self.cache.lock().peek(&found.revision)?;
         check.parts.contains(found.parts()).then_some(check)
     }
 }
@@ -218,33 +221,6 @@ struct Check {
     purge: u64,
 }
 
-/// Cache of complete closures: the last check, by revision. In two
-/// generations: when the young one is full, it replaces the old one.
-#[derive(Default)]
-struct CompleteRevisions {
-    young: HashMap<u64, Check>,
-    old: HashMap<u64, Check>,
-}
-
-impl CompleteRevisions {
-    fn get(&self, revision: u64) -> Option<Check> {
-        let young = self.young.get(&revision);
-        young.or_else(|| self.old.get(&revision)).copied()
-    }
-
-    fn forget(&mut self, revision: u64) {
-        self.young.remove(&revision);
-        self.old.remove(&revision);
-    }
-
-    fn remember(&mut self, revision: u64, check: Check) {
-        if self.young.len() >= REMEMBERED {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.young.insert(revision, check);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::UNIX_EPOCH;
@@ -260,23 +236,5 @@ mod tests {
         assert!(may_lease(Duration::ZERO));
         assert!(may_lease(lease - Duration::from_millis(1)));
         assert!(!may_lease(lease + Duration::from_secs(1)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn verdicts_are_bounded_and_the_newest_stay() {
-        let mut remembered = CompleteRevisions::default();
-        let count = 5 * REMEMBERED as u64 / 2;
-        for revision in 0..count {
-            let check = Check {
-                leased: Instant::now(),
-                parts: ArtifactParts::all(),
-                purge: 0,
-            };
-            remembered.remember(revision, check);
-        }
-        assert!(remembered.young.len() + remembered.old.len() <= 2 * REMEMBERED);
-        assert!(remembered.get(count - 1).is_some());
-        assert!(remembered.get(count - REMEMBERED as u64).is_some());
-        assert!(remembered.get(0).is_none());
     }
 }

@@ -17,11 +17,12 @@ use std::io::{self, Write};
 
 use bytes::{Buf, Bytes};
 use futures::{StreamExt, stream};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use weir_cluster::{
     Digest, Error,
-    blob::{BlobStream, CHUNK_BYTES, SMALL_BLOB_BYTES},
-    words::error::Mismatch,
+    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES},
+    task::spawn_blocking,
+    types::error::Mismatch,
 };
 use zstd::{
     stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer},
@@ -136,7 +137,7 @@ impl Decoder {
     /// Ends the input; the last piece, which may be empty.
     pub(crate) fn finish(self) -> Result<Bytes, Error> {
         if !self.is_between_frames {
-            return Err(self.refuse("the last frame is cut off"));
+            return Err(self.refuse("the last frame is truncated"));
         }
         if self.written < self.digest.size {
             return Err(self.mismatch(Mismatch::TooShort { got: self.written }));
@@ -145,7 +146,7 @@ impl Decoder {
     }
 
     fn refuse(&self, why: &str) -> Error {
-        Error::Invalid(format!("blob {} is no valid zstd: {why}", self.digest))
+        Error::Invalid(format!("blob {} is not valid zstd: {why}", self.digest))
     }
 
     fn mismatch(&self, mismatch: Mismatch) -> Error {
@@ -255,7 +256,7 @@ impl Compression {
             let (encoder, output) = done.map_err(internal)?;
             (self.encoder, self.output) = (encoder, output.into());
         }
-        let length = self.output.len().min(CHUNK_BYTES);
+        let length = self.output.len().min(STREAM_BUFFER_BYTES);
         Ok(Some(self.output.split_to(length)))
     }
 }

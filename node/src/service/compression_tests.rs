@@ -37,7 +37,7 @@ async fn encode(blob: &Bytes, piece: usize) -> Vec<u8> {
     let mut all = Vec::new();
     while let Some(part) = compressed.next().await {
         let part = part.unwrap();
-        assert!(!part.is_empty() && part.len() <= CHUNK_BYTES);
+        assert!(!part.is_empty() && part.len() <= STREAM_BUFFER_BYTES);
         all.extend_from_slice(&part);
     }
     all
@@ -46,10 +46,10 @@ async fn encode(blob: &Bytes, piece: usize) -> Vec<u8> {
 /// Bytes that compress well in some places.
 fn mixed(seed: u64, size: usize) -> Bytes {
     let random = sample(seed, size);
-    let repeat = |chunk: &[u8]| match chunk[0] % 3 {
-        0 => chunk.to_vec(),
-        1 => vec![chunk[0]; chunk.len()],
-        _ => chunk.iter().map(|byte| byte % 4).collect(),
+    let repeat = |block: &[u8]| match block[0] % 3 {
+        0 => block.to_vec(),
+        1 => vec![block[0]; block.len()],
+        _ => block.iter().map(|byte| byte % 4).collect(),
     };
     random.chunks(10_000).flat_map(repeat).collect()
 }
@@ -134,7 +134,10 @@ fn a_bomb_ends_at_the_size_of_the_blob() {
             Err(refused) => break refused,
         }
     };
-    assert!(refused.to_string().contains("more bytes came"), "{refused}");
+    assert!(
+        refused.to_string().contains("more bytes were received"),
+        "{refused}"
+    );
     assert!(written <= 1_000_000 && input.len() > bomb.len() / 2);
 }
 

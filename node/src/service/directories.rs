@@ -63,8 +63,8 @@ pub(crate) async fn read_whole(
         Ok(stream) => {
             // A buffer that grows would take up to twice the size.
             let whole = Vec::with_capacity(digest.size as usize);
-            let whole = stream.try_fold(whole, |mut whole, chunk| {
-                whole.extend_from_slice(&chunk);
+            let whole = stream.try_fold(whole, |mut whole, block| {
+                whole.extend_from_slice(&block);
                 ready(Ok(whole))
             });
             present(whole.await.map(Bytes::from))

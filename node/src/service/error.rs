@@ -50,7 +50,7 @@ pub(crate) enum Error {
     RootAbsent(Digest),
 
     /// An upload goes on at an offset, but its beginning is not kept here.
-    #[error("write_offset is {0}, but nothing of this upload is kept here; begin at 0")]
+    #[error("write_offset is {0}, but nothing of this upload is kept here; start at 0")]
     NotResumable(u64),
 }
 

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use weir_cluster::{Error, raft::Consensus, words::error::Shortfall};
+use weir_cluster::{Error, raft::Consensus, types::error::QuorumError};
 
 /// Time without a leader after which nobody waits for Raft any more.
 const ELECTION_GRACE: Duration = Duration::from_millis(1_500);
@@ -77,7 +77,7 @@ impl Leaderless {
         while self.outage_length().is_none_or(|so_far| so_far < length) {
             sleep(POLL_INTERVAL).await;
         }
-        Error::NoQuorum(Shortfall {
+        Error::NoQuorum(QuorumError {
             doing: "reach a leader",
             needed: 1,
             got: 0,

@@ -66,7 +66,7 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
     pub(crate) suspects: mpsc::Sender<Suspect>,
-    pub(crate) refusals: publish::RefusalSource,
+    pub(crate) refusals: publish::RejectionSource,
     pub(crate) limits: Arc<Limits>,
     pub(crate) config: &'a ApiConfig,
 }

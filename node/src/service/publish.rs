@@ -29,13 +29,13 @@ use super::{
     settings::ClusterSettings,
 };
 use crate::{
-    access::{Denied, Permit, Right},
+    access::{Denied, Permission, Permit},
     clock::cluster_now,
     listen::caller::Caller,
 };
 
 /// Finds out whether a node of the cluster has just refused an upload for want of room.
-pub(crate) type RefusalSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+pub(crate) type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Outcome of a push that is answered OK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ pub(crate) struct Publisher {
     consensus: Arc<dyn Consensus>,
     store: Arc<dyn BlobStore>,
     settings: ClusterSettings,
-    refusals: RefusalSource,
+    refusals: RejectionSource,
     unkept: Arc<AtomicU64>,
 }
 
@@ -62,7 +62,7 @@ impl Publisher {
         closures: ClosureBuilder,
         consensus: Arc<dyn Consensus>,
         store: Arc<dyn BlobStore>,
-        refusals: RefusalSource,
+        refusals: RejectionSource,
     ) -> Self {
         Self {
             closures,
@@ -83,7 +83,7 @@ impl Publisher {
     /// quorum of volumes (docs/adr/0017). A full cluster passes, since its pushes end no build,
     /// and so does a caller without the right to push, who is told that by the push itself.
     pub(crate) async fn probe(&self, caller: &Caller) -> Result<(), Error> {
-        match caller.check(Right::Push) {
+        match caller.check(Permission::Push) {
             Ok(Permit::Skip) => return Ok(()),
             Ok(_) => {}
             Err(error @ Denied::NoRules) => return Err(error.into()),
@@ -118,7 +118,7 @@ impl Publisher {
         roots: Roots,
         expire_at: Option<u64>,
     ) -> Result<Published, Error> {
-        if caller.permit(Right::Push)? == Permit::Skip {
+        if caller.permit(Permission::Push)? == Permit::Skip {
             return Ok(Published::NotKept("an access rule says so"));
         }
         let space = caller.keyspace();
@@ -137,7 +137,7 @@ impl Publisher {
             Err(error) if self.is_out_of_space(&error).await => {
                 self.unkept.fetch_add(1, Relaxed);
                 let digest = target.digest();
-                tracing::warn!(%digest, "the store is full: a push was answered and not kept");
+                tracing::warn!(%digest, "the store is full: a push was acknowledged but dropped");
                 return Ok(Published::NotKept("the store is full"));
             }
             Err(error) => return Err(refuse(error, caller)),

@@ -1,8 +1,8 @@
 //! Read repair: blobs that FindMissing reports as missing, but that can still be read, are
 //! written to their owners again.
 //!
-//! Such blobs exist while they move to new owners, or while stand-ins hold them for owners
-//! that were down: then no write quorum confirms them. It is tempting to treat them as
+//! Such blobs exist while they move to new owners, or while fallback replicas hold them for
+//! owners that were down: then no write quorum confirms them. It is tempting to treat them as
 //! absent. But that would refuse the push of a blob that was just uploaded, or leave an
 //! existing reference out of the closure. A push waits for this repair; a read does not.
 
@@ -11,10 +11,9 @@ use std::{
     ops::ControlFlow::{self, Break, Continue},
 };
 
-use futures::StreamExt;
 use weir_cluster::{
     Digest, Error,
-    blob::{BlobStore, ByteRange, Put, Verified},
+    blob::{BlobStore, ByteRange, Put, Verified, copy_stream},
 };
 
 use super::{closure_builder::is_doubt, directories};
@@ -54,7 +53,7 @@ pub(super) async fn find_absent(
 pub(super) async fn restore(store: &dyn BlobStore, digests: Vec<Digest>) {
     let note = |_, outcome: Result<(), Error>| outcome.map_or_else(Break, Continue);
     if let Break(error) = store_again(store, digests, note).await {
-        tracing::debug!(%error, "blobs stay below their write quorum");
+        tracing::debug!(%error, "blobs did not reach their write quorum");
     }
 }
 
@@ -98,14 +97,11 @@ async fn store_again_small(store: &dyn BlobStore, digests: &[Digest]) -> Vec<Res
 
 /// Streams a large blob from any node that has it to its owners.
 async fn store_again_large(store: &dyn BlobStore, digest: Digest) -> Result<(), Error> {
-    let mut chunks = store.get(digest, ByteRange::ALL).await?;
-    let Put::Upload(mut upload) = store.put(digest).await? else {
+    let source = store.get(digest, ByteRange::ALL).await?;
+    let Put::Upload(upload) = store.put(digest).await? else {
         return Ok(());
     };
-    while let Some(chunk) = chunks.next().await {
-        upload.write(chunk?).await?;
-    }
-    upload.commit().await
+    Ok(copy_stream(source, upload).await?)
 }
 
 #[cfg(test)]
@@ -118,7 +114,7 @@ mod tests {
         BlobHash,
         blob::{BlobStream, Lease, put_bytes},
         testing::{MemoryStore, sample},
-        words::error::Shortfall,
+        types::error::QuorumError,
     };
 
     use super::*;
@@ -134,7 +130,7 @@ mod tests {
     impl Moving {
         fn check(&self, digest: Digest) -> Result<(), Error> {
             if self.untold.contains(&digest) {
-                return Err(Error::NoQuorum(Shortfall {
+                return Err(Error::NoQuorum(QuorumError {
                     doing: "read blob",
                     needed: 1,
                     got: 0,

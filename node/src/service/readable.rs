@@ -10,6 +10,7 @@ use tokio::{sync::Semaphore, time::timeout};
 use weir_cluster::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES},
+    task::spawn,
 };
 
 use super::{directories, read_repair};
@@ -87,7 +88,7 @@ impl ReadCheck {
             return;
         };
         let store = Arc::clone(&self.store);
-        let repair = tokio::spawn(async move {
+        let repair = spawn(async move {
             read_repair::restore(&*store, digests).await;
             drop(turn);
         });

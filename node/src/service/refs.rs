@@ -79,7 +79,7 @@ pub(crate) struct Hit {
 
 /// The outcome of a lookup.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum RefLookup {
     Hit(Hit),
     /// Confirmed by a read barrier: there is no such ref, or its closure is incomplete.
     Miss,
@@ -128,7 +128,7 @@ impl RefFinder {
         caller: &Caller,
         names: &RefNames<'_>,
         oldest: Option<u64>,
-    ) -> Result<Found, Error> {
+    ) -> Result<RefLookup, Error> {
         let available = self.settings.ref_reads() == ReadMode::Available;
         match caller.check_pull() {
             // A miss discloses nothing, whatever the rules turn out to be.
@@ -152,9 +152,9 @@ impl RefFinder {
             self.find_linearizable(asked, &mut progress).await
         };
         let (outcome, found) = match found {
-            Ok(Some(hit)) => (Lookup::Hit, Ok(Found::Hit(hit))),
-            Ok(None) if progress.hidden.is_empty() => (Lookup::Absent, Ok(Found::Miss)),
-            Ok(None) => (Lookup::Incomplete, Ok(Found::Miss)),
+            Ok(Some(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
+            Ok(None) if progress.hidden.is_empty() => (Lookup::Absent, Ok(RefLookup::Miss)),
+            Ok(None) => (Lookup::Incomplete, Ok(RefLookup::Miss)),
             Err(error) if available => {
                 tracing::debug!(%error, "a lookup counts as a miss");
                 return Ok(self.unconfirmed(progress.step));
@@ -165,9 +165,9 @@ impl RefFinder {
         found
     }
 
-    fn unconfirmed(&self, reason: Unconfirmed) -> Found {
+    fn unconfirmed(&self, reason: Unconfirmed) -> RefLookup {
         self.lookups.count_unconfirmed(reason);
-        Found::Unconfirmed(reason)
+        RefLookup::Unconfirmed(reason)
     }
 
     /// Looks in the applied refs and, before it returns none, once more after a read barrier.

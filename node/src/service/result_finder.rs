@@ -12,7 +12,7 @@ use weir_cluster::{
     blob::BlobStore,
     results::written,
     state::refs::manifest::{self, ArtifactParts},
-    words::{digest, key::ActionKey},
+    types::{digest, key::ActionKey},
 };
 use weir_proto::cluster::{ActionRecord, Value};
 

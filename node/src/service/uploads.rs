@@ -7,18 +7,18 @@ use tokio::task::yield_now;
 use tracing::{Instrument, Span, debug_span, instrument};
 use weir_cluster::{
     Digest, Error as BlobError,
-    blob::{CHUNK_BYTES, Put, REPLAY_BYTES, Upload, Verified, put_blob},
+    blob::{Put, REPLAY_BYTES, STREAM_BUFFER_BYTES, Upload, Verified, put_blob},
 };
 
 use super::{Error, blobs::Blobs, compression::Decoder, resumable_uploads::ResumableUploads};
 use crate::{
-    access::{Permit, Right},
+    access::{Permission, Permit},
     listen::caller::Caller,
 };
 
 /// An upload that is being received. If it is dropped between two writes, as when the
 /// client vanishes, it becomes resumable. If it is dropped within a write it is lost,
-/// since nobody can tell how much of the chunk was accepted. One without a name is just dropped.
+/// since nobody can tell how much of the block was accepted. One without a name is just dropped.
 pub(crate) struct ActiveUpload {
     resumable: Arc<ResumableUploads>,
     name: String,
@@ -47,7 +47,7 @@ impl Blobs {
         name: &str,
         start: u64,
     ) -> Result<Option<ActiveUpload>, Error> {
-        if caller.permit(Right::Store)? == Permit::Skip {
+        if caller.permit(Permission::Store)? == Permit::Skip {
             return Ok(None);
         }
         let digest = digest.within(caller.keyspace());
@@ -72,7 +72,7 @@ impl Blobs {
         digest: Digest,
         bytes: Bytes,
     ) -> Result<(), Error> {
-        if caller.permit(Right::Store)? != Permit::Skip && !digest.is_empty_blob() {
+        if caller.permit(Permission::Store)? != Permit::Skip && !digest.is_empty_blob() {
             let blob = Verified::check(digest.within(caller.keyspace()), bytes)?;
             put_blob(&*self.store, blob).await?;
         }
@@ -136,7 +136,7 @@ impl Blobs {
         digest: Digest,
         name: &str,
     ) -> Result<UploadStatus, Error> {
-        let is_skipped = caller.check(Right::Store)? == Permit::Skip;
+        let is_skipped = caller.check(Permission::Store)? == Permit::Skip;
         let is_complete = is_skipped || self.find_missing(caller, &[digest]).await?.is_empty();
         Ok(UploadStatus {
             committed_bytes: match is_complete {
@@ -165,7 +165,7 @@ impl ActiveUpload {
         let span = self.span.clone();
         let writing = async {
             match self.decoder.take() {
-                None => self.write_chunks(data).await,
+                None => self.write_blocks(data).await,
                 Some(decoder) => self.decompress(decoder, data).await,
             }
         };
@@ -175,7 +175,7 @@ impl ActiveUpload {
     /// Ends the upload; on OK the blob is durable.
     pub(crate) async fn commit(mut self) -> Result<(), Error> {
         if let Some(decoder) = self.decoder.take() {
-            self.write_chunks(decoder.finish()?).await?;
+            self.write_blocks(decoder.finish()?).await?;
         }
         let upload = self.take()?;
         Ok(upload.commit().instrument(self.span.clone()).await?)
@@ -188,20 +188,20 @@ impl ActiveUpload {
 
     async fn decompress(&mut self, mut decoder: Decoder, mut data: Bytes) -> Result<(), BlobError> {
         while let Some(piece) = decoder.next(&mut data)? {
-            self.write_chunks(piece).await?;
+            self.write_blocks(piece).await?;
             yield_now().await;
         }
         self.decoder = Some(decoder);
         Ok(())
     }
 
-    async fn write_chunks(&mut self, mut data: Bytes) -> Result<(), BlobError> {
+    async fn write_blocks(&mut self, mut data: Bytes) -> Result<(), BlobError> {
         while !data.is_empty() {
-            let chunk = data.split_to(data.len().min(CHUNK_BYTES));
-            let length = chunk.len() as u64;
+            let block = data.split_to(data.len().min(STREAM_BUFFER_BYTES));
+            let length = block.len() as u64;
             // Out of `self` while it is between two states.
             let mut upload = self.take()?;
-            upload.write(chunk).await?;
+            upload.write(block).await?;
             self.offset += length;
             self.upload = Some(upload);
         }

@@ -31,7 +31,7 @@ use weir_cluster::{
     BlobHash, Digest,
     action_cache::MAX_RECORD_BYTES,
     blob::{BlobStream, ByteRange},
-    words::{
+    types::{
         digest::{self, PACKED_BYTES},
         key::ActionKey,
     },
@@ -45,7 +45,7 @@ use super::{
     result_finder::ResultFinder,
 };
 use crate::{
-    access::{Permit, Right},
+    access::{Permission, Permit},
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup},
 };
@@ -173,7 +173,7 @@ impl Values {
         key: ValueKey,
         tool: String,
     ) -> Result<Option<ValueUpload>, Error> {
-        if caller.permit(Right::Push)? == Permit::Skip {
+        if caller.permit(Permission::Push)? == Permit::Skip {
             return Ok(None);
         }
         let key = key.hash.within(caller.keyspace());
@@ -184,7 +184,7 @@ impl Values {
     /// Removes a value. `false` if there is none.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub(crate) async fn remove(&self, caller: &Caller, key: ValueKey) -> Result<bool, Error> {
-        if caller.permit(Right::Push)? == Permit::Skip {
+        if caller.permit(Permission::Push)? == Permit::Skip {
             return Ok(true);
         }
         let is_there = self.newest(caller, key).await?.is_some();

@@ -3,21 +3,21 @@
 //! Keys are only ever added, and one that is absent reads as its default, so that
 //! nodes and commands of two versions understand each other.
 
+mod guarantees;
 mod plan;
-mod promises;
 mod retention;
 mod summary;
 mod text;
 
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
-    peer::{Traffic, Usage, VolumeState},
+    peer::{StoreUsage, Traffic, VolumeState},
     placement::failure_impact::FailureImpact,
     state::retention::Usage as RetentionUsage,
 };
 
+pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
-pub use promises::{PROMISES, promise_name, promises_text};
 pub use retention::{RetentionPlan, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub(crate) use summary::expired_text;
@@ -54,7 +54,7 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The same as `weaker`, field by field, with duration and end.
     #[serde(default)]
-    pub promises: Vec<DegradedPromise>,
+    pub promises: Vec<DegradedGuarantee>,
     /// Active placements, the current one first.
     #[serde(default)]
     pub epochs: Vec<EpochStatus>,
@@ -134,7 +134,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub why: String,
     #[serde(default)]
-    pub usage: Usage,
+    pub usage: StoreUsage,
     pub version: String,
     /// The newest cluster version that it supports.
     #[serde(default)]
@@ -242,9 +242,17 @@ pub struct EpochStatus {
     pub waiting: Vec<String>,
 }
 
-/// A promise that is weaker than configured.
+#[doc(hidden)]
+pub use self::{
+    DegradedGuarantee as DegradedPromise,
+    guarantees::{
+        GUARANTEES as PROMISES, guarantee_name as promise_name, guarantees_text as promises_text,
+    },
+};
+
+/// A guarantee that is degraded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DegradedPromise {
+pub struct DegradedGuarantee {
     /// Numbers of the promises, e.g. `P1, P2`.
     pub promise: String,
     /// Their names, in the same order.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use weir_cluster::{
     retention::rules::NO_RULE,
     state::retention::{Retention, Usage, UsageRow},
-    words::printable::printable,
+    types::printable::printable,
 };
 
 use super::{NodeStatus, bytes_text, duration_text, table};
@@ -32,14 +32,14 @@ impl RetentionPlan {
         let mut out = usage_text(&self.usage);
         let (kept, capacity) = (bytes_text(self.kept_bytes), bytes_text(self.capacity_bytes));
         let outlook = match self.full_in_days {
-            None => "At the pace of the last week that suffices for more than ten years.".into(),
-            Some(0) => "The disks do not suffice: keep less, or add nodes.".into(),
+            None => "At last week's growth rate, that is enough for more than ten years.".into(),
+            Some(0) => "The disks are too small: retain less, or add nodes.".into(),
             Some(days) => {
-                format!("At the pace of the last week the disks are full of it in {days} days.")
+                format!("At last week's growth rate, retained data fills the disks in {days} days.")
             }
         };
         // Writing to a string does not fail.
-        let _ = writeln!(out, "\nKept are {kept} of {capacity}. {outlook}");
+        let _ = writeln!(out, "\nRetained: {kept} of {capacity}. {outlook}");
         out
     }
 }
@@ -54,7 +54,7 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     match idle.min().filter(|_| bytes > 0) {
         None => "\nNothing was evicted in the last day.".into(),
         Some(idle) => format!(
-            "\nIn the last day {} were evicted to make room; the last blob had been idle for {}.",
+            "\nIn the last day {} were evicted to free space; the last blob had been idle for {}.",
             bytes_text(bytes),
             duration_text(idle)
         ),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
-    promises::promises_text,
+    guarantees::guarantees_text,
     share_text,
     text::{costs, losses_text},
     used_text,
@@ -134,7 +134,7 @@ impl ClusterStatus {
                     promise.what,
                     duration_text(promise.since_seconds),
                     promise.until,
-                    promises_text(&promise.promise),
+                    guarantees_text(&promise.promise),
                 )
             })
             .collect();
@@ -220,7 +220,10 @@ impl ClusterStatus {
         if let [version] = Vec::from_iter(versions.keys())[..] {
             let supported = self.nodes.iter().map(|node| node.newest_version).min();
             let unfinished = match supported > Some(self.cluster_version) {
-                true => " · to end the upgrade, after which no node can go back: weir finalize",
+                true => {
+                    " · to complete the upgrade, after which no node can be downgraded: weir \
+                     finalize"
+                }
                 false => "",
             };
             return format!("version {version} everywhere{unfinished}");
@@ -247,7 +250,7 @@ fn expiry_text(node: &NodeStatus) -> Option<String> {
 
 /// A line about a node whose certificate has expired.
 pub(crate) fn expired_text(name: &str) -> String {
-    format!("the certificate of {name} has expired: clients refuse it")
+    format!("the certificate of {name} has expired: clients reject it")
 }
 
 /// Lines about what a node has recovered from since its start. They degrade no promise.

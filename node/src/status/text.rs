@@ -3,10 +3,11 @@
 use std::fmt::Write;
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+pub use weir_cluster::types::units::display::{bytes_text, duration_text, used_text};
 use weir_cluster::{
-    peer::Usage,
+    peer::StoreUsage,
     placement::failure_impact::FailureImpact,
-    words::{ids::SLOTS, printable::printable},
+    types::{ids::SLOTS, printable::printable},
 };
 
 use super::{ClusterStatus, NodeLoss, NodeStatus, RepairStatus, ZoneLoss};
@@ -43,7 +44,7 @@ impl ClusterStatus {
 
 /// Fill level of a store: the time until it is full, or the eviction rate and how
 /// long the evicted blobs had been idle.
-fn filling_text(usage: &Usage) -> String {
+fn filling_text(usage: &StoreUsage) -> String {
     let idle = || match usage.evicted_idle_seconds {
         Some(idle) => format!(", idle {}", duration_text(idle)),
         None => String::new(),
@@ -68,11 +69,11 @@ fn repair_text(node: &NodeStatus) -> String {
     } = node.repair;
     match (node.is_up(), lacking_blobs, surplus_blobs) {
         (false, ..) => "-".into(),
-        (_, 0, 0) if node.short_of_room => "short of room".into(),
+        (_, 0, 0) if node.short_of_room => "short of space".into(),
         (_, 0, 0) if settled => "settled".into(),
         (_, 0, 0) => "comparing".into(),
-        (_, 0, _) => format!("gives {}", bytes_text(surplus_bytes)),
-        _ => format!("lacks {}", bytes_text(lacking_bytes)),
+        (_, 0, _) => format!("sending {}", bytes_text(surplus_bytes)),
+        _ => format!("missing {}", bytes_text(lacking_bytes)),
     }
 }
 
@@ -159,56 +160,6 @@ pub fn share_text(slots: u64) -> String {
     }
 }
 
-/// A size with a unit: `1.5 KiB`, `5.0 GiB`.
-#[must_use]
-pub fn bytes_text(bytes: u64) -> String {
-    match unit_of(bytes) {
-        (1, unit) => format!("{bytes} {unit}"),
-        (size, unit) => format!("{:.1} {unit}", bytes as f64 / size as f64),
-    }
-}
-
-/// A size and its limit in one unit: `0.5 of 2.0 TiB`.
-#[must_use]
-pub fn used_text(used: u64, limit: u64) -> String {
-    let (size, unit) = unit_of(limit);
-    let scaled = |bytes: u64| bytes as f64 / size as f64;
-    format!("{:.1} of {:.1} {unit}", scaled(used), scaled(limit))
-}
-
-/// The largest unit that fits into a size, with its bytes.
-fn unit_of(bytes: u64) -> (u64, &'static str) {
-    const UNITS: [(u64, &str); 5] = [
-        (1 << 50, "PiB"),
-        (1 << 40, "TiB"),
-        (1 << 30, "GiB"),
-        (1 << 20, "MiB"),
-        (1 << 10, "KiB"),
-    ];
-    let fits = |(size, _): &(u64, &str)| bytes >= *size;
-    UNITS.into_iter().find(fits).unwrap_or((1, "B"))
-}
-
-/// A duration in at most two units: `40s`, `3m`, `2h 5m`, `3d 4h`.
-#[must_use]
-pub fn duration_text(seconds: u64) -> String {
-    const UNITS: [(u64, &str, u64, &str); 3] = [
-        (86_400, "d", 3_600, "h"),
-        (3_600, "h", 60, "m"),
-        (60, "m", 60, ""),
-    ];
-    for (unit, name, smaller, smaller_name) in UNITS {
-        if seconds >= unit {
-            let rest = seconds % unit / smaller;
-            return match rest {
-                0 => format!("{}{name}", seconds / unit),
-                _ => format!("{}{name} {rest}{smaller_name}", seconds / unit),
-            };
-        }
-    }
-    format!("{seconds}s")
-}
-
 /// A time that is estimated from the rate of one hour, which says nothing beyond a year.
 #[must_use]
 pub fn forecast_text(seconds: u64) -> String {
@@ -251,7 +202,7 @@ pub fn table<const N: usize>(head: [String; N], rows: Vec<[String; N]>) -> Strin
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::words::units::{parse_bytes, parse_seconds};
+    use weir_cluster::types::units::{parse_bytes, parse_seconds};
 
     use super::*;
 
@@ -373,10 +324,10 @@ mod tests {
             blobs: 3,
             bytes: 2048,
             capacity_bytes: 1 << 30,
-            usage: Usage {
+            usage: StoreUsage {
                 evicted_bytes_hour: 1 << 20,
                 evicted_idle_seconds: Some(90_000),
-                ..Usage::default()
+                ..StoreUsage::default()
             },
             client: "127.0.0.1:1".into(),
             ..NodeStatus::default()

@@ -26,10 +26,10 @@ const DETAIL_CHARACTERS: usize = 300;
 
 /// The requests of clients on one node. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Activity(Arc<Shared>);
+pub struct Activity(Arc<ActivityState>);
 
 #[derive(Debug)]
-struct Shared {
+struct ActivityState {
     durations: [AtomicU64; Traffic::BUCKETS],
     errors: AtomicU64,
     live: broadcast::Sender<RequestRow>,
@@ -50,7 +50,7 @@ struct Tailed {
 
 impl Default for Activity {
     fn default() -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(ActivityState {
             durations: Default::default(),
             errors: AtomicU64::default(),
             live: broadcast::Sender::new(BACKLOG),

@@ -45,7 +45,7 @@ impl BlobSizes {
         );
         page.register(
             "find_missing_batch_size",
-            "Digests in a question for missing blobs, of clients or to check a ref",
+            "Digests per FindMissing request, from clients or from completeness checks",
             self.asked.clone(),
         );
     }

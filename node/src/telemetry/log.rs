@@ -22,7 +22,7 @@ use tracing_subscriber::{
     layer::Filter,
 };
 
-use super::{BoxedLayer, log_queue::LogQueue};
+use super::{BoxedLayer, log_queue::LogQueue, log_targets::with_moved_targets};
 use crate::config::{LogConfig, LogFormat, log_filter};
 
 /// `true` once Raft is being stopped.
@@ -77,9 +77,10 @@ pub(super) fn flush() {
 /// The log as configured. The variable `WEIR_LOG` replaces the configured filter.
 pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
     let variable = env::var("WEIR_LOG").ok().filter(|text| !text.is_empty());
+    let parse = |text: &str| EnvFilter::try_new(with_moved_targets(text)).ok();
     let filter = variable
-        .and_then(|text| EnvFilter::try_new(log_filter(&text).0).ok())
-        .or_else(|| EnvFilter::try_new(&config.filter).ok())
+        .and_then(|text| parse(&log_filter(&text).0))
+        .or_else(|| parse(&config.filter))
         .unwrap_or_else(|| EnvFilter::new("info"))
         .and(but_the_end_of_raft(&RAFT_ENDS));
     let layer = fmt::layer().with_writer(|| &QUEUE);

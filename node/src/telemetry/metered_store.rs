@@ -1,29 +1,33 @@
 //! A [`BlobStore`] that records the sizes of what goes through it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use weir_cluster::{
     BlobHash, Digest, Error, Keyspace,
-    blob::{BlobStore, BlobStream, ByteRange, Copies, Lease, Put, Verified},
+    blob::{BlobStore, BlobStream, ByteRange, ClusterBlobs, Copies, Lease, Put, Verified},
 };
 
 use super::blob_sizes::BlobSizes;
 
-/// The store of a gateway, metered.
-pub struct MeteredStore<S> {
-    inner: S,
+/// The cluster's blobs as clients reach them, metered. It wraps [`ClusterBlobs`], so that every
+/// layer below it has to handle retention, too.
+pub struct MeteredStore {
+    inner: Arc<dyn ClusterBlobs>,
     sizes: BlobSizes,
 }
 
-impl<S: BlobStore> MeteredStore<S> {
+impl MeteredStore {
     #[must_use]
-    pub fn new(inner: S, sizes: BlobSizes) -> Self {
+    pub fn new(inner: Arc<dyn ClusterBlobs>, sizes: BlobSizes) -> Self {
         Self { inner, sizes }
     }
 }
 
 /// These are no `async` functions, so that a call costs no future beside that of the store.
-impl<S: BlobStore> BlobStore for MeteredStore<S> {
+#[deny(clippy::missing_trait_methods)]
+impl BlobStore for MeteredStore {
     fn find_missing<'store, 'digests, 'answer>(
         &'store self,
         digests: &'digests [Digest],
@@ -122,12 +126,27 @@ impl<S: BlobStore> BlobStore for MeteredStore<S> {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::testing::{MemoryStore, conformance};
+    use std::collections::BTreeMap;
+
+    use weir_cluster::{
+        NodeId,
+        placement::view,
+        raft::Consensus,
+        replication::Replicated,
+        state::Settings,
+        testing::{FaultyPeers, MemoryConsensus, MemoryStore, conformance, member},
+    };
 
     use super::*;
 
     #[tokio::test]
     async fn a_metered_store_is_a_store() {
-        conformance::check(&MeteredStore::new(MemoryStore::new(), BlobSizes::default())).await;
+        let me = NodeId(1);
+        let members = [(me, member(1))].into_iter().collect();
+        let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
+        let view = view::watch(me, consensus.state());
+        let peers = Arc::new(FaultyPeers::new(&BTreeMap::new(), &view));
+        let blobs = Replicated::new(me, Arc::new(MemoryStore::new()), peers, view);
+        conformance::check(&MeteredStore::new(Arc::new(blobs), BlobSizes::default())).await;
     }
 }

@@ -57,24 +57,24 @@ impl Metrics {
     pub(crate) fn register(&self, page: &mut Registry) {
         page.register(
             "requests_seconds",
-            "Time from the beginning of a request to the end of its answer",
+            "Time from the start of a request to the end of its response",
             self.requests.series.clone(),
         );
         page.register(
             "cache_lookups",
             "Lookups by result: hit, absent, incomplete (a blob of it is gone) or unreachable \
-             (too few nodes answer)",
+             (too few nodes respond)",
             self.lookups.results.clone(),
         );
         page.register(
             "unconfirmed_ref_misses",
-            "Lookups of refs that were answered as a miss because the cluster is degraded, by reason",
+            "Ref lookups that returned a miss because the cluster is degraded, by reason",
             self.lookups.unconfirmed.clone(),
         );
         self.sizes.register(page);
         page.register(
             "skipped_writes",
-            "Uploads and pushes answered and not kept, as an access rule says",
+            "Uploads and pushes acknowledged but dropped because of an access rule",
             self.skipped.clone(),
         );
         self.connections.register(page);

@@ -14,6 +14,7 @@ pub mod activity;
 mod blob_sizes;
 mod log;
 mod log_queue;
+mod log_targets;
 mod metered_store;
 pub mod metrics;
 mod request_names;
@@ -26,9 +27,10 @@ use self::traces::Traces;
 pub use self::{
     log::{dropped_log_lines, raft_ends},
     metered_store::MeteredStore,
-    traces::TraceConfig,
 };
 use crate::config::Config;
+#[doc(hidden)]
+pub use crate::config::TraceConfig;
 
 /// A consumer of events and spans, with a filter of its own.
 type BoxedLayer = Box<dyn Layer<Registry> + Send + Sync>;

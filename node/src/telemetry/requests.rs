@@ -136,7 +136,7 @@ where
 {
     type Response = Response<CountedBody<A>>;
     type Error = Infallible;
-    type Future = Answering<S::Future>;
+    type Future = PendingResponse<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
@@ -145,16 +145,19 @@ where
     fn call(&mut self, mut request: Request<Q>) -> Self::Future {
         let call = self.layer.begin(&mut request);
         let inner = call.span.in_scope(|| self.inner.call(request));
-        Answering {
+        PendingResponse {
             inner,
             call: Some(call),
         }
     }
 }
 
+#[doc(hidden)]
+pub use PendingResponse as Answering;
+
 pin_project! {
-    /// An answer that is being made.
-    pub struct Answering<F> {
+    /// A response that is being produced.
+    pub struct PendingResponse<F> {
         #[pin]
         inner: F,
         // Goes on to the body.
@@ -162,7 +165,7 @@ pin_project! {
     }
 }
 
-impl<F, A> Future for Answering<F>
+impl<F, A> Future for PendingResponse<F>
 where
     F: Future<Output = Result<Response<A>, Infallible>>,
 {

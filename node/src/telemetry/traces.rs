@@ -28,58 +28,19 @@ use opentelemetry_sdk::{
     propagation::TraceContextPropagator,
     trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter},
 };
-use serde::{Deserialize, Serialize};
 use tracing::{Level, Metadata, Span, info, level_filters::LevelFilter, warn};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::{Layer, filter::filter_fn};
 use weir_cluster::peer::trace_context;
 
 use super::BoxedLayer;
+use crate::config::TraceConfig;
 
 /// Deadline for the collector to take a batch of spans, retries included.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Time for the last spans when the process stops.
 const STOP_LIMIT: Duration = Duration::from_secs(1);
-
-/// `[trace]`: the export of traces.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct TraceConfig {
-    /// URL of an OpenTelemetry collector that takes OTLP over gRPC, as
-    /// `http://host:4317`. Empty: no traces.
-    pub collector: String,
-    /// Share of the requests that are traced, from 0 to 1. A request with a `traceparent`
-    /// follows the sampling decision of its client instead.
-    pub sample_ratio: f64,
-}
-
-impl Default for TraceConfig {
-    fn default() -> Self {
-        Self {
-            collector: String::new(),
-            sample_ratio: 0.01,
-        }
-    }
-}
-
-impl TraceConfig {
-    /// Keys with a wrong value, and what is expected.
-    pub(crate) fn faults(&self) -> Vec<(&'static str, String)> {
-        let mut faults = Vec::new();
-        let url = self.collector.parse::<http::Uri>();
-        let is_usable = |url: &http::Uri| url.scheme_str() == Some("http") && url.port().is_some();
-        if !self.collector.is_empty() && !url.as_ref().is_ok_and(is_usable) {
-            let message = format!("{:?}: expected http://host:port", self.collector);
-            faults.push(("trace.collector", message));
-        }
-        if !(0.0..=1.0).contains(&self.sample_ratio) {
-            let message = format!("{}: expected a number from 0 to 1", self.sample_ratio);
-            faults.push(("trace.sample_ratio", message));
-        }
-        faults
-    }
-}
 
 /// The running export.
 pub(super) struct Traces {
@@ -178,9 +139,9 @@ impl SpanExporter for LoggedExporter {
         let failed_before = self.fails.swap(exported.is_err(), Ordering::Relaxed);
         match &exported {
             Err(error) if !failed_before => {
-                warn!(%error, "the collector takes no traces; they are dropped until it does");
+                warn!(%error, "the collector rejects traces; they are dropped until it accepts them");
             }
-            Ok(()) if failed_before => info!("the collector takes traces again"),
+            Ok(()) if failed_before => info!("the collector accepts traces again"),
             _ => {}
         }
         exported

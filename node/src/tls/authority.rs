@@ -94,16 +94,16 @@ impl Authority {
         if !Self::is_in(dir) {
             ensure!(
                 !certificate.exists(),
-                "{} has no key beside it: name the folder of the CA that issued your certificates, \
-                 or an empty one for a new CA",
+                "{} has no key beside it: name the directory of the CA that issued your \
+                 certificates, or an empty one for a new CA",
                 certificate.display()
             );
             create(dir)?;
         }
         let key = KeyPair::from_pem(&read(&key)?)
-            .with_context(|| format!("{} is no private key", key.display()))?;
+            .with_context(|| format!("{} is not a private key", key.display()))?;
         let issuer = Issuer::from_ca_cert_pem(&read(&certificate)?, key)
-            .with_context(|| format!("{} is no certificate", certificate.display()))?;
+            .with_context(|| format!("{} is not a certificate", certificate.display()))?;
         let dir = dir.to_owned();
         let authority = Self { dir, issuer };
         if !authority.revoked().exists() {

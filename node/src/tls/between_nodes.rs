@@ -35,10 +35,11 @@ use weir_cluster::{
 };
 
 use super::{
-    CertificateNames, ClusterCa, PeerTlsMode, Revocation,
+    CertificateNames, ClusterCa, Revocation,
     any_time::{AtFixedTime, FixedTime, VALID_AT},
     authority::Issued,
 };
+use crate::config::PeerTlsMode;
 
 /// Time that a removed node keeps its connections: if it leads, the others need its
 /// messages until they vote in its place.

@@ -6,8 +6,8 @@ use x509_parser::{
     certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate, time::ASN1Time,
 };
 
-use super::{ClusterCa, Tls, TlsConfig, TlsError, pem::PemFile, read_certificates, read_identity};
-use crate::status::time_text;
+use super::{ClusterCa, Tls, TlsError, pem::PemFile, read_certificates, read_identity};
+use crate::{config::TlsConfig, status::time_text};
 
 /// Seconds before the expiry of a certificate from which on it gets a warning.
 const EXPIRY_NOTICE: i64 = 30 * 86_400;

@@ -171,7 +171,7 @@ impl ClusterCa {
         match rotation.phase {
             Phase::Trust => {
                 let new = new.map(|new| new.current).filter(is_new);
-                let new = new.context("the CA that was sent is not the agreed one")?;
+                let new = new.context("the CA that was sent is not the committed one")?;
                 new.check_key()?;
                 after.next = Some(new);
                 return Ok(after);
@@ -188,7 +188,8 @@ impl ClusterCa {
         }
         ensure!(
             is_new(&after.current),
-            "its ca.pem lacks the new CA {}; stop it, and copy that file from another node",
+            "its ca.pem does not contain the new CA {}; stop it, and copy that file from another \
+             node",
             rotation.ca
         );
         Ok(after)

@@ -10,7 +10,8 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use super::{Tls, TlsConfig, authority::Authority, check, read_certificates, read_identity};
+use super::{Tls, authority::Authority, check, read_certificates, read_identity};
+use crate::config::TlsConfig;
 
 const BOM: &str = "\u{feff}";
 

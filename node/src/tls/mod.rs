@@ -14,7 +14,6 @@ pub(crate) mod authority;
 mod between_nodes;
 mod check;
 pub(crate) mod cluster_ca;
-mod config;
 #[cfg(test)]
 mod file_tests;
 mod identity;
@@ -50,13 +49,15 @@ use weir_cluster::peer::CertificateReport;
 pub(crate) use between_nodes::NodeTls;
 pub use check::{TlsFindings, check};
 pub use cluster_ca::ClusterCa;
-pub use config::{PeerTlsMode, TlsConfig};
 pub(crate) use identity::certificates_in;
 pub use identity::{read_certificates, read_identity};
 pub(crate) use names::CertificateNames;
 pub(crate) use node_ca::NodeCa;
 pub use pem_files::TlsError;
 pub(crate) use pem_files::certificate_expiry;
+
+#[doc(hidden)]
+pub use crate::config::{PeerTlsMode, TlsConfig};
 
 use crate::clock::unix_now;
 use pem_files::PemFiles;

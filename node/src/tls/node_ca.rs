@@ -7,8 +7,12 @@
 use std::{path::PathBuf, sync::Arc};
 
 use anyhow::Context;
-use tokio::{sync::Mutex, task::spawn_blocking};
-use weir_cluster::{raft::Consensus, state::authority::CaId};
+use tokio::sync::Mutex;
+use weir_cluster::{
+    raft::Consensus,
+    state::authority::CaId,
+    task::{spawn, spawn_blocking},
+};
 
 use super::{ClusterCa, NodeTls, Tls};
 
@@ -59,7 +63,7 @@ impl NodeCa {
     ) -> anyhow::Result<()> {
         // In a task, so that a cancelled call does not release the lock during a write.
         let this = Arc::clone(self);
-        tokio::spawn(async move { this.run_step(id, new).await }).await?
+        spawn(async move { this.run_step(id, new).await }).await?
     }
 
     async fn run_step(&self, id: CaId, new: Option<ClusterCa>) -> anyhow::Result<()> {
@@ -94,7 +98,10 @@ impl NodeCa {
     /// A new CA for node 1 of cluster 1, which cannot be written.
     pub(crate) fn unwritable(consensus: Arc<dyn Consensus>) -> Arc<Self> {
         let ids = (weir_cluster::ClusterId(1), weir_cluster::NodeId(1));
-        let (mode, ca) = (super::PeerTlsMode::Required, ClusterCa::create().unwrap());
+        let (mode, ca) = (
+            crate::config::PeerTlsMode::Required,
+            ClusterCa::create().unwrap(),
+        );
         let tls = NodeTls::new(mode, &ca, ids, consensus.state()).unwrap();
         Self::new("/dev/null/ca.pem".into(), tls, None, consensus)
     }

@@ -10,7 +10,8 @@ use rustls::{
 };
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::{Loaded, TlsConfig, identity::identity, pem::PemFile};
+use super::{Loaded, identity::identity, pem::PemFile};
+use crate::config::TlsConfig;
 
 /// Protocols that are announced in the handshake (ALPN).
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];

@@ -9,6 +9,7 @@ use std::{
 };
 
 use tokio::signal::unix::{SignalKind, signal};
+use weir_cluster::task::spawn_blocking;
 
 use super::{Tls, TlsError, pem_files::PemFiles};
 use crate::clock::{seconds_until, unix_now};
@@ -57,8 +58,7 @@ impl Tls {
 
     async fn read(&self) -> Read {
         let (config, issued) = (self.config.clone(), self.issued.lock().clone());
-        let reading =
-            tokio::task::spawn_blocking(move || PemFiles::read(&config, issued.as_deref()));
+        let reading = spawn_blocking(move || PemFiles::read(&config, issued.as_deref()));
         // The runtime is shutting down.
         reading.await.unwrap_or(Ok(None))
     }

@@ -9,11 +9,11 @@ use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::{
-    CertificateNames, Revocation, Tls, TlsConfig, TlsError,
+    CertificateNames, Revocation, Tls, TlsError,
     authority::{Authority, Issued, PRIVATE, Purpose, is_reserved, write},
     pem_files::PemFiles,
 };
-use crate::clock::seconds_until;
+use crate::{clock::seconds_until, config::TlsConfig};
 
 struct Files {
     dir: tempfile::TempDir,

@@ -6,12 +6,12 @@ use tonic::transport::{Channel, Endpoint};
 use weir_cluster::{
     Digest, NodeId,
     action_cache::ActionCache,
+    action_records::ResultEvents,
     blob::put_bytes,
     placement::view,
     raft::Consensus,
     replication::Replicated,
-    results::ResultEvents,
-    retention::{Retention, RetentionParts},
+    retention::{RetentionParts, RetentionTask},
     state::{Command, Ref, RefKey, RefKind, Settings},
     testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore},
 };
@@ -31,7 +31,7 @@ pub(crate) struct Cluster {
     pub(crate) consensus: Arc<MemoryConsensus>,
     pub(crate) stores: BTreeMap<NodeId, MemoryStore>,
     pub(crate) peers: FaultyPeers,
-    pub(crate) retention: Retention,
+    pub(crate) retention: RetentionTask,
 }
 
 impl Cluster {
@@ -59,13 +59,12 @@ impl Cluster {
             Arc::new(peers.clone()),
             view.clone(),
         );
-        let retention = Retention::start(RetentionParts {
+        let retention = RetentionTask::start(RetentionParts {
             clock: Arc::new(|| 0),
             me,
-            local: Arc::new(stores[&me].clone()),
+            blobs: Arc::new(gateway.clone()),
             peers: Arc::new(peers.clone()),
             consensus: Arc::clone(&consensus) as _,
-            view: view.clone(),
             interval: Duration::from_millis(100),
         });
         let parts = ClientPortParts {

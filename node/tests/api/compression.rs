@@ -36,9 +36,9 @@ pub(crate) async fn server() -> Server {
 pub(crate) fn blob(seed: u64, size: usize) -> Bytes {
     let bytes = sample(seed, size);
     let halves = bytes.chunks(1_000).enumerate();
-    let halves = halves.flat_map(|(number, chunk)| match number % 2 {
-        0 => chunk.to_vec(),
-        _ => vec![chunk[0]; chunk.len()],
+    let halves = halves.flat_map(|(number, block)| match number % 2 {
+        0 => block.to_vec(),
+        _ => vec![block[0]; block.len()],
     });
     halves.collect()
 }
@@ -168,7 +168,7 @@ async fn what_does_not_fit_the_digest_is_refused() {
         ("too many", compress(&[&bytes, &b"1"[..]].concat())),
         ("twice", [&good[..], &good].concat().into()),
         ("a bomb", bomb.into()),
-        ("cut off", good.slice(..good.len() - 1)),
+        ("truncated", good.slice(..good.len() - 1)),
         ("half", good.slice(..good.len() / 2)),
         ("nothing", Bytes::new()),
         ("rubbish behind it", [&good[..], b"rubbish"].concat().into()),

@@ -121,8 +121,8 @@ async fn a_fetch_restores_missing_copies_in_the_background() {
         cluster.stores[&owner].remove(small);
     }
     cluster.evict(large);
-    let stand_in = &cluster.stores[&view.stand_ins(large)[0]];
-    put_bytes(stand_in, sample(2, 2 << 20)).await.unwrap();
+    let fallback = &cluster.stores[&view.fallbacks(large)[0]];
+    put_bytes(fallback, sample(2, 2 << 20)).await.unwrap();
     fetch_from(&cluster.channel, &["a"]).await.unwrap();
     until("both are restored", async || {
         copies(small).min(copies(large)) >= 3

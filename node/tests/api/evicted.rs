@@ -38,7 +38,7 @@ async fn an_old_ref_without_its_blobs_is_a_miss_while_a_node_is_down() {
     // For clients it is gone. The cluster forgets it when node 3 has lost it, too.
     assert!(cluster.applied("a").is_some());
     cluster.peers.heal();
-    let withdrawn = async || cluster.retention.withdrawn() == 1;
+    let withdrawn = async || cluster.retention.removed_refs() == 1;
     until("the ref is withdrawn", withdrawn).await;
     assert!(cluster.applied("a").is_none());
 }
@@ -69,9 +69,11 @@ async fn one_blob_that_is_gone_makes_a_miss_whatever_a_node_that_is_down_may_hol
     let refetched = async || {
         let fetched = fetch_from(&cluster.channel, &["a"]).await;
         assert_eq!(code(fetched), Code::NotFound);
+        // Polling without a pause would slow down retention, which then rests longer.
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         cluster.applied("a").is_none()
     };
-    until("the ref is withdrawn", refetched).await;
+    until("the ref is removed", refetched).await;
 }
 
 #[tokio::test]

@@ -132,7 +132,7 @@ async fn a_large_upload_without_a_right_gets_its_answer() {
         let refused = server.http(Request::put(path), bytes.clone()).await;
         assert_eq!(refused.status(), 401);
         let text = str::from_utf8(refused.body()).unwrap();
-        for part in ["Bearer TOKEN", "switch uploads off", "push = false"] {
+        for part in ["Bearer TOKEN", "disable uploads", "push = false"] {
             assert!(text.contains(part), "{text}");
         }
     }

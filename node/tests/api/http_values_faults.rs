@@ -12,10 +12,10 @@ use tonic::transport::Endpoint;
 use weir_cluster::{
     NodeId,
     action_cache::ActionCache,
+    action_records::ResultEvents,
     placement::view,
     raft::Consensus,
     replication::Replicated,
-    results::ResultEvents,
     state::Settings,
     testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore},
 };

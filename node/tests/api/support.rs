@@ -26,7 +26,7 @@ use weir_cluster::{
     blob::{BlobStore, BlobStream, ByteRange, Lease, Put, Upload, Verified, put_bytes},
     state::Settings,
     testing::{MemoryConsensus, MemoryStore, action_cache},
-    words::error::Shortfall,
+    types::error::QuorumError,
 };
 use weir_node::{
     access::{Access, AccessSource},
@@ -185,7 +185,7 @@ impl ProbedStore {
         if !self.quorum_lost.load(Ordering::SeqCst) {
             return Ok(());
         }
-        Err(Error::NoQuorum(Shortfall {
+        Err(Error::NoQuorum(QuorumError {
             doing,
             needed: 2,
             got: 1,
@@ -266,14 +266,15 @@ impl Upload for ProbedUpload {
     }
 }
 
-/// Waits until a condition holds; fails after ten seconds.
+/// Waits until a condition holds. The timeout only catches a hang: on a busy machine, retention
+/// rests for up to ten seconds between two steps.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
     let poll = async {
         while !holds().await {
             tokio::task::yield_now().await;
         }
     };
-    let waited = tokio::time::timeout(Duration::from_secs(10), poll).await;
+    let waited = tokio::time::timeout(Duration::from_secs(180), poll).await;
     assert!(waited.is_ok(), "waited in vain until {what}");
 }
 

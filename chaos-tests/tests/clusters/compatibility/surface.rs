@@ -14,14 +14,15 @@ use bytes::Bytes;
 use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
-    client::BlockingClient,
-    fleet::{Fleet, Options, row},
-    program,
-    wait::until,
+    harness::{
+        fleet::{Fleet, Options, row},
+        program,
+        support::ask,
+        wait::until,
+    },
+    workloads::client::BlockingClient,
 };
 use weir_proto::reapi::ActionResult;
-
-use crate::support::ask;
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
@@ -135,7 +136,7 @@ pub(super) fn is_hidden(trial: &Trial, line: &str) -> Result<bool> {
 
 /// Metrics that a node exports only at times. A unit test keeps their documentation true.
 pub(super) fn conditional_metrics() -> Result<Lines> {
-    let page = fs::read_to_string(program::workspace().join("docs/operations/monitoring.md"))?;
+    let page = fs::read_to_string(program::workspace().join("docs/metrics.md"))?;
     let rows = page.lines().filter(|row| row.contains("; absent "));
     let metric = |row: &str| {
         let mut cells = row.split('|').map(|cell| cell.trim().trim_matches('`'));

@@ -8,7 +8,7 @@ use std::{io, sync::Arc};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use crate::{Digest, Epoch, Error, NodeId, words::error::Mismatch};
+use crate::{Digest, Epoch, Error, NodeId, types::error::Mismatch};
 
 /// The first byte of encoded errors. 3: MessagePack.
 const ERROR_VERSION: u8 = 3;
@@ -150,7 +150,7 @@ fn from_wire(error: WireError) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::words::error::Shortfall;
+    use crate::types::error::QuorumError;
 
     #[test]
     fn errors_come_back_as_they_were() {
@@ -184,7 +184,7 @@ mod tests {
             );
             assert_eq!(back.to_string(), error.to_string());
         }
-        let none = Error::NoQuorum(Shortfall {
+        let none = Error::NoQuorum(QuorumError {
             doing: "write",
             needed: 2,
             got: 1,

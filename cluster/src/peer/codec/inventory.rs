@@ -7,7 +7,7 @@ use weir_proto::cluster::{self as proto, LackingResponse, list_request};
 use crate::{
     Digest, Error, Slot, SlotSet,
     blob::{Held, OfferVerdict, SlotQuery, Summaries, Summary, Version, listing::PARTS},
-    words::{digest::PACKED_BYTES, ids::SLOTS},
+    types::{digest::PACKED_BYTES, ids::SLOTS},
 };
 
 /// Bytes of a listed blob: packed digest, seconds idle, seconds leased.
@@ -51,8 +51,8 @@ pub(crate) fn unpack_held(packed: Option<&proto::Held>) -> Result<Vec<Held>, Err
     if !rest.is_empty() || !cut.is_empty() || !fits {
         let (blobs, passes) = (blobs.len(), passes.len());
         return Err(Error::Invalid(format!(
-            "a list of {blobs} bytes with {passes} bytes of passes is cut short: {HELD_BYTES} \
-             and 4 bytes a blob"
+            "a list of {blobs} bytes with {passes} bytes of passes is truncated: {HELD_BYTES} and \
+             4 bytes per blob"
         )));
     }
     let mut passes = numbers.iter().map(|bytes| u32::from_be_bytes(*bytes));
@@ -104,7 +104,7 @@ pub(crate) fn unpack_each(packed: &[u8]) -> Result<Vec<Summary>, Error> {
     if !rest.is_empty() {
         let bytes = packed.len();
         return Err(Error::Invalid(format!(
-            "summaries of {bytes} bytes are cut short: {SUMMARY_BYTES} bytes each"
+            "summaries of {bytes} bytes are truncated: {SUMMARY_BYTES} bytes each"
         )));
     }
     let summaries = items.iter().map(|item| Summary {
@@ -136,7 +136,9 @@ pub(crate) fn unpack_slots(packed: &[u8]) -> Result<SlotSet, Error> {
     let (numbers, rest) = packed.as_chunks::<2>();
     if !rest.is_empty() || packed.len() > SET_BYTES {
         let bytes = packed.len();
-        return Err(Error::Invalid(format!("{bytes} bytes are no set of slots")));
+        return Err(Error::Invalid(format!(
+            "{bytes} bytes are not a set of slots"
+        )));
     }
     let numbers = numbers.iter().map(|number| u16::from_be_bytes(*number));
     numbers.map(|number| slot_of(number.into())).collect()
@@ -203,7 +205,7 @@ pub(crate) fn unpack_verdicts(packed: &[u8]) -> Result<Vec<OfferVerdict>, Error>
     ];
     let verdict = |byte: &u8| VERDICTS.get(usize::from(*byte)).copied();
     let verdicts: Option<Vec<_>> = packed.iter().map(verdict).collect();
-    verdicts.ok_or_else(|| Error::Invalid("a verdict that is not known here".into()))
+    verdicts.ok_or_else(|| Error::Invalid("unknown verdict".into()))
 }
 
 pub(crate) fn slot_of(number: u32) -> Result<Slot, Error> {

@@ -14,8 +14,8 @@ use weir_proto::cluster::NewestResultRequest;
 
 use crate::{
     BlobHash, Digest, Error, Keyspace,
-    results::codec::action_key,
-    words::{
+    action_records::codec::action_key,
+    types::{
         blob_hash::BLOB_HASH_BYTES,
         digest::{DigestError, unpack},
         key::{ActionKey, KEYSPACE_BYTES},
@@ -65,7 +65,7 @@ pub(super) fn action(asked: &NewestResultRequest) -> Result<(Keyspace, ActionKey
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::words::digest::pack;
+    use crate::types::digest::pack;
 
     #[test]
     fn unknown_keyspaces_and_torn_digests_are_refused() {

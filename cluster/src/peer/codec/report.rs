@@ -7,7 +7,9 @@ use weir_proto::cluster::{
 
 use crate::{
     NodeId,
-    peer::{CertificateReport, RepairReport, Report, ScrubReport, Traffic, Usage, VolumeState},
+    peer::{
+        CertificateReport, RepairReport, Report, ScrubReport, StoreUsage, Traffic, VolumeState,
+    },
     state::ClusterVersion,
 };
 
@@ -109,7 +111,7 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         },
         why: volume.why,
         oldest_write_ms: volume.oldest_write_ms,
-        usage: Usage {
+        usage: StoreUsage {
             used_bytes: volume.used_bytes,
             high_water_bytes: volume.high_water_bytes,
             written_bytes_hour: volume.written_bytes_hour,

@@ -6,6 +6,7 @@
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use crate::task::spawn;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
@@ -84,7 +85,7 @@ impl Resolver {
         };
         let (sender, outcome) = watch::channel(previous);
         let lookup = (self.lookup)(address.to_owned());
-        tokio::spawn(async move {
+        spawn(async move {
             let found = match lookup.await {
                 Ok(addresses) if addresses.is_empty() => Err("the name has no address".into()),
                 found => found.map_err(|error| error.to_string()),

@@ -63,8 +63,8 @@ impl BlobStore for Overtaken {
 
 #[async_trait]
 impl Upload for OvertakenUpload {
-    async fn write(&mut self, chunk: Bytes) -> Result<(), Error> {
-        self.inner.write(chunk).await
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        self.inner.write(buffer).await
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
@@ -129,14 +129,17 @@ async fn a_node_says_what_it_holds_from_the_askers_epoch_on() {
     assert!(newer.summaries(None).await.is_err());
     assert!(newer.list(&[]).await.is_err());
     assert!(newer.idle(&[]).await.is_err());
-    assert!(newer.judge(&[]).await.is_err());
+    assert!(newer.check_offer(&[]).await.is_err());
     views.send_replace(view(&epoch_of(&first, &[1, 2])));
     newer.summaries(None).await.unwrap();
     newer.list(&[]).await.unwrap();
     newer.idle(&[]).await.unwrap();
-    newer.judge(&[]).await.unwrap();
+    newer.check_offer(&[]).await.unwrap();
     // What it lacks or wants it says for one epoch alone: copies move with the next.
-    for refused in [older.idle(&[]).await.err(), older.judge(&[]).await.err()] {
+    for refused in [
+        older.idle(&[]).await.err(),
+        older.check_offer(&[]).await.err(),
+    ] {
         let is_stale = matches!(refused, Some(Error::StaleEpoch { .. }));
         assert!(is_stale, "{refused:?}");
     }

@@ -21,9 +21,9 @@ use openraft::{
 use super::{Codec, decode, encode};
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
-    journal::disk::{Disk, read_exact_at},
+    disk::{Disk, read_exact_at},
     raft::{
-        rows::Position,
+        ref_store::Position,
         snapshot::{SnapshotHeader, Snapshots},
         types::{
             CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode, StoredMembership,

@@ -136,7 +136,7 @@ impl Codec for Membership {
             return Ok(Membership::default());
         }
         Membership::new(read.configs, read.nodes)
-            .map_err(|error| Error::Invalid(format!("a Raft membership makes no sense: {error}")))
+            .map_err(|error| Error::Invalid(format!("invalid Raft membership: {error}")))
     }
 }
 

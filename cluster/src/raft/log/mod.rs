@@ -43,7 +43,8 @@ use tokio::sync::oneshot;
 use self::index::{Index, Source};
 use crate::{
     blocking,
-    journal::{Done, Journal, JournalConfig, JournalError, Position, Record, disk::Disk},
+    disk::Disk,
+    journal::{Done, Journal, JournalConfig, JournalError, Position, Record},
     raft::{
         codec::{self, Codec},
         types::{Entry, LogId, TypeConfig, Vote},
@@ -222,7 +223,7 @@ async fn durable(
     let result = result.await.unwrap_or_else(|_| {
         Err(JournalError::Fenced {
             doing: "write",
-            source: Arc::new(io::Error::other("the writer has ended")),
+            source: Arc::new(io::Error::other("the writer has stopped")),
         })
     });
     result.map(drop)

@@ -7,11 +7,8 @@ use super::{
     index::{Index, Source},
 };
 use crate::{
-    journal::{
-        Journal, JournalError,
-        disk::{Disk, is_process_limit},
-        dry_run::DryRun,
-    },
+    disk::{Disk, is_process_limit},
+    journal::{Journal, JournalError, dry_run::DryRun},
     raft::types::Entry,
 };
 

@@ -10,7 +10,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use super::{LogConfig, LogStore, index};
 use crate::{
     NodeId,
-    journal::{Journal, JournalConfig, JournalError, Record, disk::Disk},
+    disk::Disk,
+    journal::{Journal, JournalConfig, JournalError, Record},
     raft::{
         codec,
         types::{CommittedLeaderId, Entry, LogId, Proposal, TypeConfig, Vote},
@@ -421,7 +422,9 @@ async fn a_torn_tail_is_cut_off_and_damage_is_refused() {
     };
     assert_eq!(*offset, 40 + entry_bytes);
     assert!(
-        error.to_string().contains("must not go on with this data"),
+        error
+            .to_string()
+            .contains("must not continue with this data"),
         "{error}"
     );
 }

@@ -48,11 +48,11 @@ pub(crate) struct Addresses {
 struct Known {
     /// Addresses that callers gave as their own, and when. They are not verified.
     heard: BTreeMap<NodeId, (String, Instant)>,
-    found: BTreeMap<NodeId, Found>,
+    found: BTreeMap<NodeId, KnownAddress>,
 }
 
 /// The address at which a node has responded.
-struct Found {
+struct KnownAddress {
     address: String,
     /// The start of the node that the table had then. The table has a newer address once that
     /// has changed.
@@ -94,7 +94,7 @@ impl Addresses {
         let (address, boot) = (address.to_owned(), boot_of(state, node));
         let found = &mut self.known.lock().found;
         if found.len() < MAX_MEMBERS || found.contains_key(&node) {
-            found.insert(node, Found { address, boot });
+            found.insert(node, KnownAddress { address, boot });
         }
         is_change
     }

@@ -49,13 +49,13 @@ use crate::{
     raft::{
         Consensus,
         consensus::{IF_LOST, RaftConsensus},
-        state_machine::AgreedState,
+        state_machine::CommittedState,
     },
     state::UnsupportedVersion,
 };
 
 /// Deadline of one answer. All nodes are asked at once, so it bounds a round.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
 /// Pause between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// Longest wait of a removed node until others vote in its place.
@@ -70,15 +70,14 @@ const REMINDER: Duration = Duration::from_secs(30);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Barred {
     #[error(
-        "node {node} was removed from the cluster and does not come back; to use this machine \
-         again, choose an empty folder as node.data and run `weir join`"
+        "node {node} was removed from the cluster and cannot rejoin; to use this machine again, \
+         choose an empty directory as node.data and run `weir join`"
     )]
     Removed { node: NodeId },
     #[error(
-        "the data directory of node {node} is an older copy: {why}. It must not vote any more: \
-         start the node with its own directory, or, if that is lost, run \
-         `weir node remove --dead NAME` on another node, choose an empty folder as node.data, \
-         and run `weir join`"
+        "the data directory of node {node} is an older copy: {why}. It must no longer vote: start \
+         the node with its own directory, or, if that is lost, run `weir node remove --dead NAME` \
+         on another node, choose an empty directory as node.data, and run `weir join`"
     )]
     Outdated { node: NodeId, why: String },
     #[error(
@@ -89,9 +88,9 @@ pub enum Barred {
     )]
     Superseded { node: NodeId },
     #[error(
-        "node {node} cannot take part: {why}, but it knows no other node. Put its raft/ directory \
-         back, or its newest data directory. If it was the only node and they are lost, run \
-         `weir recover`"
+        "node {node} cannot participate: {why}, but it knows no other node. Put its raft/ \
+         directory back, or its newest data directory. If it was the only node and they are lost, \
+         run `weir recover`"
     )]
     Alone { node: NodeId, why: &'static str },
     /// Raft has to start again on this node, with an empty log.
@@ -108,7 +107,7 @@ pub struct Divergence {
     pub(super) leader: NodeId,
     pub(super) why: String,
     pub(crate) term: u64,
-    pub(crate) agreed: Box<AgreedState>,
+    pub(crate) agreed: Box<CommittedState>,
 }
 
 impl RaftConsensus {
@@ -145,12 +144,12 @@ impl RaftConsensus {
                     Some(why) => {
                         tracing::warn!(
                             seconds,
-                            "{why}; that takes a majority of the other voters; {IF_LOST}"
+                            "{why}; that requires a majority of the other voters; {IF_LOST}"
                         )
                     }
                     None => tracing::warn!(
                         seconds,
-                        "this node waits for a majority of voters to check in with. If their \
+                        "this node is waiting for a majority of voters to check in with. If their \
                          addresses have changed, list one of them in node.seeds; {IF_LOST}"
                     ),
                 }
@@ -238,9 +237,8 @@ impl RaftConsensus {
         };
         let forked = async {
             let unknown_voter = self.unknown_voter.reported().await;
-            let why = format!(
-                "node {unknown_voter} counts it among the voters, and it knows nothing of that node"
-            );
+            let why =
+                format!("node {unknown_voter} counts it among the voters, but is unknown to it");
             Barred::Outdated { node: me, why }
         };
         let told = async {
@@ -319,7 +317,9 @@ impl RaftConsensus {
             ..start.clone()
         };
         let asked = others.iter().map(|(id, address)| {
-            let answer = self.network.check_in(*id, address, &start, ANSWER_DEADLINE);
+            let answer = self
+                .network
+                .check_in(*id, address, &start, RESPONSE_DEADLINE);
             async move { (*id, answer.await) }
         });
         let mut welcomes = BTreeMap::new();
@@ -333,7 +333,7 @@ impl RaftConsensus {
                 Ok(CheckIn::Outdated { why }) => {
                     return Err(Barred::Outdated { node: self.me, why });
                 }
-                Err(error) => tracing::debug!(node = %id, %error, "no answer to the check-in"),
+                Err(error) => tracing::debug!(node = %id, %error, "no response to the check-in"),
             }
         }
         Ok(welcomes)

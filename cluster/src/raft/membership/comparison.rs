@@ -18,8 +18,8 @@ use crate::{
     blocking,
     raft::{
         proposals::read_index::read_index_as_leader,
-        state_machine::{AgreedState, Checkpoint},
-        transport::{Service, messages::ReadIndexAnswer},
+        state_machine::{Checkpoint, CommittedState},
+        transport::{Service, messages::ReadIndexResponse},
         types::{LogId, TypeConfig, Vote},
     },
 };
@@ -51,7 +51,7 @@ pub(crate) enum Comparison {
         term: u64,
         /// The voters of which a majority has confirmed the leader.
         voters: Vec<u64>,
-        agreed: Box<AgreedState>,
+        agreed: Box<CommittedState>,
     },
     /// The responder does not lead; a majority follows this node, if any.
     NotLeader(Option<u64>),
@@ -121,7 +121,7 @@ impl Service {
     /// `true` once a majority has confirmed this leader in a term, and it has applied all that was
     /// committed by then.
     async fn confirm(&self, term: u64) -> bool {
-        let ReadIndexAnswer::Index(index) = read_index_as_leader(&self.raft).await else {
+        let ReadIndexResponse::Index(index) = read_index_as_leader(&self.raft).await else {
             return false;
         };
         self.machine.wait_applied(index).await;

@@ -33,8 +33,8 @@ impl fmt::Display for FollowerFault {
                  resolution",
             ),
             Self::NotApplying => f.write_str(
-                "the node does not apply agreed changes; it is receiving a snapshot, or its disk \
-                 is full or stalled",
+                "the node does not apply committed changes; it is receiving a snapshot, or its \
+                 disk is full or stalled",
             ),
             Self::Disputed(why) => write!(
                 f,

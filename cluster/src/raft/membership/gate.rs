@@ -62,7 +62,7 @@ impl Stage {
         Some(match self {
             Self::CheckingIn => "the node has not checked in with the cluster yet",
             Self::AwaitingLeader(CatchUp::Refused) => {
-                "the node was refused as an older copy, and waits for a leader to catch up with"
+                "the node was rejected as an older copy, and waits for a leader to catch up with"
             }
             Self::AwaitingLeader(CatchUp::LogLost) => {
                 "the node has lost its Raft log, and waits for a leader to reload it from"

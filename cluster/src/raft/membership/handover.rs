@@ -77,11 +77,11 @@ impl RaftConsensus {
         tokio::select! {
             () = other_leads => tracing::info!(to = %NodeId(to), "leadership handed over"),
             () = self.majority_gone() => {
-                tracing::info!("no majority is left to take leadership over");
+                tracing::info!("no majority is left to take over leadership");
             }
             // Time enough for one election.
             () = tokio::time::sleep(self.liveness_limit) => {
-                tracing::warn!("nobody took leadership over; an election will follow");
+                tracing::warn!("no node took over leadership; an election will follow");
             }
         }
     }

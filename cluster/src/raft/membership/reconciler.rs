@@ -27,7 +27,7 @@ use crate::{
         Consensus,
         consensus::{LEADER_DEADLINE, RaftConsensus},
         proposals::propose_as_leader,
-        transport::messages::ForwardAnswer,
+        transport::messages::ForwardResponse,
         types::{Proposal, RaftNode, TypeConfig},
     },
     state::{ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId},
@@ -72,7 +72,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
         if loop_state.applying.is_stuck(&observed) {
             let successors = observed.successors(this.me);
             if !successors.is_empty() {
-                tracing::warn!("agreed changes cannot be applied here; handing leadership over");
+                tracing::warn!("committed changes cannot be applied here; handing leadership over");
                 this.hand_over_to(&successors).await;
                 continue;
             }
@@ -220,7 +220,7 @@ async fn step(
             let node = RaftNode {
                 peer_address: member.peer_address.clone(),
             };
-            tracing::info!(node = %id, name = member.name, "taking a node in as learner");
+            tracing::info!(node = %id, name = member.name, "adding a node as learner");
             let added = this.raft.add_learner(id.0, node, false).await;
             added.map_err(|error| error.to_string())?;
         }
@@ -229,7 +229,7 @@ async fn step(
     if observed.is_leaving(this.me) {
         let successors = observed.successors(this.me);
         if !successors.is_empty() {
-            tracing::info!("this node leaves the cluster; handing leadership over");
+            tracing::info!("this node is leaving the cluster; handing leadership over");
             this.hand_over_to(&successors).await;
             return Ok(());
         }
@@ -353,15 +353,15 @@ async fn remove(
 ) -> Result<(), String> {
     let name = observed.state.members.get(&id).map(|member| &member.name);
     let seconds = silent.as_secs();
-    tracing::warn!(node = %id, name, seconds, "removing a node that has been silent too long");
+    tracing::warn!(node = %id, name, seconds, "removing a node that has been unreachable too long");
     let proposal = Proposal {
         request: RequestId(entropy::random()),
         command: Command::Remove { id, force: true },
     };
     match propose_as_leader(&this.raft, &this.clocks, vec![proposal]).await {
-        ForwardAnswer::Done(_) => Ok(()),
-        ForwardAnswer::NotLeader(_) => Err("this node leads no more".into()),
-        ForwardAnswer::Failed(cause) => Err(cause),
+        ForwardResponse::Done(_) => Ok(()),
+        ForwardResponse::NotLeader(_) => Err("this node is no longer the leader".into()),
+        ForwardResponse::Failed(cause) => Err(cause),
     }
 }
 

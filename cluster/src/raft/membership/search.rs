@@ -71,7 +71,7 @@ impl RaftConsensus {
             });
             let address = listed.unwrap_or(address);
             if self.addresses.found(&state, *node, address) {
-                tracing::info!(%node, address, "found a node at an address that is new here");
+                tracing::info!(%node, address, "found a node at a new address");
             }
         }
         let named = responses.into_iter().flat_map(|(_, it)| it.hints);

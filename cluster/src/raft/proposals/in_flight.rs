@@ -13,10 +13,11 @@ use tracing::Instrument;
 
 use crate::{
     raft::{
-        transport::messages::{ForwardAnswer, Forwarded},
+        transport::messages::{ForwardResponse, Forwarded},
         types::Proposal,
     },
     state::RequestId,
+    task::spawn,
 };
 
 /// Most requests that are tracked; copies of others are written again. A hundred
@@ -27,13 +28,13 @@ const REQUESTS_LIMIT: usize = 100_000;
 #[derive(Clone, Default)]
 pub(crate) struct InFlight {
     // A blocking mutex: held for map operations only, never across an await.
-    handles: Arc<Mutex<HashMap<RequestId, AnswerHandle>>>,
+    handles: Arc<Mutex<HashMap<RequestId, ResponseHandle>>>,
 }
 
 /// Handle of the answer to one request.
 #[derive(Clone)]
-struct AnswerHandle {
-    batch: watch::Receiver<Option<ForwardAnswer>>,
+struct ResponseHandle {
+    batch: watch::Receiver<Option<ForwardResponse>>,
     position: usize,
 }
 
@@ -44,9 +45,9 @@ impl InFlight {
         &self,
         proposals: Vec<Proposal>,
         write: impl FnOnce(Vec<Proposal>) -> F,
-    ) -> ForwardAnswer
+    ) -> ForwardResponse
     where
-        F: Future<Output = ForwardAnswer> + Send + 'static,
+        F: Future<Output = ForwardResponse> + Send + 'static,
     {
         let (answer, batch) = watch::channel(None);
         let (handles, new) = self.enter(proposals, &batch);
@@ -58,7 +59,7 @@ impl InFlight {
                 this.leave(&requests);
                 answer.send_replace(Some(written));
             };
-            tokio::spawn(answering.in_current_span());
+            spawn(answering.in_current_span());
         }
         let mut answers = Vec::with_capacity(handles.len());
         for handle in handles {
@@ -67,15 +68,15 @@ impl InFlight {
                 Err(failed) => return failed,
             }
         }
-        ForwardAnswer::Done(answers)
+        ForwardResponse::Done(answers)
     }
 
     /// Handles of all these proposals, and those of them that are new.
     fn enter(
         &self,
         proposals: Vec<Proposal>,
-        batch: &watch::Receiver<Option<ForwardAnswer>>,
-    ) -> (Vec<AnswerHandle>, Vec<Proposal>) {
+        batch: &watch::Receiver<Option<ForwardResponse>>,
+    ) -> (Vec<ResponseHandle>, Vec<Proposal>) {
         let mut tracked = self.handles.lock();
         let (mut handles, mut new) = (Vec::with_capacity(proposals.len()), Vec::new());
         for proposal in proposals {
@@ -83,7 +84,7 @@ impl InFlight {
                 handles.push(handle.clone());
                 continue;
             }
-            let handle = AnswerHandle {
+            let handle = ResponseHandle {
                 batch: batch.clone(),
                 position: new.len(),
             };
@@ -104,18 +105,18 @@ impl InFlight {
     }
 }
 
-impl AnswerHandle {
+impl ResponseHandle {
     /// Waits for the answer to the request; an error is the answer to a batch that
     /// has failed.
-    async fn answer(mut self) -> Result<Forwarded, ForwardAnswer> {
+    async fn answer(mut self) -> Result<Forwarded, ForwardResponse> {
         let answered = self.batch.wait_for(Option::is_some).await;
         match answered.as_deref() {
-            Ok(Some(ForwardAnswer::Done(answers))) => {
+            Ok(Some(ForwardResponse::Done(answers))) => {
                 let answer = answers.get(self.position).cloned();
                 Ok(answer.unwrap_or(Forwarded::Lost))
             }
             Ok(Some(failed)) => Err(failed.clone()),
-            Ok(None) | Err(_) => Err(ForwardAnswer::Failed("this node is stopping".into())),
+            Ok(None) | Err(_) => Err(ForwardResponse::Failed("this node is stopping".into())),
         }
     }
 }
@@ -157,11 +158,11 @@ mod tests {
         assert!(timeout(Duration::from_secs(2), first).await.is_err());
         let again = in_flight.write(vec![proposal(2), proposal(3)], |written| async move {
             assert_eq!(written, [proposal(3)]);
-            ForwardAnswer::Done(vec![applied(9)])
+            ForwardResponse::Done(vec![applied(9)])
         });
         let done = vec![applied(7), applied(8)];
-        answer.send(ForwardAnswer::Done(done)).unwrap();
-        let expected = ForwardAnswer::Done(vec![applied(8), applied(9)]);
+        answer.send(ForwardResponse::Done(done)).unwrap();
+        let expected = ForwardResponse::Done(vec![applied(8), applied(9)]);
         assert_eq!(again.await, expected);
         assert!(in_flight.handles.lock().is_empty());
     }
@@ -170,10 +171,10 @@ mod tests {
     async fn what_failed_may_be_written_again() {
         let in_flight = InFlight::default();
         for answer in [
-            ForwardAnswer::NotLeader(Some(2)),
-            ForwardAnswer::Failed("stopped".into()),
-            ForwardAnswer::Done(vec![Forwarded::Lost]),
-            ForwardAnswer::Done(vec![applied(1)]),
+            ForwardResponse::NotLeader(Some(2)),
+            ForwardResponse::Failed("stopped".into()),
+            ForwardResponse::Done(vec![Forwarded::Lost]),
+            ForwardResponse::Done(vec![applied(1)]),
         ] {
             let given = answer.clone();
             let written = in_flight.write(vec![proposal(1)], |written| async move {

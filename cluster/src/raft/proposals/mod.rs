@@ -30,10 +30,11 @@ use crate::{
         Raft,
         clock::Clocks,
         consensus::{LEADER_DEADLINE, RaftConsensus, Waiter},
-        transport::messages::{ForwardAnswer, Forwarded},
+        transport::messages::{ForwardResponse, Forwarded},
         types::Proposal,
     },
     state::Response,
+    task::spawn,
 };
 
 /// Most proposals in one batch: one message and one fsync.
@@ -74,7 +75,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Pen
             carry(&this, batch).await;
             drop(permit);
         };
-        tokio::spawn(carrying.instrument(span));
+        spawn(carrying.instrument(span));
     }
 }
 
@@ -116,17 +117,17 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
             .map(|pending| pending.proposal.clone())
             .collect();
         let answer = match hint.take().or_else(|| this.probable_leader()) {
-            None => ForwardAnswer::NotLeader(None),
+            None => ForwardResponse::NotLeader(None),
             Some(id) if id == this.me.0 => {
                 propose_as_leader(&this.raft, &this.clocks, proposals).await
             }
             Some(id) => match this.network.forward(id, &proposals, LEADER_DEADLINE).await {
                 Ok(answer) => answer,
-                Err(error) => ForwardAnswer::Failed(error.to_string()),
+                Err(error) => ForwardResponse::Failed(error.to_string()),
             },
         };
         match answer {
-            ForwardAnswer::Done(answers) => {
+            ForwardResponse::Done(answers) => {
                 let mut lost = Vec::new();
                 let last = answers.iter().filter_map(Forwarded::index).max();
                 if let Some(last) = last {
@@ -145,12 +146,14 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
                 }
                 batch = lost;
             }
-            ForwardAnswer::NotLeader(Some(id)) if id != this.me.0 && this.leader() != Some(id) => {
+            ForwardResponse::NotLeader(Some(id))
+                if id != this.me.0 && this.leader() != Some(id) =>
+            {
                 hint = Some(id);
                 continue;
             }
-            ForwardAnswer::NotLeader(_) => {}
-            ForwardAnswer::Failed(cause) => tracing::debug!(cause, "a batch is sent again"),
+            ForwardResponse::NotLeader(_) => {}
+            ForwardResponse::Failed(cause) => tracing::debug!(cause, "resending a batch"),
         }
         if !batch.is_empty() {
             pause().await;
@@ -164,7 +167,7 @@ pub(crate) async fn propose_as_leader(
     raft: &Raft,
     clocks: &Clocks,
     mut proposals: Vec<Proposal>,
-) -> ForwardAnswer {
+) -> ForwardResponse {
     let time = clocks.as_leader(raft.voter_ids());
     for proposal in &mut proposals {
         proposal.command.set_time(time);
@@ -172,7 +175,7 @@ pub(crate) async fn propose_as_leader(
     let mut answers = Vec::with_capacity(proposals.len());
     let mut results = match raft.client_write_many(proposals).await {
         Ok(results) => results,
-        Err(error) => return ForwardAnswer::Failed(error.to_string()),
+        Err(error) => return ForwardResponse::Failed(error.to_string()),
     };
     loop {
         match results.try_next().await {
@@ -181,13 +184,13 @@ pub(crate) async fn propose_as_leader(
                 response: done.response,
             }),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(to)))) if answers.is_empty() => {
-                return ForwardAnswer::NotLeader(to.leader_id);
+                return ForwardResponse::NotLeader(to.leader_id);
             }
             // Discarded by a new leader, or never taken: applied once in any
             // case, since it is sent again under the same request id.
             Ok(Some(Err(_))) => answers.push(Forwarded::Lost),
-            Ok(None) => return ForwardAnswer::Done(answers),
-            Err(error) => return ForwardAnswer::Failed(error.to_string()),
+            Ok(None) => return ForwardResponse::Done(answers),
+            Err(error) => return ForwardResponse::Failed(error.to_string()),
         }
     }
 }
@@ -208,7 +211,7 @@ mod tests {
         raft::{
             codec,
             consensus::{PROPOSAL_BYTES, QUEUE_LIMIT},
-            rows::tests::value,
+            ref_store::tests::value,
             transport::MESSAGE_LIMIT_BYTES,
         },
         state::{Command, RefKey, RefKind, RequestId},

@@ -20,7 +20,7 @@ use super::pause;
 use crate::raft::{
     Raft,
     consensus::{LEADER_DEADLINE, QUEUE_LIMIT, RaftConsensus, Waiter},
-    transport::messages::ReadIndexAnswer,
+    transport::messages::ReadIndexResponse,
 };
 
 /// Answers read barriers in rounds, until the queue is closed.
@@ -37,34 +37,36 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
                 break;
             }
             let answer = match hint.take().or_else(|| this.probable_leader()) {
-                None => ReadIndexAnswer::NotLeader(None),
+                None => ReadIndexResponse::NotLeader(None),
                 Some(id) if id == this.me.0 => {
                     // A leader cut off from its voters waits for their answers:
                     // not for ever.
                     timeout(LEADER_DEADLINE, read_index_as_leader(&this.raft))
                         .await
-                        .unwrap_or_else(|_| ReadIndexAnswer::Failed("no majority answers".into()))
+                        .unwrap_or_else(|_| {
+                            ReadIndexResponse::Failed("no majority responds".into())
+                        })
                 }
                 Some(id) => match this.network.read_index(id, LEADER_DEADLINE).await {
                     Ok(answer) => answer,
-                    Err(error) => ReadIndexAnswer::Failed(error.to_string()),
+                    Err(error) => ReadIndexResponse::Failed(error.to_string()),
                 },
             };
             match answer {
-                ReadIndexAnswer::Index(index) => {
+                ReadIndexResponse::Index(index) => {
                     this.machine.wait_applied(index).await;
                     for waiter in waiters.drain(..) {
                         let _ = waiter.send(Ok(()));
                     }
                 }
-                ReadIndexAnswer::NotLeader(Some(id))
+                ReadIndexResponse::NotLeader(Some(id))
                     if id != this.me.0 && this.leader() != Some(id) =>
                 {
                     hint = Some(id);
                 }
-                ReadIndexAnswer::NotLeader(_) => pause().await,
-                ReadIndexAnswer::Failed(cause) => {
-                    tracing::debug!(cause, "a read barrier is tried again");
+                ReadIndexResponse::NotLeader(_) => pause().await,
+                ReadIndexResponse::Failed(cause) => {
+                    tracing::debug!(cause, "retrying a read barrier");
                     pause().await;
                 }
             }
@@ -74,12 +76,12 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
 
 /// The index up to which entries must be applied for a read to be current, if this
 /// node leads.
-pub(crate) async fn read_index_as_leader(raft: &Raft) -> ReadIndexAnswer {
+pub(crate) async fn read_index_as_leader(raft: &Raft) -> ReadIndexResponse {
     match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
-        Ok((read, _)) => ReadIndexAnswer::Index(read.log_id().index),
+        Ok((read, _)) => ReadIndexResponse::Index(read.log_id().index),
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-            ReadIndexAnswer::NotLeader(to.leader_id)
+            ReadIndexResponse::NotLeader(to.leader_id)
         }
-        Err(error) => ReadIndexAnswer::Failed(error.to_string()),
+        Err(error) => ReadIndexResponse::Failed(error.to_string()),
     }
 }

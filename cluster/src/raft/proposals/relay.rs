@@ -20,7 +20,7 @@ use crate::{
     blocking, entropy,
     raft::{
         consensus::{LEADER_DEADLINE, RaftConsensus},
-        transport::messages::{ForwardAnswer, Forwarded},
+        transport::messages::{ForwardResponse, Forwarded},
         types::Proposal,
     },
     state::{Command, RequestId, Response},
@@ -45,7 +45,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
         return;
     }
     tracing::warn!(
-        "this node takes no part in raft until it is started again; blobs go on through it"
+        "this node does not participate in raft until it is restarted; it still serves blobs"
     );
     loop {
         if let Some(from) = this.probable_leader() {
@@ -77,17 +77,17 @@ pub(crate) async fn propose(this: &RaftConsensus, command: Command) -> Response 
     loop {
         if let Some(to) = hint.take().or_else(|| this.probable_leader()) {
             match this.network.forward(to, &proposals, LEADER_DEADLINE).await {
-                Ok(ForwardAnswer::Done(answers)) => {
+                Ok(ForwardResponse::Done(answers)) => {
                     if let Some(Forwarded::Applied { response, .. }) = answers.into_iter().next() {
                         catch_up(this, to).await;
                         return response;
                     }
                 }
-                Ok(ForwardAnswer::NotLeader(leader)) => {
+                Ok(ForwardResponse::NotLeader(leader)) => {
                     hint = leader.filter(|id| *id != this.me.0);
                 }
-                Ok(ForwardAnswer::Failed(cause)) => tracing::debug!(cause, "not agreed yet"),
-                Err(error) => tracing::debug!(%error, "not agreed yet"),
+                Ok(ForwardResponse::Failed(cause)) => tracing::debug!(cause, "not committed yet"),
+                Err(error) => tracing::debug!(%error, "not committed yet"),
             }
         }
         pause().await;

@@ -3,9 +3,10 @@
 use std::{fs, io, iter, path::Path, sync::Arc};
 
 use crate::{
-    journal::{disk::Disk, dry_run::DryRun},
+    disk::Disk,
+    journal::dry_run::DryRun,
     raft::{
-        rows::{RowStore, RowStores, RowsFolder},
+        ref_store::{RefStoreDirectory, RowStore, RowStores},
         snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
         state_machine::AppliedState,
     },
@@ -23,7 +24,7 @@ pub(super) struct Base {
 enum Source {
     Empty,
     Snapshot(Snapshots, SnapshotFile),
-    Rows(Arc<dyn RowStore>),
+    RefStore(Arc<dyn RowStore>),
 }
 
 type Boxed<T> = Box<dyn Iterator<Item = io::Result<T>>>;
@@ -52,10 +53,10 @@ impl Base {
     /// The applied state in a directory. A copy is opened, because sled writes when it opens.
     pub(super) fn applied(dir: &Path, copy: &Path) -> io::Result<Self> {
         copy_tree(dir, copy)?;
-        let applied = AppliedState::of(RowsFolder::open(copy)?.open()?)?;
+        let applied = AppliedState::of(RefStoreDirectory::open(copy)?.open()?)?;
         Ok(Self {
             head: applied.head(),
-            source: Source::Rows(applied.rows),
+            source: Source::RefStore(applied.rows),
         })
     }
 
@@ -64,7 +65,7 @@ impl Base {
         let pages: Boxed<Vec<(RefKey, Ref)>> = match &self.source {
             Source::Empty => Box::new(iter::empty()),
             Source::Snapshot(snapshots, file) => Box::new(snapshots.read(file)?.1),
-            Source::Rows(rows) => {
+            Source::RefStore(rows) => {
                 let (rows, mut after) = (Arc::clone(rows), None);
                 Box::new(iter::from_fn(move || {
                     let page = rows.refs_after(after.as_ref(), PAGE_REFS);

@@ -26,10 +26,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{base::Base, replay::Replayed};
-use super::{log::salvage, state_machine::AgreedState, types::LogId};
+use super::{log::salvage, state_machine::CommittedState, types::LogId};
 use crate::{
     ClusterId, NodeId,
-    journal::disk::Disk,
+    disk::Disk,
     state::{ClusterState, Ref, RefKey},
 };
 
@@ -100,7 +100,7 @@ pub struct Salvage {
 impl Salvage {
     /// Reads and verifies everything. Fails if the files have no state at all. Blocks.
     pub fn read(files: &NodeFiles<'_>) -> io::Result<Self> {
-        let agreed = AgreedState::cached(&*files.raft)?;
+        let agreed = CommittedState::cached(&*files.raft)?;
         let agreed_index = agreed.as_ref().map_or(0, |agreed| agreed.index);
         let log = salvage::read(Arc::clone(&files.raft))?;
         let journal = log.damage.map(|what| format!("Raft journal: {what}"));
@@ -166,8 +166,7 @@ impl Salvage {
 /// `false` for errors that say nothing about the content of a file.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{PermissionDenied, Unsupported};
-    !matches!(error.kind(), PermissionDenied | Unsupported)
-        && !crate::journal::disk::is_shortage(error)
+    !matches!(error.kind(), PermissionDenied | Unsupported) && !crate::disk::is_shortage(error)
 }
 
 /// Merges sorted refs with changes, which add, replace or (`None`) remove refs.

@@ -19,7 +19,7 @@ use crate::{
     state::{self, ClusterState, Ref, RefKey, RefRows, Response},
 };
 
-type Rows = BTreeMap<RefKey, Option<Ref>>;
+type RefStore = BTreeMap<RefKey, Option<Ref>>;
 
 /// The state after the last entry that follows the base without a gap.
 pub(super) struct Replayed {
@@ -27,12 +27,12 @@ pub(super) struct Replayed {
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) end: LogEnd,
     /// Every ref that the entries touch, as it is afterwards.
-    pub(super) rows: Rows,
+    pub(super) rows: RefStore,
     pub(super) counts: RefCounts,
 }
 
 /// Rows that add each key they are asked for, as absent.
-struct Touched(RefCell<Rows>);
+struct Touched(RefCell<RefStore>);
 
 impl RefRows for Touched {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
@@ -43,7 +43,7 @@ impl RefRows for Touched {
 impl Replayed {
     /// Reads all of the base at least once, so it fails if that is damaged.
     pub(super) fn over(base: &Base, entries: &[Arc<Entry>]) -> io::Result<Self> {
-        let mut touched = Self::run(base, entries, Rows::new())?.rows;
+        let mut touched = Self::run(base, entries, RefStore::new())?.rows;
         loop {
             touched.values_mut().for_each(|row| *row = None);
             let mut counts = RefCounts::default();
@@ -66,7 +66,7 @@ impl Replayed {
         }
     }
 
-    fn run(base: &Base, entries: &[Arc<Entry>], rows: Rows) -> io::Result<Self> {
+    fn run(base: &Base, entries: &[Arc<Entry>], rows: RefStore) -> io::Result<Self> {
         let (head, mut rows) = (&base.head, Touched(RefCell::new(rows)));
         let (mut state, mut last) = (head.state.clone(), head.position.last);
         let mut membership = head.position.membership.membership();

@@ -10,13 +10,13 @@ use openraft::storage::RaftLogStorage;
 
 use crate::{
     NodeId,
-    journal::disk::Disk,
+    disk::Disk,
     raft::{
         LogConfig, LogStore,
-        rows::Position,
-        snapshot::{SnapshotHeader, Snapshots},
-        state_machine::AgreedState,
-        types::{CommittedLeaderId, LogId, Membership, RaftNode, StoredMembership, Vote},
+        import::{self, Header, LogId, Membership},
+        snapshot::Snapshots,
+        state_machine::CommittedState,
+        types::Vote,
     },
     state::{ClusterState, Ref, RefKey},
 };
@@ -33,35 +33,27 @@ pub fn seed(
     state: ClusterState,
     refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
 ) -> io::Result<()> {
-    let last = LogId::new(CommittedLeaderId::new(TERM), index);
-    let row = state.members.get(&voter);
-    let node = RaftNode {
-        peer_address: row.map(|row| row.peer_address.clone()).unwrap_or_default(),
-    };
-    let (voters, nodes) = (BTreeSet::from([voter.0]), BTreeMap::from([(voter.0, node)]));
-    let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
-    let head = SnapshotHeader {
-        position: Position {
-            last: Some(last),
-            membership: StoredMembership::new(Some(last), membership),
-            checksum: None,
+    let last = LogId { term: TERM, index };
+    let member = state.members.get(&voter);
+    let address = member.map(|member| member.peer_address.clone());
+    let header = Header {
+        last: Some(last),
+        membership_entry: Some(last),
+        membership: Membership {
+            voters: vec![BTreeSet::from([voter.0])],
+            nodes: BTreeMap::from([(voter.0, address.unwrap_or_default())]),
         },
         state,
         recent: Vec::new(),
     };
-    let snapshots = Snapshots::open(Arc::clone(&disk))?;
-    let mut writer = snapshots.write(&head)?;
-    for found in refs {
-        let (key, row) = found?;
-        writer.push(key, row)?;
-    }
-    snapshots.publish(&head.position, writer.finish()?)?;
-    // With it the access rules are in force before the refs are open.
-    let state = head.state;
-    AgreedState { index, state }.cache(&*disk)?;
+    let header = header.into_raft()?;
+    import::publish_snapshot(&Snapshots::open(Arc::clone(&disk))?, &header, refs)?;
+    // The cached state enforces the access rules until the refs are open.
+    let state = header.state;
+    CommittedState { index, state }.cache(&*disk)?;
     let mut log = LogStore::open(disk, LogConfig::default())?;
     futures::executor::block_on(async {
         log.save_vote(&Vote::new(TERM, voter.0)).await?;
-        log.purge(last).await
+        log.purge(last.into_raft()).await
     })
 }

@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     raft::{
         LogConfig, LogStore,
-        rows::tests::{key, value},
+        ref_store::tests::{key, value},
         types::{CommittedLeaderId, Entry, Proposal},
     },
     state::{self, Command, Document, MemberStatus, Pin, RequestId},
@@ -133,7 +133,7 @@ async fn a_damaged_journal_gives_its_readable_prefix_and_the_newest_access_rules
         revision: FIRST + 59,
     };
     let (index, state) = (FIRST + 59, node.state.clone());
-    AgreedState { index, state }.cache(&node.disk).unwrap();
+    CommittedState { index, state }.cache(&node.disk).unwrap();
     node.disk.flip_bits(Path::new(SEGMENT), 3_000, 1).unwrap();
     let salvage = node.read().unwrap();
     assert!(

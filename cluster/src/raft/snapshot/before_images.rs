@@ -10,8 +10,8 @@ use super::format::SnapshotHeader;
 use crate::{
     entropy,
     raft::{
-        rows::{Batch, RowStore},
-        state_machine::Shared,
+        ref_store::{Batch, RowStore},
+        state_machine::MachineState,
     },
     state::{Ref, RefKey},
 };
@@ -40,7 +40,7 @@ pub(crate) struct SnapshotStart {
     pub(crate) rows: Arc<dyn RowStore>,
 }
 
-impl Shared {
+impl MachineState {
     /// Begins a snapshot. With `instead` it cancels the one being built; without, it
     /// returns none while there is one. None either while the rows are being
     /// rebuilt.
@@ -81,13 +81,13 @@ impl Shared {
             }
         }
         if before_images.rows.len() > BEFORE_IMAGES_LIMIT {
-            tracing::warn!("too many refs change while a snapshot is made; starting it again");
+            tracing::warn!("too many refs changed during a snapshot; restarting it");
             *slot = None;
         }
         Ok(())
     }
 
-    /// Takes the before-images up to a key, in order. Rows up to there are in the
+    /// Takes the before-images up to a key, in order. RefStore up to there are in the
     /// snapshot from now on, so their later changes are not saved. None if the build
     /// was cancelled.
     pub(crate) fn take_before_images(

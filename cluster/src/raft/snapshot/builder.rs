@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     blocking::{self, Throttle},
-    journal::disk::is_shortage,
-    raft::{rows::DamagedBase, state_machine::Shared, types::TypeConfig},
+    disk::is_shortage,
+    raft::{ref_store::DamagedBase, state_machine::MachineState, types::TypeConfig},
     state::{Ref, RefKey},
 };
 
@@ -27,13 +27,13 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Builder of one snapshot. While it exists, before-images are saved.
 pub(crate) struct Builder {
-    shared: Arc<Shared>,
+    shared: Arc<MachineState>,
     /// None if it could not begin yet.
     start: Option<SnapshotStart>,
 }
 
 impl Builder {
-    pub(crate) fn new(shared: Arc<Shared>, start: Option<SnapshotStart>) -> Self {
+    pub(crate) fn new(shared: Arc<MachineState>, start: Option<SnapshotStart>) -> Self {
         Self { shared, start }
     }
 }
@@ -55,7 +55,7 @@ impl From<io::Error> for BuildError {
     }
 }
 
-impl Shared {
+impl MachineState {
     fn build(&self, start: &SnapshotStart) -> Result<SnapshotFile, BuildError> {
         if start.rows.is_damaged() {
             return Err(BuildError::Damaged);

@@ -19,10 +19,10 @@ use std::{
 use super::TemporarySnapshot;
 use crate::{
     Error,
-    journal::disk::{Disk, DiskFile, read_exact_at},
+    disk::{Disk, DiskFile, read_exact_at},
     raft::{
         codec::{self, Codec},
-        rows::{Position, RequestBatch},
+        ref_store::{Position, RequestBatch},
     },
     state::{ClusterState, Ref, RefKey},
 };
@@ -45,7 +45,7 @@ pub(crate) const SYNC_BYTES: u64 = 512 << 10;
 
 /// Free bytes that a snapshot leaves: more than the journal writes ahead. A snapshot that does
 /// not fit is tried again, but a write of the journal that does not ends Raft on this node.
-const JOURNAL_ROOM: u64 = 6 << 20;
+const JOURNAL_HEADROOM_BYTES: u64 = 6 << 20;
 
 /// Everything in a snapshot but the refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -105,7 +105,7 @@ impl Writer {
         let more = bytes.len() as u64;
         let syncs = len / SYNC_BYTES < (len + more) / SYNC_BYTES;
         if syncs {
-            self.make_room(more + JOURNAL_ROOM)?;
+            self.make_room(more + JOURNAL_HEADROOM_BYTES)?;
         }
         self.file.write_at(bytes, len)?;
         self.written.len += more;
@@ -185,7 +185,7 @@ impl Reader {
 
     /// Reads the header, which comes first.
     pub(crate) fn head(&mut self) -> io::Result<SnapshotHeader> {
-        decode(&self.frame()?.ok_or_else(|| damaged("no head"))?)
+        decode(&self.frame()?.ok_or_else(|| damaged("no header"))?)
     }
 
     /// Reports whether the next frame is within the first `len` bytes of the file.
@@ -261,9 +261,7 @@ fn damaged(what: &str) -> io::Error {
 mod tests {
     use super::*;
     use crate::{
-        journal::{disk::is_full, reserve::ReservedDisk},
-        raft::snapshot::Snapshots,
-        testing::SimDisk,
+        disk::is_full, journal::reserve::ReservedDisk, raft::snapshot::Snapshots, testing::SimDisk,
     };
 
     #[test]

@@ -30,10 +30,10 @@ use tokio::sync::Notify;
 
 use crate::{
     blocking::{BackgroundDrop, Throttle},
+    disk::{Disk, DiskFile},
     entropy,
-    journal::disk::{Disk, DiskFile},
     raft::{
-        rows::Position,
+        ref_store::Position,
         types::{SnapshotMeta, TypeConfig},
     },
 };
@@ -141,7 +141,7 @@ impl Snapshots {
     }
 
     /// Snapshot files, oldest first.
-    fn names(&self) -> io::Result<Vec<crate::journal::disk::DirEntry>> {
+    fn names(&self) -> io::Result<Vec<crate::disk::DirEntry>> {
         let mut names = self.disk.list(Path::new(Self::DIR))?;
         names.retain(|entry| entry.name.ends_with(".snapshot"));
         names.sort_by(|a, b| a.name.cmp(&b.name));

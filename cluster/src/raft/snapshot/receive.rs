@@ -1,16 +1,16 @@
-//! Receiver of a snapshot from another node: fills new rows while chunks arrive.
+//! Receiver of a snapshot from another node: fills new rows while blocks arrive.
 //!
 //! ```text
-//!   chunks ─► file ─► lots of refs ─► new rows beside the current ones ─┐
+//!   blocks ─► file ─► lots of refs ─► new rows beside the current ones ─┐
 //!               └──────────── whole, synced ────────────────────────────┴► Raft ─► both installed
 //! ```
 //!
 //! Filling rows takes as long as there are refs, and Raft neither votes nor
 //! appends on a node while it installs a snapshot. So all of it happens before
-//! Raft sees the snapshot. The sender sees it as the pace at which chunks are
+//! Raft sees the snapshot. The sender sees it as the pace at which blocks are
 //! taken, and so it needs no limit on how long the whole may last.
 //!
-//! A snapshot that is not installed, because a chunk was damaged, the sender
+//! A snapshot that is not installed, because a block was damaged, the sender
 //! vanished or Raft has no use for it any more, is removed when it is dropped.
 
 use std::{io, sync::Arc};
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     blocking::{BackgroundDrop, Throttle},
     raft::{
-        rows::RowStore,
+        ref_store::RowStore,
         state_machine::{AppliedState, StateMachine},
         types::LogId,
     },
@@ -75,7 +75,7 @@ impl Receiving {
                 self.rows.fill(refs?)?;
                 throttle.rest();
             } else if !reader.is_whole(written) {
-                return Err(damaged("something follows its end"));
+                return Err(damaged("it has trailing data"));
             }
         }
         Ok(())
@@ -86,7 +86,7 @@ impl Receiving {
     pub(crate) fn finish(self, last: Option<LogId>) -> io::Result<SnapshotData> {
         let written = self.writer.len();
         let is_whole = self.reader.is_some_and(|reader| reader.is_whole(written));
-        let head = self.head.ok_or_else(|| damaged("it has no head"))?;
+        let head = self.head.ok_or_else(|| damaged("it has no header"))?;
         if !is_whole {
             return Err(damaged("its end is missing"));
         }

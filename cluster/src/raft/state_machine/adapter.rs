@@ -15,7 +15,7 @@ use super::{
 use crate::{
     blocking,
     raft::{
-        rows::Position,
+        ref_store::Position,
         snapshot::{Builder, Snapshot, SnapshotData, snapshot_meta},
         types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
     },
@@ -101,7 +101,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if installed.is_none() {
             self.rebuild(applied + 1, applied).await?;
         }
-        tracing::info!(applied, "took over a snapshot of the leader");
+        tracing::info!(applied, "installed a snapshot from the leader");
         Ok(())
     }
 

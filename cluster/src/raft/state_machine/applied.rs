@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Error,
     raft::{
-        rows::{Batch, Position, RowStore, RowStores},
+        ref_store::{Batch, Position, RowStore, RowStores},
         snapshot::{SnapshotHeader, Snapshots},
         types::{Entry, StoredMembership, TypeConfig},
     },

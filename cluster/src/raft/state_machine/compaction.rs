@@ -5,7 +5,7 @@
 
 use std::{io, time::Duration};
 
-use super::{StateMachine, rebuild::APPLY_ROOM};
+use super::{StateMachine, rebuild::APPLY_HEADROOM_BYTES};
 use crate::blocking;
 
 /// Pause after an attempt that failed: each may write all refs.
@@ -41,7 +41,7 @@ impl StateMachine {
         let snapshots = self.snapshots();
         let outcome = snapshots.newest().and_then(|newest| match newest {
             Some((file, head)) if rows.gains_by(&head.position)? => {
-                if snapshots.disk().free_bytes()? < file.len + APPLY_ROOM {
+                if snapshots.disk().free_bytes()? < file.len + APPLY_HEADROOM_BYTES {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
                 rows.compact(&head, snapshots.read(&file)?.1)

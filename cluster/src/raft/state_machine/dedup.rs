@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::{raft::rows::RequestBatch, state::RequestId};
+use crate::{raft::ref_store::RequestBatch, state::RequestId};
 
 /// Deduplication window in log entries: a proposal that is sent again within it is
 /// not applied again. At 30,000 entries a second it covers four seconds of retries;

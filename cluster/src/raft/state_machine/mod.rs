@@ -31,9 +31,9 @@ use tokio::sync::{Notify, watch};
 use crate::{
     Error,
     blocking::{self, BackgroundDrop},
-    journal::disk::Disk,
+    disk::Disk,
     raft::{
-        rows::{Batch, RowStore, RowStores, RowsFolder},
+        ref_store::{Batch, RefStoreDirectory, RowStore, RowStores},
         snapshot::{BeforeImages, Received, Snapshots},
         types::Entry,
     },
@@ -45,7 +45,7 @@ use trail::Trail;
 
 pub(crate) use applied::{AppliedState, LogHistory, log_history};
 pub use state_cache::StateCache;
-pub(crate) use state_cache::{AgreedState, AnyState};
+pub(crate) use state_cache::{AnyState, CommittedState};
 pub(crate) use trail::Checkpoint;
 
 /// Refs that were removed in one step, and why.
@@ -66,11 +66,11 @@ const BATCH_ENTRIES: usize = 512;
 /// The state machine of one node. Clones share it.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
-    shared: Arc<Shared>,
+    shared: Arc<MachineState>,
 }
 
 /// State that all clones of a [`StateMachine`] and its snapshot builders share.
-pub(crate) struct Shared {
+pub(crate) struct MachineState {
     stores: Arc<dyn RowStores>,
     pub(crate) snapshots: Snapshots,
     entries: EntryReader,
@@ -95,7 +95,7 @@ pub(crate) struct Shared {
 }
 
 impl StateMachine {
-    /// Opens the applied state in `dir`. Rows that are damaged, or older than
+    /// Opens the applied state in `dir`. RefStore that are damaged, or older than
     /// the newest snapshot, are restored from it; the rest is read from the
     /// log, by Raft now and by [`Self::rebuild`] when rows are lost later.
     ///
@@ -104,7 +104,7 @@ impl StateMachine {
     /// would take the log for one that was cut off at the rows, with no
     /// snapshot of what is missing.
     pub(crate) fn open(dir: &Path, disk: Arc<dyn Disk>, history: LogHistory) -> io::Result<Self> {
-        Self::over(Arc::new(RowsFolder::open(dir)?), disk, history)
+        Self::over(Arc::new(RefStoreDirectory::open(dir)?), disk, history)
     }
 
     /// Opens the applied state over any implementation of the rows.
@@ -124,7 +124,7 @@ impl StateMachine {
             tracing::warn!(
                 applied = index,
                 log = history.last,
-                "applied state is ahead of the log on this disk; making it anew"
+                "applied state is ahead of the log on this disk; rebuilding it"
             );
             // It was committed all the same, and tells a node without a log who its peers are.
             let state_cache = &history.state_cache;
@@ -133,7 +133,7 @@ impl StateMachine {
             drop(applied);
             applied = AppliedState::restore(&*stores, &snapshots)?;
         }
-        let shared = Shared {
+        let shared = MachineState {
             stores,
             snapshots,
             entries: history.entries,
@@ -184,9 +184,9 @@ impl StateMachine {
 
     /// The cluster state and the index that it follows from. Blocks while a batch
     /// is applied; none while the state is being rebuilt.
-    pub(crate) fn agreed(&self) -> Option<AgreedState> {
+    pub(crate) fn agreed(&self) -> Option<CommittedState> {
         let applied = self.shared.applied_state();
-        applied.as_ref().map(|applied| AgreedState {
+        applied.as_ref().map(|applied| CommittedState {
             index: applied.position.index(),
             state: ClusterState::clone(&applied.state),
         })
@@ -194,7 +194,7 @@ impl StateMachine {
 
     /// Publishes the cluster state that another node has applied, for a node whose
     /// own part in Raft has ended. Blocks when a new epoch begins, to write it down.
-    pub(crate) fn adopt(&self, AgreedState { index, state }: AgreedState) {
+    pub(crate) fn adopt(&self, CommittedState { index, state }: CommittedState) {
         self.shared.publish_state(index, &Arc::new(state));
     }
 
@@ -277,7 +277,7 @@ fn removal(entry: &Entry) -> Option<RemovedRefs> {
     }
 }
 
-impl Shared {
+impl MachineState {
     fn rows(&self) -> Option<Arc<dyn RowStore>> {
         self.rows.read().clone()
     }

@@ -12,13 +12,13 @@ use std::{io, sync::Arc, time::Duration};
 use openraft::LogIdOptionExt;
 
 use super::{BATCH_ENTRIES, StateMachine, applied::AppliedState};
-use crate::{blocking, journal::disk::is_shortage, state::Response};
+use crate::{blocking, disk::is_shortage, state::Response};
 
 /// Least free space before rows are written: a transaction and what sled writes on
 /// its own, several times over.
-pub(super) const APPLY_ROOM: u64 = 4 << 20;
+pub(super) const APPLY_HEADROOM_BYTES: u64 = 4 << 20;
 /// Pause between checks of the free space.
-const ROOM_PAUSE: Duration = Duration::from_millis(200);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause between attempts to rebuild the rows: each may read all refs.
 const REBUILD_PAUSE: Duration = Duration::from_secs(1);
 
@@ -32,17 +32,17 @@ impl StateMachine {
         loop {
             // If that is unknown, the write itself fails on a full disk.
             let free = disk.free_bytes().unwrap_or(u64::MAX);
-            if free >= APPLY_ROOM || disk.release_reserve() {
+            if free >= APPLY_HEADROOM_BYTES || disk.release_reserve() {
                 return;
             }
             if !warned {
                 tracing::warn!(
                     free,
-                    "the disk is full; agreed changes are applied when there is room"
+                    "the disk is full; committed changes are applied when space is available"
                 );
                 warned = true;
             }
-            tokio::time::sleep(ROOM_PAUSE).await;
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
         }
     }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::{
-    journal::disk::{Disk, read_exact_at, replace_file},
+    disk::{Disk, read_exact_at, replace_file},
     raft::{
         Divergence,
         codec::{decode, encode},
@@ -26,7 +26,7 @@ use crate::{
 };
 
 const NAME: &str = "agreed";
-/// Version of the file format: version, checksum, [`AgreedState`].
+/// Version of the file format: version, checksum, [`CommittedState`].
 const VERSION: u8 = 1;
 const PREFIX_BYTES: usize = 5;
 
@@ -63,7 +63,7 @@ impl StateCache {
     /// damaged. Fails if the cluster has a version that this program does not support.
     pub fn load(disk: &dyn Disk) -> io::Result<Self> {
         Ok(match read(disk) {
-            Ok(AgreedState { index, state }) => Self {
+            Ok(CommittedState { index, state }) => Self {
                 state: watch::Sender::new(Arc::new(state)),
                 published: Published::at(index),
                 written: Arc::new(Mutex::new(index)),
@@ -83,7 +83,7 @@ impl StateCache {
     /// Blocks.
     #[must_use]
     pub fn supersede(&self, divergence: &Divergence) -> Self {
-        let AgreedState { index, state } = AgreedState::clone(&divergence.agreed);
+        let CommittedState { index, state } = CommittedState::clone(&divergence.agreed);
         self.published.lock().is_superseded = true;
         self.state.send_replace(Arc::new(state));
         Self {
@@ -143,7 +143,7 @@ impl StateCache {
 }
 
 /// Fails with [`io::ErrorKind::Unsupported`] if the cluster has an unsupported version.
-fn read(disk: &dyn Disk) -> io::Result<AgreedState> {
+fn read(disk: &dyn Disk) -> io::Result<CommittedState> {
     let file = disk.open(Path::new(NAME))?;
     let bytes = read_exact_at(&*file, file.len()? as usize, 0)?;
     let damaged = |what| io::Error::new(io::ErrorKind::InvalidData, what);
@@ -162,14 +162,14 @@ fn read(disk: &dyn Disk) -> io::Result<AgreedState> {
 
 fn write(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<()> {
     let state = state.clone();
-    let content = encode(&AgreedState { index, state });
+    let content = encode(&CommittedState { index, state });
     let mut bytes = vec![VERSION];
     bytes.extend(crc32c::crc32c(&content).to_le_bytes());
     bytes.extend(content);
     replace_file(disk, Path::new(NAME), &bytes)
 }
 
-impl AgreedState {
+impl CommittedState {
     /// The content of the cache file; none if that is missing or damaged.
     pub(crate) fn cached(disk: &dyn Disk) -> io::Result<Option<Self>> {
         match read(disk) {
@@ -187,13 +187,13 @@ impl AgreedState {
 /// Cluster state as of a log entry: content of the cache file, and answer to nodes
 /// whose own part in Raft has ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct AgreedState {
+pub(crate) struct CommittedState {
     /// Index of the last entry that the state follows from.
     pub(crate) index: u64,
     pub(crate) state: ClusterState,
 }
 
-/// The part of [`AgreedState`] that can be read in any cluster version.
+/// The part of [`CommittedState`] that can be read in any cluster version.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AnyState {
     state: Versioned,

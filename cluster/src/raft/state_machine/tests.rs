@@ -9,9 +9,9 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     ClusterId,
-    journal::disk::RealDisk,
+    disk::RealDisk,
     raft::{
-        rows::tests::{key, value},
+        ref_store::tests::{key, value},
         snapshot::{Snapshot, SnapshotData, SnapshotFile},
         types::{CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode},
     },

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    raft::{codec, rows::Position, types::Entry},
+    raft::{codec, ref_store::Position, types::Entry},
     state::{ClusterState, ClusterVersion},
 };
 

@@ -109,7 +109,7 @@ impl Service {
         if leads && !known {
             self.unknown_voter.report(from);
         }
-        let what = format!("node {} votes alone, and knows of no other voter", self.me);
+        let what = format!("node {} is the only voter, and knows of no other", self.me);
         Err(Status::aborted(what))
     }
 }

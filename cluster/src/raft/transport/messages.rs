@@ -12,7 +12,7 @@ pub(super) type Empty = Vec<Proposal>;
 
 /// Answer to forwarded proposals from the probable leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum ForwardAnswer {
+pub(crate) enum ForwardResponse {
     /// One answer for each proposal, with the log index where it was applied.
     Done(Vec<Forwarded>),
     /// Not the leader; this one may be.
@@ -43,7 +43,7 @@ impl Forwarded {
 
 /// The leader's answer to a read barrier.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum ReadIndexAnswer {
+pub(crate) enum ReadIndexResponse {
     /// Index up to which entries must be applied for a read to be current.
     Index(u64),
     NotLeader(Option<u64>),

@@ -23,7 +23,7 @@ use weir_proto::cluster::{
 
 use super::{
     CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES,
-    messages::{Empty, ForwardAnswer, ReadIndexAnswer},
+    messages::{Empty, ForwardResponse, ReadIndexResponse},
     peer::Peer,
 };
 use crate::{
@@ -46,7 +46,7 @@ use crate::{
             gate::{Gate, Stage},
         },
         snapshot::Snapshots,
-        state_machine::AgreedState,
+        state_machine::CommittedState,
         types::{Proposal, RaftNode, TypeConfig},
     },
     state::ClusterState,
@@ -55,7 +55,7 @@ use crate::{
 /// Connections to the other nodes. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Network {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<NetworkState>,
 }
 
 /// Everything that [`Network`] is made of.
@@ -72,7 +72,7 @@ pub(crate) struct NetworkParts {
     pub(crate) snapshots: Snapshots,
 }
 
-pub(super) struct Shared {
+pub(super) struct NetworkState {
     pub(super) nodes: NetworkParts,
     /// A blocking mutex: held for map operations only, never across an await.
     links: Mutex<HashMap<u64, Arc<Link>>>,
@@ -84,7 +84,7 @@ type Metrics = WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
 impl Network {
     pub(crate) fn new(nodes: NetworkParts) -> Self {
-        let shared = Shared {
+        let shared = NetworkState {
             nodes,
             links: Mutex::default(),
             metrics: OnceLock::new(),
@@ -158,7 +158,7 @@ impl Network {
         to: u64,
         proposals: &Vec<Proposal>,
         deadline: Duration,
-    ) -> Result<ForwardAnswer, Error> {
+    ) -> Result<ForwardResponse, Error> {
         self.call(
             to,
             "",
@@ -174,7 +174,7 @@ impl Network {
         &self,
         to: u64,
         deadline: Duration,
-    ) -> Result<ReadIndexAnswer, Error> {
+    ) -> Result<ReadIndexResponse, Error> {
         let nothing = Empty::new();
         self.call(to, "", deadline, &nothing, |mut peer, message| async move {
             peer.read_index(message).await
@@ -187,7 +187,7 @@ impl Network {
         &self,
         from: u64,
         deadline: Duration,
-    ) -> Result<AgreedState, Error> {
+    ) -> Result<CommittedState, Error> {
         let nothing = Empty::new();
         let ask = |mut peer: RaftClient<Channel>, message| async move {
             peer.agreed_state(message).await
@@ -311,7 +311,7 @@ impl Network {
             }
         };
         timeout(deadline, called).await.unwrap_or_else(|_| {
-            let cause = format!("no answer within {deadline:?}");
+            let cause = format!("no response within {deadline:?}");
             Err(Error::Unreachable { node, cause })
         })
     }

@@ -1,4 +1,4 @@
-//! Sender of snapshots to other nodes, as a stream of chunks.
+//! Sender of snapshots to other nodes, as a stream of blocks.
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{
     NodeId,
-    blob::CHUNK_BYTES,
+    blob::STREAM_BUFFER_BYTES,
     blocking,
-    journal::disk::{DiskFile, read_exact_at},
+    disk::{DiskFile, read_exact_at},
     raft::{
         codec,
         snapshot::{Snapshot, SnapshotData},
@@ -27,16 +27,16 @@ use crate::{
     },
 };
 
-/// Deadline of a receiver for the next chunk of a snapshot, and in the end for making
-/// it durable. It fills its rows while chunks come: what is on the way, in
+/// Deadline of a receiver for the next block of a snapshot, and in the end for making
+/// it durable. It fills its rows while blocks come: what is on the way, in
 /// the windows of the connection, is some seconds of that.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Most chunks between the file and the socket.
-const CHUNKS_AHEAD: usize = 4;
+/// Most blocks between the file and the socket.
+const BLOCKS_AHEAD: usize = 4;
 
 impl Peer {
-    /// Sends a snapshot of this node's own as a stream of chunks.
+    /// Sends a snapshot of this node's own as a stream of blocks.
     pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -47,7 +47,7 @@ impl Peer {
             let error = io::Error::other("only a snapshot that this node made can be sent");
             return Err(StreamingError::Network(NetworkError::new(&error)));
         };
-        let (chunks, to_send) = mpsc::channel(CHUNKS_AHEAD);
+        let (blocks, to_send) = mpsc::channel(BLOCKS_AHEAD);
         let snapshots = &self.network.shared.nodes.snapshots;
         let len = kept.len;
         let opening = snapshots.clone();
@@ -60,7 +60,7 @@ impl Peer {
             vote,
             meta: snapshot.meta,
         });
-        // Bounded by the pace at which chunks are taken.
+        // Bounded by the pace at which blocks are taken.
         let sending = self.network.send_raft(
             self.to,
             &self.first_address,
@@ -78,13 +78,13 @@ impl Peer {
             },
         );
         let stalled = async {
-            let read = read_chunks(file, len, head, chunks).await;
+            let read = read_blocks(file, len, head, blocks).await;
             if read.is_ok() {
-                tokio::time::sleep(SNAPSHOT_PATIENCE).await;
+                tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             }
             let why = io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the receiver takes no more of the snapshot",
+                "the receiver stopped accepting the snapshot",
             );
             read.err().unwrap_or(why)
         };
@@ -103,40 +103,40 @@ impl Peer {
     }
 }
 
-/// Reads a snapshot file in chunks, after its header, until nobody takes them.
-async fn read_chunks(
+/// Reads a snapshot file in blocks, after its header, until nobody takes them.
+async fn read_blocks(
     file: Arc<dyn DiskFile>,
     len: u64,
     head: Vec<u8>,
-    chunks: mpsc::Sender<SnapshotChunk>,
+    blocks: mpsc::Sender<SnapshotChunk>,
 ) -> io::Result<()> {
     let first = SnapshotChunk {
         head: head.into(),
         ..SnapshotChunk::default()
     };
-    let mut is_taken = is_taken_in_time(&chunks, first).await?;
+    let mut is_taken = is_taken_in_time(&blocks, first).await?;
     let mut offset = 0;
     while is_taken && offset < len {
         let file = Arc::clone(&file);
-        let want = CHUNK_BYTES.min((len - offset) as usize);
+        let want = STREAM_BUFFER_BYTES.min((len - offset) as usize);
         let reading = move || read_exact_at(&*file, want, offset);
         let data = blocking::run(reading).await.map_err(io::Error::other)??;
         offset += data.len() as u64;
-        let chunk = SnapshotChunk {
+        let block = SnapshotChunk {
             data: data.into(),
             ..SnapshotChunk::default()
         };
-        is_taken = is_taken_in_time(&chunks, chunk).await?;
+        is_taken = is_taken_in_time(&blocks, block).await?;
     }
     Ok(())
 }
 
-/// Passes a chunk to the connection; `false` if the call has ended, which returns the
+/// Passes a block to the connection; `false` if the call has ended, which returns the
 /// reason itself.
 async fn is_taken_in_time(
-    chunks: &mpsc::Sender<SnapshotChunk>,
-    chunk: SnapshotChunk,
+    blocks: &mpsc::Sender<SnapshotChunk>,
+    block: SnapshotChunk,
 ) -> io::Result<bool> {
-    let sent = timeout(SNAPSHOT_PATIENCE, chunks.send(chunk)).await;
+    let sent = timeout(SNAPSHOT_TIMEOUT, blocks.send(block)).await;
     Ok(sent?.is_ok())
 }

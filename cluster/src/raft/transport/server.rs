@@ -43,10 +43,11 @@ use crate::{
         types::{Proposal, TypeConfig, Vote},
     },
     state::ClusterState,
+    task::spawn,
 };
 
-/// Deadline of the sender of a snapshot for the next chunk.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
+/// Deadline of the sender of a snapshot for the next block.
+const BLOCK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Most proposals in one forwarded message; a node sends fewer.
 const FORWARDED_LIMIT: usize = 4_096;
@@ -192,19 +193,19 @@ impl RaftApi for Service {
     ) -> Result<Response<Message>, Status> {
         self.admit(request.metadata())?;
         let metadata = request.metadata().clone();
-        let mut chunks = request.into_inner();
-        let first = next_chunk(&mut chunks).await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+        let mut blocks = request.into_inner();
+        let first = next_block(&mut blocks).await?;
+        let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
         let head: StreamHeader = codec::decode(&first.head).map_err(not_read)?;
         let turn = self.receiving.acquire().await.map_err(stopped)?;
         let machine = self.machine.clone();
         let mut receiving = blocking(move || machine.receive())
             .await?
             .map_err(not_taken)?;
-        while let Some(chunk) = next_chunk(&mut chunks).await? {
+        while let Some(block) = next_block(&mut blocks).await? {
             let taken;
             (receiving, taken) = blocking(move || {
-                let taken = receiving.take(&chunk.data);
+                let taken = receiving.take(&block.data);
                 (receiving, taken)
             })
             .await?;
@@ -222,7 +223,7 @@ impl RaftApi for Service {
             snapshot: received,
         };
         // In a task of its own, since it has to keep entries out even if the sender gives up.
-        let installing = tokio::spawn(self.clone().install(head.vote, snapshot));
+        let installing = spawn(self.clone().install(head.vote, snapshot));
         self.answer(&installing.await.map_err(stopped)??)
     }
 
@@ -231,7 +232,7 @@ impl RaftApi for Service {
         if proposals.len() > FORWARDED_LIMIT {
             let count = proposals.len();
             return Err(Status::invalid_argument(format!(
-                "{count} proposals in one message, at most {FORWARDED_LIMIT} are taken"
+                "{count} proposals in one message, at most {FORWARDED_LIMIT} are allowed"
             )));
         }
         let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
@@ -273,16 +274,16 @@ fn not_taken(error: io::Error) -> Status {
             Status::data_loss(format!("the snapshot is damaged: {error}"))
         }
         ErrorKind::Unsupported => Status::unimplemented(error.to_string()),
-        _ => Status::internal(format!("cannot keep the snapshot: {error}")),
+        _ => Status::internal(format!("cannot store the snapshot: {error}")),
     }
 }
 
-async fn next_chunk(
-    chunks: &mut Streaming<SnapshotChunk>,
+async fn next_block(
+    blocks: &mut Streaming<SnapshotChunk>,
 ) -> Result<Option<SnapshotChunk>, Status> {
-    timeout(CHUNK_DEADLINE, chunks.message())
+    timeout(BLOCK_DEADLINE, blocks.message())
         .await
-        .map_err(|_| Status::deadline_exceeded("the sender of the snapshot fell silent"))?
+        .map_err(|_| Status::deadline_exceeded("the sender of the snapshot timed out"))?
 }
 
 async fn blocking<T: Send + 'static>(

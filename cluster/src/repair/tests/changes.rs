@@ -101,7 +101,7 @@ async fn an_empty_node_takes_the_place_of_a_dead_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_an_absence_stand_ins_give_back_what_they_held() {
+async fn after_an_absence_fallbacks_give_back_what_they_held() {
     let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 5, 3, 2);
     cluster.write(1, 40).await;
     cluster.settle().await;
@@ -118,7 +118,7 @@ async fn after_an_absence_stand_ins_give_back_what_they_held() {
     cluster.settle().await;
 }
 
-/// The same copy may come to a stand-in again right after it was dropped there;
+/// The same copy may come to a fallback replica again right after it was dropped there;
 /// everybody then holds what they held when it was offered. Found by the
 /// scenarios: it stayed for an hour.
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ use crate::{
 /// Interval between rounds; short, so that tests end soon.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 /// Longest (paused) time that anything may take to settle.
-pub(super) const PATIENCE: Duration = Duration::from_secs(900);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
 
 pub(super) fn id(number: u64) -> NodeId {
     NodeId(number)
@@ -376,7 +376,7 @@ impl Cluster {
                 break;
             }
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < TIMEOUT,
                 "not settled:\n{}",
                 unfinished.join("\n")
             );

@@ -12,14 +12,14 @@ use tokio::sync::Notify;
 use super::cluster::{Cluster, id};
 use crate::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
+    action_records::{ResultEvent, ResultPage},
     blob::{
         BlobStore, BlobStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified, Version,
     },
     peer::{Peers, Report},
-    results::{ResultEvent, ResultPage},
     state::ResultFilter,
     testing::FaultyPeers,
-    words::key::ActionKey,
+    types::key::ActionKey,
 };
 
 /// Peers that fail after a number of calls.

@@ -69,9 +69,9 @@ impl Model {
         let own = summaries_of(&self.content[&me]);
         let plan = plan::comparisons(view, &own, &others, &self.compared[&me]);
         let mut changed = false;
-        for chunk in plan::chunks(plan, Comparison::entries) {
+        for batch in plan::batches(plan, Comparison::entries) {
             let list = |node: NodeId| -> Vec<Held> {
-                let asked = chunk
+                let asked = batch
                     .iter()
                     .filter(|c| node == me || c.members.contains(&node));
                 let slots: BTreeSet<_> = asked.map(|c| c.slot).collect();
@@ -82,7 +82,7 @@ impl Model {
             };
             let lists: BTreeMap<_, _> = others.keys().map(|node| (*node, list(*node))).collect();
             let declines = |blob: &Held| self.declined.contains(&(me, blob.digest));
-            let found = plan::compare_lists(view, &chunk, &list(me), &lists, declines);
+            let found = plan::compare_lists(view, &batch, &list(me), &lists, declines);
             for transfer in plan::transfers(found.wanted) {
                 let bytes: u64 = transfer
                     .blobs
@@ -101,7 +101,7 @@ impl Model {
                 }
             }
             let after = summaries_of(&self.content[&me]);
-            for Comparison { slot, members, .. } in &chunk {
+            for Comparison { slot, members, .. } in &batch {
                 for member in members {
                     let pair = [others[member].summary(*slot), after.summary(*slot)];
                     let declined = found.declined.contains(slot);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, PATIENCE, id};
+use super::cluster::{Cluster, TIMEOUT, id};
 use crate::{
     Error,
     state::{Command, MemberStatus},
@@ -195,7 +195,7 @@ async fn run(seed: u64) {
                 sleep(Duration::from_secs(1)).await;
             }
         };
-        timeout(PATIENCE, handoffs).await.expect("handoffs end");
+        timeout(TIMEOUT, handoffs).await.expect("handoffs end");
         run.cluster.propose(Command::Activate { nodes }).await;
     }
     run.cluster.settle().await;

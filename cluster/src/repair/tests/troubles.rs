@@ -151,7 +151,7 @@ async fn a_member_that_is_down_holds_the_mark_up_until_it_is_back_or_removed() {
         assert_eq!(cluster.state().epochs.len(), 2);
         let report = cluster.report(5);
         assert!(
-            report.trouble.contains("node n4 does not say"),
+            report.trouble.contains("node n4 does not list"),
             "{report:?}"
         );
         match removed {
@@ -227,7 +227,7 @@ async fn other_sources_serve_for_those_that_fail() {
             ..healthy
         },
         Faults {
-            chunk_delay: second * 60,
+            buffer_delay: second * 60,
             ..healthy
         },
         Faults {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Goal, MESSAGE_DIGESTS, Search, Shared, find_slice};
+use super::{GatewayState, Goal, MESSAGE_DIGESTS, Search, find_slice};
 use crate::{
     Digest,
     blob::{Copies, Lease},
@@ -18,18 +18,18 @@ fn unknown(digests: &[Digest]) -> Copies {
 }
 
 pub(in crate::replication) async fn find_copies(
-    shared: &Arc<Shared>,
+    gateway: &Arc<GatewayState>,
     digests: &[Digest],
     lease: Lease,
 ) -> Copies {
-    if shared.ready_view().await.is_alone() {
-        let missing = shared.local.find_missing(digests, lease).await;
+    if gateway.ready_view().await.is_alone() {
+        let missing = gateway.local.find_missing(digests, lease).await;
         return missing.map_or_else(|_| unknown(digests), Copies::lacking);
     }
     let mut all = Copies::default();
     let firsts = (0_u32..).step_by(MESSAGE_DIGESTS);
     for (slice, first) in digests.chunks(MESSAGE_DIGESTS).zip(firsts) {
-        let found = find_slice(shared, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
+        let found = find_slice(gateway, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
         let found = found.unwrap_or_else(|_| unknown(slice));
         let shift = |index: &u32| first + index;
         all.unseen.extend(found.unseen.iter().map(shift));

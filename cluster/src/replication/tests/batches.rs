@@ -46,7 +46,7 @@ async fn messages_are_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_owners_cannot_take_goes_to_stand_ins_in_one_message_each() {
+async fn what_owners_cannot_take_goes_to_fallbacks_in_one_message_each() {
     let network = Network::new(&["a", "b", "c", "d", "e"]);
     for id in [2, 3] {
         network.down(node(id));
@@ -84,7 +84,7 @@ async fn below_a_quorum_each_blob_says_so() {
         let text = error.to_string();
         assert!(matches!(error, Error::NoQuorum(_)), "{text}");
         assert!(
-            text.contains("refused") && text.contains("silent"),
+            text.contains("refused") && text.contains("no response"),
             "{text}"
         );
     }

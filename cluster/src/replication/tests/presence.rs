@@ -90,7 +90,7 @@ async fn an_owner_that_is_away_stalls_no_answer_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stand_ins_answer_for_owners_that_are_away() {
+async fn fallbacks_answer_for_owners_that_are_away() {
     let network = Network::new(&["a", "b", "c", "d", "e"]);
     for id in [2, 3] {
         network.down(node(id));

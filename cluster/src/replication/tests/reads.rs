@@ -9,7 +9,6 @@ use super::network::Network;
 use crate::{
     Digest, Error,
     blob::{BlobStore, ByteRange, collect, put_bytes},
-    peer::Peers,
     replication::Replicated,
     state::ClusterState,
     testing::{
@@ -73,7 +72,7 @@ async fn a_stream_goes_on_from_another_replica_where_it_broke() {
             ..Faults::default()
         },
         Faults {
-            chunk_delay: Duration::from_secs(9),
+            buffer_delay: Duration::from_secs(9),
             ..Faults::default()
         },
         Faults {
@@ -97,7 +96,7 @@ async fn a_stream_goes_on_from_another_replica_where_it_broke() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_dies_between_chunks_is_not_noticed() {
+async fn a_replica_that_dies_between_buffers_is_not_noticed() {
     let (network, digest, bytes) = away(6 << 20).await;
     let mut stream = network
         .gateway(1)
@@ -164,24 +163,24 @@ async fn not_found_is_said_only_when_it_is_true() {
     let error = read(gateway, digest).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
     assert!(error.to_string().contains(&owner.to_string()), "{error}");
-    // One stand-in away proves nothing less; two might hold it between them.
+    // One fallback replica away proves nothing less; two might hold it between them.
     network.peers.heal();
-    let stand_ins = network.view().stand_ins(digest);
-    let away: Vec<_> = stand_ins.into_iter().filter(|id| *id != node(1)).collect();
+    let fallbacks = network.view().fallbacks(digest);
+    let away: Vec<_> = fallbacks.into_iter().filter(|id| *id != node(1)).collect();
     network.down(away[0]);
     let error = read(gateway, digest).await.unwrap_err();
     assert!(matches!(error, Error::NotFound(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blob_whose_owner_left_for_good_may_be_at_a_stand_in_that_is_away() {
+async fn a_blob_whose_owner_left_for_good_may_be_at_a_fallback_that_is_away() {
     let network = Network::new(&["a", "b", "c", "d", "e", "f"]);
     let mut without = ClusterState::clone(&epoch_of(&network.state, &[1, 2, 3, 4, 5]));
     without.members.remove(&node(6));
     network.show(1, &Arc::new(without));
     let view = network.gateway(1).view();
-    // Its write quorum was node 6 and a stand-in, its other owners were down.
-    let (bytes, stand_in) = (0..)
+    // Its write quorum was node 6 and a fallback replica, its other owners were down.
+    let (bytes, fallback) = (0..)
         .map(|seed| sample(seed, 100))
         .find_map(|bytes| {
             let digest = Digest::of(&bytes);
@@ -189,14 +188,14 @@ async fn a_blob_whose_owner_left_for_good_may_be_at_a_stand_in_that_is_away() {
                 panic!("two epochs live")
             };
             let owns = |id| [new, old].map(|p| p.owners(digest.slot()).any(|owner| owner == id));
-            let stand_in = (2..6).map(node).find(|id| owns(*id) == [false, false]);
-            stand_in.filter(|_| owns(node(6))[1]).map(|id| (bytes, id))
+            let fallback = (2..6).map(node).find(|id| owns(*id) == [false, false]);
+            fallback.filter(|_| owns(node(6))[1]).map(|id| (bytes, id))
         })
         .expect("some blob has such holders");
-    let digest = put_bytes(&network.stores[&stand_in], bytes.clone())
+    let digest = put_bytes(&network.stores[&fallback], bytes.clone())
         .await
         .unwrap();
-    network.down(stand_in);
+    network.down(fallback);
     let gateway = network.gateway(1);
     let error = read(gateway, digest).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
@@ -317,8 +316,8 @@ async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
 async fn a_node_that_hangs_delays_no_second_miss() {
     let network = Network::new(&["a", "b", "c", "d", "e", "f"]);
     let digest = Digest::of(b"never stored");
-    let stand_ins = network.view().stand_ins(digest);
-    let hanging = stand_ins.into_iter().find(|id| *id != node(1)).unwrap();
+    let fallbacks = network.view().fallbacks(digest);
+    let hanging = fallbacks.into_iter().find(|id| *id != node(1)).unwrap();
     let silent = true;
     network.fault(
         hanging,
@@ -344,15 +343,15 @@ async fn a_node_that_hangs_delays_no_second_miss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hash_finds_its_blob_wherever_that_is_and_no_doubt_is_an_absence() {
+async fn size_of_finds_any_copy_and_reports_absence_only_when_certain() {
     let network = Network::with(&["a", "b", "c", "d", "e"], 5, 3, 2);
     for seed in 0..50 {
         let bytes = sample(seed, 100);
         let digest = Digest::of(&bytes);
         let view = network.view();
         let owners: Vec<_> = view.owners(digest).collect();
-        let stand_ins = view.stand_ins(digest);
-        for holder in [owners[0], owners[2], stand_ins[0]] {
+        let fallbacks = view.fallbacks(digest);
+        for holder in [owners[0], owners[2], fallbacks[0]] {
             let store = &network.stores[&holder];
             put_bytes(store, bytes.clone()).await.unwrap();
             for gateway in 1..=5 {
@@ -367,18 +366,18 @@ async fn a_hash_finds_its_blob_wherever_that_is_and_no_doubt_is_an_absence() {
             continue;
         };
         network.down(*other);
-        let doubt = network.gateway(1).size_of(digest.into()).await;
-        assert!(matches!(doubt, Err(Error::NoQuorum(_))), "{doubt:?}");
+        let outcome = network.gateway(1).size_of(digest.into()).await;
+        assert!(matches!(outcome, Err(Error::NoQuorum(_))), "{outcome:?}");
         network.peers.heal();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_replica_may_pause_between_chunks() {
+async fn the_last_replica_may_pause_between_buffers() {
     let (network, digest, bytes) = away(3 << 20).await;
     network.down(node(3));
     let slow = Faults {
-        chunk_delay: Duration::from_secs(3),
+        buffer_delay: Duration::from_secs(3),
         ..Faults::default()
     };
     network.fault(node(2), slow);
@@ -388,14 +387,8 @@ async fn the_last_replica_may_pause_between_chunks() {
 #[tokio::test(start_paused = true)]
 async fn an_own_disk_that_hangs_holds_up_no_batch() {
     let (network, digest, bytes) = away(1000).await;
-    let hangs = Faults {
-        silent: true,
-        ..Faults::default()
-    };
-    network.fault(node(1), hangs);
-    let disk = network.peers.store(node(1), network.view().epoch());
-    let peers = Arc::new(network.peers.clone());
-    let gateway = Replicated::new(node(1), disk, peers, network.views(1));
+    network.stores[&node(1)].hang_batch_reads();
+    let gateway = network.gateway(1);
     let since = Instant::now();
     assert!(gateway.get_batch(&[digest]).await.remove(0).unwrap() == bytes);
     let took = since.elapsed();

@@ -40,7 +40,7 @@ fn faults(rng: &mut StdRng) -> Faults {
             ..healthy
         },
         6 => Faults {
-            chunk_delay: Duration::from_millis(rng.random_range(1..3_000)),
+            buffer_delay: Duration::from_millis(rng.random_range(1..3_000)),
             ..healthy
         },
         _ => healthy,

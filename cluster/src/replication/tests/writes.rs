@@ -5,7 +5,7 @@ use tokio::{sync::watch, time::Instant};
 use super::network::Network;
 use crate::{
     Digest, Error, NodeId,
-    blob::{BlobStore, ByteRange, CHUNK_BYTES, Lease, Put, Verified, collect},
+    blob::{BlobStore, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Verified, collect},
     placement::view::View,
     replication::{FINISHING_BYTES, Lacking, Replicated},
     state::ClusterState,
@@ -25,7 +25,7 @@ pub(super) async fn upload(gateway: &Replicated, bytes: &bytes::Bytes) -> Result
     let mut rest = bytes.clone();
     while !rest.is_empty() {
         upload
-            .write(rest.split_to(rest.len().min(CHUNK_BYTES)))
+            .write(rest.split_to(rest.len().min(STREAM_BUFFER_BYTES)))
             .await?;
     }
     upload.commit().await
@@ -164,7 +164,7 @@ async fn busy_owners_are_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stand_ins_take_what_owners_cannot_and_are_found() {
+async fn fallbacks_take_what_owners_cannot_and_are_found() {
     let network = Network::new(&["a", "b", "c", "a", "b", "c"]);
     for seed in 0..20 {
         let bytes = sample(seed, 1 << 20);
@@ -262,11 +262,11 @@ async fn an_owner_that_dies_in_a_large_upload_is_done_without() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_owner_does_not_slow_an_upload() {
     let network = Network::new(&["a", "b", "c"]);
-    let chunk_delay = Duration::from_secs(5);
+    let buffer_delay = Duration::from_secs(5);
     network.fault(
         node(2),
         Faults {
-            chunk_delay,
+            buffer_delay,
             ..Faults::default()
         },
     );
@@ -287,11 +287,11 @@ async fn a_slow_owner_does_not_slow_an_upload() {
 #[tokio::test(start_paused = true)]
 async fn a_straggler_within_bounds_finishes_behind_the_answer() {
     let network = Network::new(&["a", "b", "c"]);
-    let chunk_delay = Duration::from_secs(3);
+    let buffer_delay = Duration::from_secs(3);
     network.fault(
         node(2),
         Faults {
-            chunk_delay,
+            buffer_delay,
             ..Faults::default()
         },
     );
@@ -304,19 +304,19 @@ async fn a_straggler_within_bounds_finishes_behind_the_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_straggler_that_is_given_up_behind_the_answer_is_reported_to_repair() {
-    // Other uploads take all the room, or else its three chunks take too long.
+    // Other uploads take all the room, or else its three buffers take too long.
     for (taken_bytes, wait_seconds) in [(FINISHING_BYTES, 0), (0, 61)] {
         let network = Network::new(&["a", "b", "c"]);
-        let chunk_delay = Duration::from_secs(25);
+        let buffer_delay = Duration::from_secs(25);
         network.fault(
             node(2),
             Faults {
-                chunk_delay,
+                buffer_delay,
                 ..Faults::default()
             },
         );
         let gateway = network.gateway(1);
-        gateway.shared.finishing.forget_permits(taken_bytes);
+        gateway.gateway.finishing.forget_permits(taken_bytes);
         let bytes = sample(6, 3 << 20);
         upload(gateway, &bytes).await.unwrap();
         tokio::time::sleep(Duration::from_secs(wait_seconds)).await;
@@ -355,7 +355,7 @@ async fn silence_at_the_start_delays_nobody() {
     let error = upload(network.gateway(1), &sample(8, 100))
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("silent"), "{error}");
+    assert!(error.to_string().contains("no response"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -399,7 +399,7 @@ async fn bytes_that_do_not_match_are_the_clients_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_a_doubt_not_a_success() {
+async fn a_write_whose_response_is_lost_is_indeterminate() {
     let network = Network::new(&["a", "b", "c"]);
     for id in [2, 3] {
         let loses_answers = true;
@@ -477,8 +477,8 @@ async fn an_own_copy_that_comes_behind_a_new_epoch_does_not_count() {
     let Put::Upload(mut upload) = network.gateway(1).put(digest).await.unwrap() else {
         panic!("nobody has it yet");
     };
-    for chunk in bytes.chunks(CHUNK_BYTES) {
-        upload.write(bytes.slice_ref(chunk)).await.unwrap();
+    for buffer in bytes.chunks(STREAM_BUFFER_BYTES) {
+        upload.write(bytes.slice_ref(buffer)).await.unwrap();
     }
     network.show(1, &next);
     network.show(2, &next);
@@ -512,8 +512,11 @@ async fn small_pieces_do_not_keep_their_messages_in_memory() {
     };
     upload.write(bytes.slice(..1)).await.unwrap();
     assert!(bytes.is_unique(), "one byte holds all of its message");
-    upload.write(bytes.slice(1..CHUNK_BYTES)).await.unwrap();
-    for piece in bytes[CHUNK_BYTES..].chunks(10_000) {
+    upload
+        .write(bytes.slice(1..STREAM_BUFFER_BYTES))
+        .await
+        .unwrap();
+    for piece in bytes[STREAM_BUFFER_BYTES..].chunks(10_000) {
         upload.write(bytes.slice_ref(piece)).await.unwrap();
     }
     upload.commit().await.unwrap();

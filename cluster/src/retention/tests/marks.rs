@@ -22,7 +22,7 @@ async fn refs_that_a_rule_is_not_for_displace_none_of_its_newest() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_moves_to_its_owner_while_nodes_mark_is_kept() {
     let cluster = Cluster::start(5);
-    let (me, view, bytes) = (NodeId(1), cluster.view(), sample(1, 100));
+    let (view, bytes) = (cluster.view(), sample(1, 100));
     let blobs = [Digest::of(&bytes)];
     let owner = view.owners(blobs[0]).next().unwrap();
     let delay = Duration::from_secs(4);
@@ -30,20 +30,15 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_mark_is_kept() {
         delay,
         ..Faults::default()
     };
-    for stand_in in view.stand_ins(blobs[0]) {
-        cluster.peers.set(stand_in, slow);
+    for fallback in view.fallbacks(blobs[0]) {
+        cluster.peers.set(fallback, slow);
     }
-    let stores = crate::retention::stores::Stores {
-        me,
-        local: Arc::new(cluster.stores[&me].clone()),
-        peers: Arc::new(cluster.peers.clone()),
-        view: cluster.view.clone(),
-    };
-    // After the owners have answered, and before the stand-in that it comes from does.
+    // After the owners have answered, and before the fallback replica that it comes from does.
     let arriving = async {
         sleep(delay / 2).await;
         put_bytes(&cluster.stores[&owner], bytes).await.unwrap();
     };
-    let (marked, ()) = tokio::join!(stores.keep(&blobs, 1), arriving);
+    let (marked, ()) = tokio::join!(cluster.blobs.mark(&blobs, 1), arriving);
+    let marked = marked.unwrap();
     assert!(marked.absent.is_empty(), "{marked:?}");
 }

@@ -56,7 +56,7 @@ fn leader(cluster: &Cluster) -> usize {
 }
 
 /// A command that sets a ref, and its key. It names the empty blob, which is always there:
-/// refs of others would be withdrawn.
+/// refs of others would be removed.
 pub(super) fn set_ref(uri: &str, pushed_at: u64) -> (RefKey, Command) {
     let key = RefKey::new(RefKind::Blob, "", uri, vec![]);
     let value = RefValue {

@@ -3,7 +3,7 @@
 //! A token is spent for the id that the new node has chosen. So a node that has lost the
 //! answer may ask again, until it starts: from then on the token is of no use.
 
-use super::{CHANGED, Change, MAX_JOIN_TOKENS, NodeId, Refusal, UNCHANGED};
+use super::{CHANGED, Change, MAX_JOIN_TOKENS, NodeId, Rejection, UNCHANGED};
 use crate::state::{ClusterState, JoinToken};
 
 /// Adds a token, and forgets those that have expired.
@@ -12,7 +12,7 @@ pub(super) fn create(
     name: u64,
     token: JoinToken,
     now: u64,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     if state.join_tokens.contains_key(&name) || token.expires_at <= now {
         return Ok(UNCHANGED);
     }
@@ -26,7 +26,7 @@ pub(super) fn create(
     Ok(CHANGED)
 }
 
-pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<Change, Refusal> {
+pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<Change, Rejection> {
     let has_started = state.members.get(&id).is_some_and(|row| row.boot != 0);
     let is_over = has_started || state.removed.contains(&id);
     let Some(token) = state.join_tokens.get_mut(&name) else {

@@ -6,11 +6,15 @@
 
 use super::{
     CHANGED, Change, MAX_LABEL_BYTES, MAX_MEMBERS, MAX_WEIGHT, Member, MemberStatus, NodeId,
-    Refusal, UNCHANGED, begin_epoch, check_room_for_epoch,
+    Rejection, UNCHANGED, begin_epoch, check_room_for_epoch,
 };
 use crate::{Epoch, state::ClusterState};
 
-pub(super) fn add(state: &mut ClusterState, id: NodeId, member: Member) -> Result<Change, Refusal> {
+pub(super) fn add(
+    state: &mut ClusterState,
+    id: NodeId,
+    member: Member,
+) -> Result<Change, Rejection> {
     if let Some(row) = state.members.get(&id) {
         return if row.name == member.name {
             // The same node asks again; its addresses change by Announce.
@@ -52,7 +56,7 @@ pub(super) fn announce(
     addresses: [String; 3],
     boot: u64,
     known_boots: &[u64],
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     for address in &addresses {
         check_label("address", address)?;
     }
@@ -61,7 +65,7 @@ pub(super) fn announce(
         let why = if was_removed {
             "was removed from the cluster"
         } else {
-            "is no member"
+            "is not a member"
         };
         return Err(format!("node {id} {why}"));
     };
@@ -95,7 +99,7 @@ pub fn is_next_boot(announced: u64, boot: u64, known_boots: &[u64]) -> bool {
     announced == 0 || announced == boot || known_boots.contains(&announced)
 }
 
-pub(super) fn drain(state: &mut ClusterState, id: NodeId, on: bool) -> Result<Change, Refusal> {
+pub(super) fn drain(state: &mut ClusterState, id: NodeId, on: bool) -> Result<Change, Rejection> {
     let status = status_of(state, id)?;
     let wanted = match (status, on) {
         (MemberStatus::Draining, true)
@@ -120,7 +124,11 @@ pub(super) fn drain(state: &mut ClusterState, id: NodeId, on: bool) -> Result<Ch
     Ok(CHANGED)
 }
 
-pub(super) fn remove(state: &mut ClusterState, id: NodeId, force: bool) -> Result<Change, Refusal> {
+pub(super) fn remove(
+    state: &mut ClusterState,
+    id: NodeId,
+    force: bool,
+) -> Result<Change, Rejection> {
     let status = status_of(state, id)?;
     let owns = state.epochs.iter().any(|plan| plan.nodes.contains_key(&id));
     if !force && status == MemberStatus::Active {
@@ -150,7 +158,7 @@ pub(super) fn replace(
     old: NodeId,
     id: NodeId,
     member: Member,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     status_of(state, old)?;
     let name = &state.members[&old].name;
     if *name != member.name {
@@ -177,7 +185,7 @@ pub(super) fn relabel(
     zone: String,
     host: String,
     weight: u32,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     status_of(state, id)?;
     let row = Member {
         zone,
@@ -204,7 +212,7 @@ pub(super) fn handed_off(
     state: &mut ClusterState,
     id: NodeId,
     epoch: Epoch,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     let Some(current) = state.epochs.last_mut() else {
         return Err("the cluster has no epoch yet".into());
     };
@@ -243,11 +251,11 @@ fn take_out(state: &mut ClusterState, id: NodeId) {
     state.removed.insert(id);
 }
 
-fn status_of(state: &ClusterState, id: NodeId) -> Result<MemberStatus, Refusal> {
+fn status_of(state: &ClusterState, id: NodeId) -> Result<MemberStatus, Rejection> {
     match state.members.get(&id) {
         Some(member) => Ok(member.status),
         None if state.removed.contains(&id) => Err(format!("node {id} was removed already")),
-        None => Err(format!("node {id} is no member")),
+        None => Err(format!("node {id} is not a member")),
     }
 }
 
@@ -258,7 +266,7 @@ fn set_status(state: &mut ClusterState, id: NodeId, status: MemberStatus) {
 }
 
 /// Refuses to remove the last owner.
-fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Refusal> {
+fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Rejection> {
     let others = state
         .members
         .iter()
@@ -267,11 +275,11 @@ fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(format!(
-        "node {id} is the last that owns blobs; let another join first"
+        "node {id} is the last one that owns blobs; add another node first"
     ))
 }
 
-fn check_member(member: &Member) -> Result<(), Refusal> {
+fn check_member(member: &Member) -> Result<(), Rejection> {
     for (what, text) in [
         ("name", &member.name),
         ("zone", &member.zone),
@@ -301,10 +309,10 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_label(what: &str, text: &str) -> Result<(), Refusal> {
+fn check_label(what: &str, text: &str) -> Result<(), Rejection> {
     if text.len() > MAX_LABEL_BYTES {
         return Err(format!(
-            "a member's {what} has {} bytes, at most {MAX_LABEL_BYTES} are taken",
+            "a member's {what} has {} bytes, at most {MAX_LABEL_BYTES} are allowed",
             text.len()
         ));
     }

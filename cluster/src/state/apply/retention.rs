@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Refusal, check_count, is_spared};
+use super::{
+    CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Rejection, check_count, is_spared,
+};
 use crate::{
     Error, NodeId,
     state::{
@@ -24,7 +26,7 @@ pub(super) fn end_pass(
     changed: u64,
     nodes: &BTreeSet<NodeId>,
     usage: Usage,
-) -> Result<Change, Refusal> {
+) -> Result<Change, Rejection> {
     let rows = [&usage.rules, &usage.instances, &usage.parts];
     if rows.iter().any(|rows| rows.len() > MAX_USAGE_ROWS) {
         return Err(format!("more than {MAX_USAGE_ROWS} rows of one kind"));
@@ -48,7 +50,7 @@ pub(super) fn pin(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     pin: Option<Pin>,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     if let Some(Err(reason)) = pin.as_ref().map(Pin::check) {
         return Ok(Err(reason));
     }
@@ -60,7 +62,7 @@ pub(super) fn add_pin(
     refs: Vec<(RefKey, u64)>,
     new: &NewPin,
     now: u64,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     if let Err(reason) = new.check() {
         return Ok(Err(reason));
     }
@@ -71,7 +73,7 @@ pub(super) fn remove_pin(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     id: &PinId,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     change(rows, refs, |row| row.retain_pins(|other, _| other != id))
 }
 
@@ -81,7 +83,7 @@ pub(super) fn trim(
     refs: Vec<(RefKey, u64)>,
     parts: ArtifactParts,
     unless_pinned_at: Option<u64>,
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     change(rows, refs, |row| {
         if !is_spared(row, unless_pinned_at) {
             row.without |= parts;
@@ -93,7 +95,7 @@ fn change(
     rows: &dyn RefRows,
     refs: Vec<(RefKey, u64)>,
     change: impl Fn(&mut Ref),
-) -> Result<Result<Change, Refusal>, Error> {
+) -> Result<Result<Change, Rejection>, Error> {
     if let Err(reason) = check_count(refs.len()) {
         return Ok(Err(reason));
     }

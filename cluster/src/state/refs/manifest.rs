@@ -9,7 +9,7 @@
 use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 
-use crate::{Digest, Error, Keyspace, words::digest};
+use crate::{Digest, Error, Keyspace, types::digest};
 
 /// 2: with keyspace and parts.
 const VERSION: u8 = 2;
@@ -82,7 +82,7 @@ pub fn decode_parts(
     match bytes.first() {
         Some(&VERSION) => {}
         Some(1) => {
-            return decode_version_1(&bytes[1..], wanted).ok_or_else(|| invalid("it is cut short"));
+            return decode_version_1(&bytes[1..], wanted).ok_or_else(|| invalid("it is truncated"));
         }
         Some(version) => {
             return Err(unknown(&format!(
@@ -93,16 +93,16 @@ pub fn decode_parts(
     }
     let (header, entries) = bytes
         .split_at_checked(HEADER)
-        .ok_or_else(|| invalid("it is cut short"))?;
+        .ok_or_else(|| invalid("it is truncated"))?;
     let space = Keyspace::unpack_at(header, 1)?;
     let (entries, rest) = entries.as_chunks::<ENTRY>();
     if !rest.is_empty() {
-        return Err(invalid("it is cut short"));
+        return Err(invalid("it is truncated"));
     }
     let mut digests = Vec::with_capacity(entries.len());
     for entry in entries {
         let parts = ArtifactParts::from_bits(entry[ENTRY - 1]).filter(|parts| !parts.is_empty());
-        let parts = parts.ok_or_else(|| unknown("a blob is in a part that is not known here"))?;
+        let parts = parts.ok_or_else(|| unknown("a blob belongs to an unknown part"))?;
         if parts.intersects(wanted) {
             digests.push((Digest::unpack_name(entry, 0, space), parts));
         }

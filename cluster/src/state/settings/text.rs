@@ -4,7 +4,7 @@ use super::{
     ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS, MAX_REPLICAS,
     MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings,
 };
-use crate::words::units::{
+use crate::types::units::{
     ValueError, duration_text, exact_bytes, parse_duration_ms, parse_rate, parse_seconds,
 };
 
@@ -85,7 +85,7 @@ impl Settings {
             "repair.rate" if value == "off" => self.repair_bytes_per_second = 0,
             "repair.rate" => match parse_rate(value)? {
                 rate @ MIN_REPAIR_RATE.. => self.repair_bytes_per_second = rate,
-                _ => return Err(refuse("off, or bytes a second from 1MiB, e.g. 100MiB")),
+                _ => return Err(refuse("off, or bytes per second from 1MiB, e.g. 100MiB")),
             },
             "scrub.every" => match parse_seconds(value)? {
                 seconds @ MIN_SCRUB_SECONDS..=YEAR_SECONDS => self.scrub_seconds = seconds,

@@ -10,7 +10,7 @@ use super::sample;
 use crate::{
     BlobHash, Digest, Error, Keyspace,
     blob::{
-        BlobStore, ByteRange, CHUNK_BYTES, Lease, Put, SMALL_BLOB_BYTES, Verified, collect,
+        BlobStore, ByteRange, Lease, Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Verified, collect,
         put_bytes,
     },
 };
@@ -78,7 +78,7 @@ async fn a_hash_is_enough_to_find_a_blob(store: &dyn BlobStore) {
 }
 
 async fn ranges_are_exact(store: &dyn BlobStore) {
-    for (seed, len) in [(200, 70_000), (201, 2 * CHUNK_BYTES + 12_345)] {
+    for (seed, len) in [(200, 70_000), (201, 2 * STREAM_BUFFER_BYTES + 12_345)] {
         let bytes = sample(seed, len);
         let digest = put_bytes(store, bytes.clone()).await.unwrap();
         let size = len as u64;
@@ -161,9 +161,9 @@ async fn bad_uploads_leave_nothing(store: &dyn BlobStore) {
                 panic!("present though never stored");
             };
             let mut outcome = Ok(());
-            for chunk in bad.chunks(CHUNK_BYTES) {
+            for buffer in bad.chunks(STREAM_BUFFER_BYTES) {
                 if outcome.is_ok() {
-                    outcome = upload.write(Bytes::copy_from_slice(chunk)).await;
+                    outcome = upload.write(Bytes::copy_from_slice(buffer)).await;
                 }
             }
             if outcome.is_ok() {

@@ -34,7 +34,7 @@ use image::{Image, Inode, Operation, parent};
 
 use rustix::io::Errno;
 
-use crate::journal::disk::{DirEntry, Disk, DiskFile};
+use crate::disk::{DirEntry, Disk, DiskFile};
 
 /// Default capacity; more than any test writes.
 const DEFAULT_CAPACITY: u64 = 1 << 40;

@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, io, path::Path};
 
 use super::{Keep, SimDisk};
-use crate::journal::disk::{Disk, read_exact_at, replace_file};
+use crate::disk::{Disk, read_exact_at, replace_file};
 
 fn content(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
     let file = disk.open(Path::new(path)).ok()?;

@@ -19,15 +19,15 @@ may = "pull" # not more
 # The end.
 "#;
 
-fn push(instance: Option<&str>, others: Option<Option<Right>>) -> Grant {
+fn push(instance: Option<&str>, others: Option<Option<Permission>>) -> Grant {
     Grant {
-        may: Right::Push,
+        may: Permission::Push,
         instance: instance.map(str::to_owned),
         others,
     }
 }
 
-fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Right> {
+fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Permission> {
     let identity = token.map_or(Identity::Anonymous, |name| Identity::Token(name.into()));
     Access::parse(rules)
         .unwrap()
@@ -66,7 +66,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
             let added = add_token(document, "ci", "t", Some(&push(instance, None))).unwrap();
             assert_eq!(
                 may(&added, Some("ci"), instance.unwrap_or_default()),
-                Some(Right::Push)
+                Some(Permission::Push)
             );
             let access = Access::parse(&added).unwrap();
             assert_eq!(access.token_name("t").unwrap(), "ci");
@@ -91,14 +91,14 @@ fn the_first_rule_says_what_others_may_do() {
     for empty in ["", "# no rules", "rule = []"] {
         let error = add_token(empty, "ci", "t", Some(&push(None, None))).unwrap_err();
         assert!(error.to_string().contains("--others pull"), "{error}");
-        for others in [None, Some(Right::Pull)] {
+        for others in [None, Some(Permission::Pull)] {
             let added = add_token(empty, "ci", "t", Some(&push(None, Some(others)))).unwrap();
-            assert_eq!(may(&added, Some("ci"), ""), Some(Right::Push));
+            assert_eq!(may(&added, Some("ci"), ""), Some(Permission::Push));
             assert_eq!(may(&added, None, ""), others);
         }
     }
     let add = |others| add_token(DOCUMENT, "ci", "t", Some(&push(None, Some(others))));
-    assert!(add(Some(Right::Pull)).is_ok() && add(None).is_err());
+    assert!(add(Some(Permission::Pull)).is_ok() && add(None).is_err());
 }
 
 #[test]

@@ -19,9 +19,9 @@ use arc_swap::ArcSwap;
 use rustls::pki_types::CertificateDer;
 use tokio::{
     sync::Mutex,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
+use weir_cluster::task::{spawn, spawn_blocking};
 
 use super::keys::{Expected, Key};
 use crate::{
@@ -117,7 +117,7 @@ impl FetchedKeys {
         let name = token_hash(&self.source.url.with_query());
         state.file = cache.map(|cache| cache.join(format!("{name}.json")));
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(async move {
             this.load(&mut state).await;
             let weak = Arc::downgrade(&this);
             drop((state, this));
@@ -135,7 +135,7 @@ impl FetchedKeys {
                 .is_none_or(|at| at.elapsed() >= DEMAND_INTERVAL);
             if is_due && !self.has(id.as_deref()) {
                 // In a task: a caller that disconnects must not cancel it, or evade the limit.
-                let fetch = tokio::spawn(async move {
+                let fetch = spawn(async move {
                     self.refresh(&mut state).await;
                     state.demanded = Some(Instant::now());
                 });
@@ -175,7 +175,7 @@ impl FetchedKeys {
             tracing::info!(url = %self.source.url, keys = count, "fetched the keys of an issuer");
             match save(state.file.clone(), json.clone()).await {
                 Ok(()) => state.saved = json,
-                Err(error) => tracing::warn!("cannot keep the keys for the next start: {error:#}"),
+                Err(error) => tracing::warn!("cannot save the keys for the next start: {error:#}"),
             }
         }
         true

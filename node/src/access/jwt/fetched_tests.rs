@@ -192,7 +192,7 @@ async fn the_last_good_set_outlives_every_failure_and_a_restart() {
             "",
             "use the URL that it leads to",
         ),
-        ("200 OK", "<html>", "no JSON Web Key Set"),
+        ("200 OK", "<html>", "not a JSON Web Key Set"),
         ("200 OK", r#"{"keys":[]}"#, "no public key"),
         ("200 OK", r#"{"jwks_uri":"/keys"}"#, "OpenID configuration"),
         ("200 OK", &" ".repeat(300_000), "larger than 256 KiB"),

@@ -27,7 +27,7 @@ impl Expected {
         let set: JwkSet = serde_json::from_str(json.trim_start().trim_start_matches('\u{feff}'))
             .map_err(|error| match json.contains("\"jwks_uri\"") {
                 true => "is an OpenID configuration; use the URL in its jwks_uri".to_owned(),
-                false => format!("is no JSON Web Key Set: {error}"),
+                false => format!("is not a JSON Web Key Set: {error}"),
             })?;
         let keys: Vec<Key> = set.keys.iter().filter_map(|jwk| self.key(jwk)).collect();
         match keys.is_empty() {

@@ -296,7 +296,7 @@ fn a_refusal_says_what_is_wrong_with_a_token() {
         (json!({"nbf": unix_now() + 600}), "not valid yet"),
         (json!({"aud": "other"}), "another audience"),
         (json!({"iss": "other"}), "another issuer"),
-        (json!({"sub": null}), "lacks one of the claims"),
+        (json!({"sub": null}), "is missing one of the claims"),
     ] {
         let token = token(HEADER, &claims(changes), &scene.key, Algorithm::ES256);
         let refusal = format!("{:?}", scene.identify(&token).unwrap_err());

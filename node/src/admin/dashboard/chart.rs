@@ -43,7 +43,7 @@ const CHARTS: [Chart; 6] = [
         ..REQUESTS
     },
     Chart {
-        title: "99 % answered within",
+        title: "99th percentile latency",
         value: |traffic| Some(traffic.percentile(99)?.as_secs_f64() * 1e3),
         text: |milliseconds| format!("{:.0} ms", milliseconds.ceil()),
         ..REQUESTS
@@ -99,7 +99,7 @@ impl Chart {
                     }
                 }
             }
-            p.note { "a bar is " (step) @if peak > 0.0 { ", the highest " ((self.text)(peak)) } }
+            p.note { "each bar is " (step) @if peak > 0.0 { ", maximum " ((self.text)(peak)) } }
         }
     }
 }

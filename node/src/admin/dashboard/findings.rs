@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use weir_cluster::{Digest, retention::Holding};
+use weir_cluster::{Digest, blob::CopyStatus};
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 
 use crate::{
@@ -31,7 +31,7 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
 fn list(found: &Findings, is_hash: bool) -> Markup {
     let cards = html! {
         @for failure in &found.failures {
-            article.degraded { "A part of the search has failed: " (failure.message()) }
+            article.degraded { "Part of the search failed: " (failure.message()) }
         }
         @if let Some((digest, holdings)) = &found.blob { (blob(*digest, holdings)) }
         @if let Some(explained) = &found.action { (action(explained)) }
@@ -40,11 +40,11 @@ fn list(found: &Findings, is_hash: bool) -> Markup {
             article.unavailable {
                 h3 { "Removed ref" (instance(&row.instance)) }
                 code { (row.uri) }
-                p { "Gone since " (time_text(row.at)) ": " (row.why) }
+                p { "Removed at " (time_text(row.at)) ": " (row.why) }
             }
         }
         @if found.is_partial {
-            p { "More refs may fit. " code { "weir ref list" } " goes through all of them." }
+            p { "More refs may match. " code { "weir ref list" } " lists all of them." }
         }
     };
     html! {
@@ -90,7 +90,7 @@ fn present_ref(row: &RefRow) -> Markup {
     }
 }
 
-fn blob(digest: Digest, holdings: &[(String, Holding)]) -> Markup {
+fn blob(digest: Digest, holdings: &[(String, CopyStatus)]) -> Markup {
     html! {
         article {
             h3 { "Blob of " (bytes_text(digest.size)) }
@@ -100,12 +100,12 @@ fn blob(digest: Digest, holdings: &[(String, Holding)]) -> Markup {
                 @for (name, holding) in holdings {
                     tr {
                         td { (name) }
-                        td { @if holding.is_owner { "owner" } @else { "stand-in" } }
+                        td { @if holding.is_owner { "owner" } @else { "fallback" } }
                         td {
                             @match holding.idle_seconds {
                                 Ok(Some(idle)) => { "held, idle for " (duration_text(idle.into())) }
-                                Ok(None) => { "lacking" }
-                                Err(_) => { "no answer" }
+                                Ok(None) => { "missing" }
+                                Err(_) => { "no response" }
                             }
                         }
                     }
@@ -129,7 +129,7 @@ fn action(explained: &ExplainResultResponse) -> Markup {
             @for event in &explained.events {
                 p.note {
                     (time_text(event.at)) ": "
-                    @if let Some(who) = &event.refused { (who) " was refused" } @else { "evicted" }
+                    @if let Some(who) = &event.refused { (who) " was rejected" } @else { "evicted" }
                 }
             }
         }

@@ -19,12 +19,12 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
             p { (status.facts().join(" · ")) }
             ul { @for trouble in status.troubles() { li { (trouble) } } }
         }
-        h2 { "Are builds all right?" }
+        h2 { "Availability" }
         (charts)
-        h2 { "Is the data safe?" }
+        h2 { "Durability" }
         (transfer(status))
         (zones(status))
-        h2 { "Will it stay so?" }
+        h2 { "Outlook" }
         (space(status))
         (retention(status, retention_rules))
         footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
@@ -38,7 +38,7 @@ fn transfer(status: &ClusterStatus) -> Markup {
             p role="status" {
                 "Repair has " b { (bytes_text(status.bytes_left)) } " to copy"
                 @if let Some(seconds) = status.eta_seconds {
-                    ", at " (bytes_text(status.bytes_per_second)) " a second: about "
+                    ", at " (bytes_text(status.bytes_per_second)) " per second: about "
                     b { (duration_text(seconds)) } " left"
                 }
                 "."
@@ -104,7 +104,7 @@ fn space(status: &ClusterStatus) -> Markup {
     let used = status.sum(|node| node.usage.used_bytes);
     let capacity = status.sum(|node| node.capacity_bytes);
     let (full_in, why) = match status.least(|node| node.usage.full_in_seconds) {
-        None => ("–".into(), "it does not grow"),
+        None => ("–".into(), "not growing"),
         Some(0) => ("full".into(), "the normal state of a cache"),
         Some(seconds) => (
             forecast_text(seconds),
@@ -143,7 +143,7 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
                 p.note { "counted at " (time_text(usage.at)) }
             }
             @if rules.trim().is_empty() {
-                p { "There are no rules: what is not pinned goes by last use." }
+                p { "There are no rules: unpinned data is evicted least recently used first." }
             } @else {
                 details { summary { "Show the rules" } pre { (rules) } }
             }

@@ -8,13 +8,13 @@ use weir_cluster::{
         MemberStatus,
         retention::{Usage, UsageRow},
     },
-    words::printable::printable,
+    types::printable::printable,
 };
 
 use super::Page;
 use crate::{
     admin::{clocks, copies, degraded, member_reports::MemberReports},
-    status::PROMISES,
+    status::GUARANTEES,
 };
 
 impl Page {
@@ -38,7 +38,7 @@ impl Page {
         );
         self.gauge(
             "leader",
-            "1 if this node leads",
+            "1 if this node is the leader",
             u64::from(leader == Some(me)),
         );
         let now = clocks::cluster_time(reports);
@@ -53,13 +53,14 @@ impl Page {
         let copies = copies::by_slot(reports);
         self.gauge(
             "under_replicated_slots",
-            "Slots (of 16384) that may lack a copy until a node is back or repair has finished",
+            "Slots (of 16384) that may be missing a copy until a node is back or repair has \
+             finished",
             copies::under_replicated(reports, &copies),
         );
         self.gauges(
             "slots",
-            "Slots (of 16384) by copies on nodes that answer: full, quorum (enough for an upload), \
-             few, one, none",
+            "Slots (of 16384) by copies on nodes that respond: full, quorum (enough for an \
+             upload), few, one, none",
             ["copies"],
             [
                 (["full"], copies.full),
@@ -94,9 +95,9 @@ impl Page {
         };
         self.gauges(
             "promise_weaker",
-            "Reasons for which a promise is weaker than configured",
+            "Reasons for which a guarantee is degraded",
             ["promise", "name"],
-            PROMISES.map(|(number, name)| ([number, name], reasons(number))),
+            GUARANTEES.map(|(number, name)| ([number, name], reasons(number))),
         );
     }
 
@@ -119,7 +120,7 @@ impl Page {
                 family.get_or_create(&labels).set(value);
             }
         }
-        let help = "Refs that a retention rule keeps, as counted last";
+        let help = "Refs that a retention rule keeps, as of the last retention pass";
         self.0.register("retention_refs", help, refs);
         let help = "Bytes that a retention rule keeps, each blob once";
         self.0.register("retention_bytes", help, bytes);

@@ -5,7 +5,7 @@ use tonic::Status;
 use weir_cluster::state::Ref;
 
 use crate::{
-    access::{Identity, Permit, Right},
+    access::{Identity, Permission, Permit},
     admin::Admin,
     listen::{Port, caller::Connection},
 };
@@ -27,7 +27,8 @@ impl Actor {
     /// The actor of a change. Client ports never make an operator, whatever the caller's
     /// permission: a cluster without access rules gives everybody all of them.
     pub(super) fn changing(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
-        match connection.port == Port::Admin && connection.check_operator(Right::Admin).is_ok() {
+        match connection.port == Port::Admin && connection.check_operator(Permission::Admin).is_ok()
+        {
             true => Ok(Self::Operator),
             false => Self::client(connection, instance),
         }
@@ -35,7 +36,8 @@ impl Actor {
 
     /// The actor of a request that changes nothing.
     pub(super) fn reading(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
-        match connection.port == Port::Admin && connection.check_operator(Right::Pull).is_ok() {
+        match connection.port == Port::Admin && connection.check_operator(Permission::Pull).is_ok()
+        {
             true => Ok(Self::Observer(connection)),
             false => Self::client(connection, instance),
         }
@@ -47,11 +49,11 @@ impl Actor {
         if instance.is_none() && may_push_somewhere(&connection) {
             return Ok(Self::Client(connection));
         }
-        match caller.check(Right::Push)? {
+        match caller.check(Permission::Push)? {
             Permit::Keep => Ok(Self::Client(connection)),
             // A push may be dropped silently, since it only costs a rebuild.
             Permit::Skip => Err(Status::permission_denied(format!(
-                "{} may not push, which pins need",
+                "{} needs permission to push in order to pin",
                 connection.identity
             ))),
         }
@@ -75,7 +77,7 @@ impl Actor {
             Self::Observer(connection) => connection.may_see(instance),
             Self::Client(connection) => connection
                 .verdict(instance)
-                .is_ok_and(|verdict| verdict.may >= Some(Right::Push)),
+                .is_ok_and(|verdict| verdict.may >= Some(Permission::Push)),
         }
     }
 
@@ -102,7 +104,7 @@ fn may_push_somewhere(connection: &Connection) -> bool {
     let rules = connection.access.as_ref().map(|access| &access.rules);
     let identity = &connection.identity;
     let highest = rules.and_then(|rules| rules.highest_right(identity, connection.local_port));
-    highest >= Some(Right::Push)
+    highest >= Some(Permission::Push)
         && connection.is_secure
         && !matches!(identity, Identity::Rejected(_))
 }

@@ -14,7 +14,7 @@ use weir_proto::cluster::{PinSummary, RefFilter};
 use super::{Actor, CLOSURES_AT_ONCE};
 use crate::admin::{
     Admin,
-    refs::{Selection, filter::pin_label, rows::named_pin},
+    refs::{Selection, convert::named_pin, filter::pin_label},
 };
 
 /// Most rows of one list. Counting the bytes of one takes up to 70 KB.
@@ -93,7 +93,7 @@ impl Admin {
         let _turn = self.client_turn(actor).await;
         let closure = match found.value.index_only {
             true => Some(Vec::new()),
-            false => self.parts.keeper.closure(&found).await.ok(),
+            false => self.parts.retention.closure(&found).await.ok(),
         };
         (found, closure)
     }

@@ -9,7 +9,7 @@ use weir_cluster::{
             is_within,
         },
     },
-    words::glob::Glob,
+    types::glob::Glob,
 };
 use weir_proto::cluster::RefFilter;
 

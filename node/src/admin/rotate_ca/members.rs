@@ -59,7 +59,7 @@ impl Admin {
         match failures.is_empty() {
             true => Ok(usages),
             false => Err(Status::unavailable(format!(
-                "every member has to take part, and these did not: {}. Start a member that is \
+                "every member must participate, and these did not: {}. Start a member that is \
                  down, or remove it with `weir node remove --dead NAME`",
                 names_text(failures)
             ))),

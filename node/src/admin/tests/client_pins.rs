@@ -199,7 +199,7 @@ async fn pins_are_not_listed_to_those_who_may_not_pull_there() {
     assert_eq!(observer.owners(by_uri("")).await.unwrap(), [""; 0]);
     let mut reader = Caller::new(&cluster, Identity::Anonymous, Port::Client, true);
     let listed = reader.owners(by_uri("")).await;
-    refused(listed, Code::PermissionDenied, "may not push");
+    refused(listed, Code::PermissionDenied, "needs permission to push");
 }
 
 #[tokio::test]

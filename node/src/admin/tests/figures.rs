@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
-use weir_cluster::peer::{CertificateReport, Usage};
+use weir_cluster::peer::{CertificateReport, StoreUsage};
 
 use super::*;
 use crate::{
@@ -28,9 +28,9 @@ async fn metrics_are_numbers_with_bounded_labels() {
     let own = Report {
         blobs: 5,
         bytes: 100,
-        usage: Usage {
+        usage: StoreUsage {
             used_bytes: 130,
-            ..Usage::default()
+            ..StoreUsage::default()
         },
         version: "1.2.3".into(),
         ..Report::default()
@@ -78,10 +78,10 @@ async fn metrics_are_numbers_with_bounded_labels() {
 #[tokio::test]
 async fn every_metric_is_documented() {
     let own = Report {
-        usage: Usage {
+        usage: StoreUsage {
             evicted_idle_seconds: Some(1),
             full_in_seconds: Some(1),
-            ..Usage::default()
+            ..StoreUsage::default()
         },
         certificate: Some(CertificateReport::default()),
         ..Report::default()
@@ -96,7 +96,7 @@ async fn every_metric_is_documented() {
             ends.find_map(|end| name.strip_suffix(end)).unwrap_or(name)
         })
         .collect();
-    let document = include_str!("../../../../docs/operations/monitoring.md");
+    let document = include_str!("../../../../docs/metrics.md");
     let rows = document.lines().filter(|line| line.starts_with("| `weir_"));
     let documented: BTreeSet<_> = rows
         .filter_map(|row| row.split('|').nth(1))

@@ -4,7 +4,7 @@
 use futures::TryStreamExt;
 use prost::Message;
 use weir_cluster::{
-    BlobHash, Digest, DigestFunction, Keyspace, results::ResultEvent, words::key::ActionKey,
+    BlobHash, Digest, DigestFunction, Keyspace, results::ResultEvent, types::key::ActionKey,
 };
 use weir_proto::{
     cluster::{ActionRecord, ExplainResultRequest, ResultFilter, Value},
@@ -208,13 +208,13 @@ async fn a_miss_has_a_reason() {
     cache.note(ActionKey::of("", action("a")), event(None));
     assert!(why("a").await.contains("it was evicted"));
     cache.note(ActionKey::of("", action("a")), event(Some("anonymous")));
-    assert!(why("a").await.contains("no right to store"));
+    assert!(why("a").await.contains("no permission to store"));
     let gone = Digest::of(b"gone");
     write(&cluster, "a", "", "token:ci", 1, gone).await;
     assert!(why("a").await.contains(&gone.hash_hex()));
     cluster.down(2);
     cluster.down(3);
-    assert!(why("a").await.contains("too few nodes answer"));
+    assert!(why("a").await.contains("too few nodes respond"));
 }
 
 #[tokio::test]

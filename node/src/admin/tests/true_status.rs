@@ -1,7 +1,7 @@
 //! Protects: health, copies and "safe to stop" follow from what nodes report that they hold and
 //! can do, not from placement alone.
 
-use weir_cluster::peer::{CertificateReport, RepairReport, Traffic, Usage};
+use weir_cluster::peer::{CertificateReport, RepairReport, StoreUsage, Traffic};
 
 use super::*;
 use crate::{
@@ -33,9 +33,9 @@ impl Scene {
                 blobs: 1_000,
                 up_seconds: DAY,
                 unix_seconds: NOW,
-                usage: Usage {
+                usage: StoreUsage {
                     high_water_bytes: 10 * GIB,
-                    ..Usage::default()
+                    ..StoreUsage::default()
                 },
                 repair: RepairReport {
                     settled: true,
@@ -150,7 +150,7 @@ async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
     scene.node(2).usage.evicted_blobs = 1;
     scene.check(Health::Degraded, ALL, "older blobs have fewer than 3");
     scene.node(3).usage.evicted_blobs = 1;
-    let said = "n1 keeps what is evicted on n2, n3 (room for 10.0 GiB against 1.0 GiB)";
+    let said = "n1 keeps what is evicted on n2, n3 (space for 10.0 GiB against 1.0 GiB)";
     scene.check(Health::Degraded, &["n2", "n3"], said);
     assert_eq!(scene.status().under_replicated, 0, "waiting does not help");
 
@@ -159,7 +159,7 @@ async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
     }
     scene.reports.roles.leader = Some(NodeId(2));
     scene.silence(1);
-    let said = "older ones that only it had room for cannot be read";
+    let said = "older ones that only it had space for cannot be read";
     scene.check(Health::Degraded, &[], said);
 }
 
@@ -252,7 +252,7 @@ async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
 async fn a_node_outside_raft_is_no_part_of_the_majority() {
     let mut scene = Scene::of(3, 3, 2).await;
     scene.node(3).raft_trouble = "its log was lost".into();
-    let said = "n3 takes no pushes of refs: its log was lost";
+    let said = "n3 accepts no pushes of refs: its log was lost";
     scene.check(Health::Degraded, &["n3"], said);
     scene.node(3).raft_trouble.clear();
     scene.node(3).leaderless = true;
@@ -281,9 +281,9 @@ async fn with_a_write_quorum_of_one_the_other_owners_must_be_settled() {
 async fn a_refusal_gets_no_advice_beside_that_of_the_store() {
     let mut scene = Scene::of(3, 3, 2).await;
     scene.node(3).volume = VolumeState::Refusing;
-    scene.node(3).why = "no room on the disk".into();
+    scene.node(3).why = "no space on the disk".into();
     let text = scene.status().to_text();
-    assert!(text.contains("no room on the disk"), "{text}");
+    assert!(text.contains("no space on the disk"), "{text}");
     assert!(!text.contains("lease"), "{text}");
 }
 

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{change, get, new_token};
 use crate::{
     access::{
-        Access, Right,
+        Access, Permission,
         edit::{self, Grant, TokenRule},
     },
     cli::{NodeArgs, say, say_json, terminal::note},
@@ -16,8 +16,8 @@ use crate::{
 
 /// Create, list and revoke the tokens of clients
 ///
-/// Build tools and CI jobs authenticate with these tokens. (Machines join the cluster with
-/// others; see `weir token`.) `weir access token NAME` is short for `create NAME`.
+/// Build tools and CI jobs authenticate with these tokens. (For join tokens, see
+/// `weir token`.) `weir access token NAME` is short for `create NAME`.
 ///
 /// Examples:
 ///   weir access token create ci --may push > ci.token
@@ -38,8 +38,8 @@ pub(super) struct Tokens {
 enum TokenCommand {
     /// Create a token
     ///
-    /// Prints it once: the cluster keeps only its hash. With --may, a rule for it is added
-    /// where it applies; the other rules and their comments stay as they are.
+    /// Prints the token once: the cluster stores only its hash. With --may, also adds a
+    /// rule for it. Other rules and their comments are unchanged.
     #[command(alias = "add")]
     Create {
         /// Name for rules and logs
@@ -47,13 +47,13 @@ enum TokenCommand {
         #[command(flatten)]
         options: CreateOptions,
     },
-    /// List the tokens, with what each may do
+    /// List the tokens and their permissions
     #[command(aliases = ["ls", "show"])]
     List,
     /// Revoke a token
     ///
-    /// Removes it from the rules, together with the rules that name nobody else. What was
-    /// pushed with it stays; see `weir ref rm --by token:NAME`.
+    /// Removes the token, and the rules that apply only to it. Refs that were pushed with
+    /// it remain; see `weir ref rm --by token:NAME`.
     #[command(aliases = ["rm", "remove", "delete"])]
     Revoke {
         /// Its name, with or without token:
@@ -63,29 +63,29 @@ enum TokenCommand {
 
 #[derive(Args, Default, PartialEq, Eq)]
 struct CreateOptions {
-    /// Add a rule that gives it this right: pull, store, push or admin
-    #[arg(long, value_name = "RIGHT", value_parser = right)]
-    may: Option<Right>,
+    /// Add a rule that grants this permission: pull, store, push or admin
+    #[arg(long, value_name = "PERMISSION", value_parser = right)]
+    may: Option<Permission>,
     /// Limit that rule to an instance and those below it
     #[arg(long, value_name = "NAME", requires = "may")]
     instance: Option<String>,
-    /// What everybody else may do, if that is the first rule: nothing, pull, store or push
-    #[arg(long, value_name = "RIGHT", value_parser = others, requires = "may")]
+    /// Permission of everyone else, if this is the first rule: nothing, pull, store or push
+    #[arg(long, value_name = "PERMISSION", value_parser = others, requires = "may")]
     others: Option<Others>,
-    /// Rotate an existing token: its rules stay, and the old secret stops working at once
+    /// Rotate an existing token: its rules remain, and the old secret stops working immediately
     #[arg(long, conflicts_with = "may")]
     replace: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Others(Option<Right>);
+struct Others(Option<Permission>);
 
-fn right(text: &str) -> Result<Right, String> {
-    Right::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
+fn right(text: &str) -> Result<Permission, String> {
+    Permission::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
 }
 
 fn others(text: &str) -> Result<Others, String> {
-    Right::parse(text).map(Others)
+    Permission::parse(text).map(Others)
 }
 
 impl Tokens {
@@ -161,7 +161,7 @@ async fn revoke(node: &NodeArgs, name: &str, json: bool) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
     if !access.has_rules() {
-        note("warning: there are no rules, so everybody may do everything, also without a token");
+        note("warning: there are no rules, so everyone may do everything, also without a token");
     }
     match json {
         true => say_json(&json!({"name": name, "revoked": true})),
@@ -189,7 +189,7 @@ fn rights_text(access: &Access, name: &str) -> String {
         format!("{}{place} (rule {})", rule.may, rule.rule)
     };
     match &access.rules_for_token(name)[..] {
-        _ if !access.has_rules() => "everything, like everybody (there are no rules)".into(),
+        _ if !access.has_rules() => "everything, like everyone (there are no rules)".into(),
         [] => "nothing (no rule matches it)".into(),
         rules => Vec::from_iter(rules.iter().map(describe)).join(", else "),
     }

@@ -176,7 +176,7 @@ impl Verified {
         struct AnyVersion {
             weir_backup: u32,
         }
-        const NO_BACKUP: &str = "it is no backup (a compressed one has to be decompressed first)";
+        const NO_BACKUP: &str = "it is not a backup (decompress a compressed one first)";
         let mut lines = lines(&file)?;
         let head = lines.next().context("it is empty")?.context(NO_BACKUP)?;
         let head = head.trim_start_matches('\u{feff}');

@@ -87,7 +87,7 @@ impl Restorable {
             0 => String::new(),
             at => format!(" of {}", time_text(at)),
         };
-        format!("It begins with the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
+        format!("It starts from the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
     }
 
     /// Creates the first node. It enters the node table at its first start, as every founder does.

@@ -34,12 +34,12 @@ use crate::{
 /// The setting that has no effect after the beginning of a cluster.
 const ONLY_AT_FIRST: &str = "initial_nodes";
 
-/// Save refs, settings, rules and labels of nodes to a file
+/// Save refs, settings, rules and node labels to a file
 ///
-/// Not the blobs: they are on the volumes of the nodes. Builds go on meanwhile; what is pushed
-/// after the beginning may be missing. The file has hashes of tokens, and no secret.
+/// Blobs are not included. Builds can continue, but refs pushed during the backup may
+/// be missing from it. The file contains token hashes, but no secrets.
 ///
-/// Without a quorum it saves what the node has, and says how old that may be.
+/// Without a quorum, it saves the node's local state and reports how stale that may be.
 ///
 /// Examples:
 ///   weir backup weir-backup.json
@@ -95,7 +95,7 @@ impl Backup {
         };
         if is_stale {
             note(&format!(
-                "No majority has confirmed this state. It may lack {}.",
+                "No majority has confirmed this state. It may be missing {}.",
                 age_text(&counts)
             ));
         }
@@ -135,7 +135,7 @@ impl Backup {
         // An empty backup must not replace the last good one.
         ensure!(
             !status.nodes.is_empty(),
-            "this node has not received the cluster's state yet; ask another one"
+            "this node has not received the cluster's state yet; use another node"
         );
         let rules = admin.diagnostics(DiagnosticsRequest {}).await;
         let rules = rules.map_err(admin_client::explain)?.into_inner();

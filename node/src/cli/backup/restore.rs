@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::Args;
 use futures::stream;
 use serde_json::json;
-use weir_cluster::{ring::WEIGHT_LIMIT, words::printable::printable};
+use weir_cluster::{ring::WEIGHT_LIMIT, types::printable::printable};
 use weir_proto::cluster::{
     GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse, Rules,
     SettleRequest,
@@ -32,13 +32,14 @@ const CALL_REFS: usize = 200;
 /// Number of refs that a pinned one counts as: all its blobs are looked for.
 const PINNED_WEIGHT: usize = 25;
 
-/// Bring the content of a backup into a running cluster
+/// Restore a backup into a running cluster
 ///
-/// Settings are replaced, and rules of either kind if the backup has any. Refs that exist stay,
-/// unless the backup has a pin for them. Pins that cannot be restored are listed, and the exit
-/// status is 1 then.
+/// Replaces the settings, and the access and retention rules if the backup has any.
+/// Existing refs remain, unless the backup has a pin for them. Pins that cannot be
+/// restored are listed, and the exit code is then 1.
 ///
-/// For a new cluster use `weir init --restore`, which has the access rules in force from the start.
+/// For a new cluster, use `weir init --restore`, which enforces the access rules from
+/// the start.
 ///
 /// Examples:
 ///   weir restore weir-backup.json
@@ -51,7 +52,7 @@ pub(in crate::cli) struct Restore {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
-    /// The file that `weir backup` has written, or - for standard input
+    /// File written by `weir backup`, or - for standard input
     file: PathBuf,
 }
 
@@ -99,7 +100,7 @@ impl Restore {
             if !in_force.iter().any(|purge| purge.hashes.contains(hash)) {
                 missing_purges.push(hash);
                 note(&format!(
-                    "The backup has a purge that is not in force here: weir blob purge {}",
+                    "The backup has a purge that is not active here: weir blob purge {}",
                     hash.escape_debug()
                 ));
             }
@@ -118,7 +119,7 @@ impl Restore {
             }));
         } else {
             say(format_args!(
-                "{restored} refs were restored, and {kept} were there"
+                "{restored} refs were restored, and {kept} already existed"
             ));
         }
         if done.lost_pins.is_empty() {
@@ -154,7 +155,7 @@ impl Restore {
             };
             match known {
                 None => warnings.push(format!(
-                    "{name} in zone {zone} is not there: the blobs that it had alone are missing"
+                    "{name} in zone {zone} is absent: blobs that only it had are missing"
                 )),
                 Some(node) if is_as_before(node) => {}
                 // An old backup may have such labels, and its refs must still come back.

@@ -9,7 +9,7 @@ use anyhow::Context;
 use weir_cluster::{
     DigestFunction,
     state::ContentHash,
-    words::{digest::hash_of_hex, hasher::Hasher},
+    types::{digest::hash_of_hex, hasher::Hasher},
 };
 use weir_proto::cluster::BlobHashes;
 

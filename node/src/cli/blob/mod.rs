@@ -26,9 +26,9 @@ pub(super) struct Blob {
 #[derive(Subcommand)]
 enum BlobCommand {
     Purge(purge::Purge),
-    /// List the purges in force, and the nodes that have not erased them yet
+    /// List active purges, and the nodes that have not erased their blobs yet
     Purges {
-        /// Print one JSON document for each
+        /// Print one JSON document per purge
         #[arg(long)]
         json: bool,
     },

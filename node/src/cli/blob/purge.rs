@@ -31,8 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// A blob is a whole file. An archive or a log that contains the same secret is another blob.
 ///
-/// Exit status: 0 if every node has erased the blobs, 3 if some are pending (see
-/// `weir blob purges`), 1 on failure or if refs are left.
+/// Exit code: 0 if every node has erased the blobs, 3 if some are pending (see `weir
+/// blob purges`), 1 on failure or if refs remain.
 ///
 /// Examples:
 ///   weir blob purge deploy-key.pem
@@ -43,13 +43,13 @@ pub(super) struct Purge {
     /// A digest (HASH, HASH/SIZE, HASH-SIZE, sha256:HASH), a file to hash, or - for standard input
     #[arg(value_name = "DIGEST|FILE", required = true)]
     blobs: Vec<String>,
-    /// Do it. This cannot be undone
+    /// Purge the blobs. This cannot be undone
     #[arg(long)]
     yes: bool,
     /// Remove pinned refs too. Without it, nothing is purged if a pinned ref contains a blob
     #[arg(long)]
     include_pinned: bool,
-    /// Longest wait for the running nodes to erase the blobs
+    /// How long to wait for the running nodes to erase the blobs
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     timeout: Duration,
     /// Print one JSON document for each blob, ref and node

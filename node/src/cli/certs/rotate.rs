@@ -14,11 +14,11 @@ use crate::{
 
 /// Replace the CA between the nodes of a running cluster
 ///
-/// Every data directory has the key of that CA. Run this after you have removed a node
-/// whose volume you cannot destroy, or if a ca.pem has leaked. Builds continue, clients
-/// need no change, and all join tokens are revoked.
+/// Every data directory contains the key of this CA. Run this after removing a node
+/// whose volume you cannot destroy, or if a ca.pem has leaked. Builds continue,
+/// clients need no change, and all join tokens are revoked.
 ///
-/// Every member has to be up. If the command is interrupted, run it again.
+/// Every member must be up. If the command is interrupted, run it again.
 ///
 /// Example:
 ///   weir node remove --dead cache-3
@@ -26,7 +26,7 @@ use crate::{
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Rotate {
-    /// Longest wait for transfers on connections of the old CA, which are then closed
+    /// How long to wait for transfers on connections of the old CA before closing them
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
     drain_timeout: Duration,
 

@@ -21,10 +21,11 @@ use crate::{
 
 /// Check a configuration file and print it with every default filled in
 ///
-/// Errors stop a node; all are reported at once, each with its line, key and the expected value.
-/// Warnings are for what a node accepts, but would lock clients out or do something else than was
-/// meant. Also reads the files of [tls] and the WEIR_ variables: run it as the node's user, on its
-/// machine. Exits with 1 on errors.
+/// Errors are problems that stop a node; all are reported together, each with its
+/// line, key and expected value. Warnings are for values that a node accepts, but
+/// that lock clients out or are probably mistakes. The command also reads the files
+/// in [tls] and the WEIR_ variables, so run it as the node's user, on its machine.
+/// Exits with 1 on errors.
 ///
 /// Examples:
 ///   weir check-config --config /etc/weir/weir.toml

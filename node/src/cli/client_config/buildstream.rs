@@ -17,7 +17,7 @@ const PUSH: &str = "    push: true\n";
 
 /// BuildStream drops an entry whose push probe fails, for pulls too (docs/adr/0017).
 const PULL_ONLY: &str =
-    "  # The same without push: pulls go on while the cache cannot take pushes.\n";
+    "  # The same without push: pulls continue while the cache cannot accept pushes.\n";
 
 /// BuildStream 2.0 to 2.8 crash with a TypeError when the upload of a source is rejected.
 const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:

@@ -11,9 +11,9 @@ const TLS: &str = "https://cache.example:8980";
 const PLAIN: &str = "http://cache.example:8980";
 const LOCAL: &str = "http://127.0.0.1:8980";
 
-const OPEN: Option<Right> = Some(Right::Admin);
-const PUBLIC: Option<Right> = Some(Right::Pull);
-const PRIVATE: Option<Right> = None;
+const OPEN: Option<Permission> = Some(Permission::Admin);
+const PUBLIC: Option<Permission> = Some(Permission::Pull);
+const PRIVATE: Option<Permission> = None;
 
 #[derive(Parser)]
 struct Cli {
@@ -22,7 +22,11 @@ struct Cli {
 }
 
 /// `args` are separated by commas, so that they can have spaces.
-fn output(args: &str, url: &str, anonymous: Option<Right>) -> anyhow::Result<(Client, Output)> {
+fn output(
+    args: &str,
+    url: &str,
+    anonymous: Option<Permission>,
+) -> anyhow::Result<(Client, Output)> {
     let args = ["client-config"].into_iter().chain(args.split(','));
     let command = Cli::try_parse_from(args)?.command;
     let client = command.client(Cluster {
@@ -50,7 +54,7 @@ fn the_default_pushes_only_where_a_push_without_credentials_succeeds() {
         ("bst", LOCAL, OPEN, Push, Auth::None),
         ("bst", PLAIN, OPEN, ReadOnly, Auth::None),
         ("bst", TLS, PUBLIC, ReadOnly, Auth::None),
-        ("bst", TLS, Some(Right::Store), ReadOnly, Auth::None),
+        ("bst", TLS, Some(Permission::Store), ReadOnly, Auth::None),
         ("bst", TLS, PRIVATE, ReadOnly, Auth::Token),
         ("bst", PLAIN, PRIVATE, ReadOnly, Auth::None),
         ("--read-only", TLS, OPEN, ReadOnly, Auth::None),

@@ -16,7 +16,7 @@ use crate::{
     tls::{read_certificates, read_identity},
 };
 
-/// An empty value counts as none: that is what CI makes of a secret that is not set.
+/// An empty value counts as unset, because CI systems expand a missing secret to that.
 #[derive(Args, Clone, Default)]
 pub(in crate::cli) struct CredentialArgs {
     /// CA of the node's certificate, if this machine does not trust it already; implies TLS
@@ -137,7 +137,7 @@ pub(in crate::cli) fn clean_token(text: &str) -> anyhow::Result<String> {
     );
     ensure!(
         token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
-        "the token has characters that no token has"
+        "the token has invalid characters"
     );
     Ok(token.into())
 }
@@ -153,8 +153,8 @@ fn roots(ca: Option<&Path>) -> anyhow::Result<RootCertStore> {
     };
     ensure!(
         !text_file::read(ca).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
-        "{} holds a private key: give it to no client. For --ca, save what \
-         `weir client-config --print-ca` prints, or take the ca.pem of `weir certs`",
+        "{} holds a private key: give it to no client. For --ca, save what `weir client-config \
+         --print-ca` prints, or use the ca.pem of `weir certs`",
         ca.display()
     );
     let (usable, _) = roots.add_parsable_certificates(read_certificates(ca)?);

@@ -41,15 +41,15 @@ pub(in crate::cli) enum DialError {
     #[error("this port speaks TLS; use https:// or grpcs://")]
     NeedsTls,
     #[error(
-        "its certificate is by a CA that is not trusted here. Name that with --ca: what `weir \
-         client-config --print-ca` prints, or the ca.pem of `weir certs`"
+        "its certificate is from a CA that is not trusted here. Name the CA with --ca: the output \
+         of `weir client-config --print-ca`, or the ca.pem of `weir certs`"
     )]
     Untrusted,
     #[error("{0}; use one of its names, or add this one to tls.names or to the certificate")]
     WrongName(CertificateError),
-    #[error("its certificate is refused: {0}; check the certificate, and this machine's clock")]
+    #[error("its certificate is rejected: {0}; check the certificate, and this machine's clock")]
     Certificate(CertificateError),
-    #[error("the node refuses the client certificate: {0}")]
+    #[error("the node rejects the client certificate: {0}")]
     ClientCertificate(&'static str),
     #[error("it does not speak gRPC; a proxy in front of the node has to pass HTTP/2 on")]
     NoHttp2,

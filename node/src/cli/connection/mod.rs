@@ -198,8 +198,8 @@ impl Target {
         let address = &self.address;
         match (&error, self.port) {
             (DialError::Connect(cause), Port::Admin) => anyhow::anyhow!(
-                "no node answers at {address} ({cause}); is it running, and is this its admin \
-                 address? It listens on 127.0.0.1 alone, unless listen.admin says otherwise. Name \
+                "no node responds at {address} ({cause}); is it running, and is this its admin \
+                 address? It listens only on 127.0.0.1, unless listen.admin says otherwise. Name \
                  another with --node or WEIR_NODE"
             ),
             _ => anyhow::anyhow!("cannot connect to {address}: {error}"),

@@ -13,7 +13,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 
 use crate::{
-    access::{Access, Identity, Right},
+    access::{Access, Identity, Permission},
     cli::{
         ConfigArgs, Output,
         access::{new_token, token_entry},
@@ -56,7 +56,7 @@ impl FirstRules {
         if text.trim().is_empty() {
             let file = file.display();
             note(&format!(
-                "warning: {file} is empty, so anyone who reaches the cluster by TLS may push"
+                "warning: {file} is empty, so anyone who reaches the cluster over TLS may push"
             ));
         }
         Ok(Self { text, token: None })
@@ -73,7 +73,7 @@ impl FirstRules {
     }
 
     /// What a client without credentials may do.
-    pub(super) fn anonymous_right(&self, config: &Config) -> Option<Right> {
+    pub(super) fn anonymous_right(&self, config: &Config) -> Option<Permission> {
         let port = config.listen.client.port();
         let rules = Access::parse(&self.text).ok()?;
         rules.decide(&Identity::Anonymous, port, "").may
@@ -82,8 +82,9 @@ impl FirstRules {
 
 /// Print the push token with which the cluster was created
 ///
-/// `weir serve --create` and `weir init --secure` keep it in push.token in the data directory of
-/// the first node. Run this there. Deleting that file does not revoke the token.
+/// `weir serve --create` and `weir init --secure` store it as push.token in the data
+/// directory of the first node. Run this command there. Deleting the file does not
+/// revoke the token.
 ///
 /// Example:
 ///   docker exec cache weir push-token > ci.token

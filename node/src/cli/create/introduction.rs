@@ -6,7 +6,7 @@
 use std::{env, fs, path::PathBuf};
 
 use crate::{
-    access::Right,
+    access::Permission,
     cli::client_config::{Auth, Role, buildstream_config},
     config::Config,
 };
@@ -64,7 +64,7 @@ fn container_id(mounts: &str) -> Option<&str> {
 pub(super) fn introduction(
     config: &Config,
     ca: &str,
-    anonymous: Option<Right>,
+    anonymous: Option<Permission>,
     token: Option<&TokenSource>,
 ) -> String {
     let port = config.listen.client.port();
@@ -89,8 +89,12 @@ pub(super) fn introduction(
         text += "chmod 600 ~/.config/weir/token\n";
     }
     for (who, role, right) in [
-        ("developers, who only pull", Role::ReadOnly, Right::Pull),
-        ("CI, which pushes", Role::Push, Right::Push),
+        (
+            "developers, who only pull",
+            Role::ReadOnly,
+            Permission::Pull,
+        ),
+        ("CI, which pushes", Role::Push, Permission::Push),
     ] {
         let auth = match (token, &config.tls.client_ca) {
             _ if anonymous >= Some(right) => Auth::None,
@@ -102,12 +106,12 @@ pub(super) fn introduction(
     }
     text += "\nFor other tools: weir client-config TOOL --read-only, or --push\n";
     if !has_tls && !config.tls.allow_insecure_push {
-        text += "\nOther machines can push only by TLS: set tls.names, and restart this node.\n";
+        text += "\nOther machines can push only over TLS: set tls.names, and restart this node.\n";
     }
     if config.advertise.client.is_none() {
         text += &format!(
-            "\nFor other machines, put this one's name in the place of localhost. It has to be \
-             in the certificate: WEIR_ADVERTISE__CLIENT=NAME:{port}\n"
+            "\nFor other machines, replace localhost with this one's name. It has to be in the \
+             certificate: WEIR_ADVERTISE__CLIENT=NAME:{port}\n"
         );
     }
     text
@@ -145,7 +149,7 @@ mod tests {
             (TokenSource::File(file), false),
             (TokenSource::Printed("secret".into()), true),
         ] {
-            let text = introduction(&config, "PEM", Some(Right::Pull), Some(&source));
+            let text = introduction(&config, "PEM", Some(Permission::Pull), Some(&source));
             assert_eq!(text.contains("secret"), is_printed, "{text}");
             let home = tempfile::tempdir().unwrap();
             let script = r#"printf %s "$0" | sed -n '/^mkdir/,/^chmod/p' | sh -e"#;

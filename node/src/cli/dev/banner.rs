@@ -19,12 +19,9 @@ pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> Strin
     let first = &layout.nodes[0];
     let _ = write!(
         out,
-        "\nBuildStream: paste this into ~/.config/buildstream.conf (any node's URL will do)\n\n\
-         {}\n\
-         Other tools: weir client-config bazel --node {admin}\n\
-         Look again: weir status --node {admin}\n\
-         Dashboard: {admin}\n\
-         Stop with Ctrl-C.\n",
+        "\nBuildStream: paste this into ~/.config/buildstream.conf (any node's URL will \
+         do)\n\n{}\nOther tools: weir client-config bazel --node {admin}\nStatus: weir status \
+         --node {admin}\nDashboard: {admin}\nStop with Ctrl-C.\n",
         buildstream_config(&first.client_url(), false, Role::Push, Auth::None),
         admin = first.admin_url()
     );

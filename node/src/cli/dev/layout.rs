@@ -95,7 +95,7 @@ fn config(
                 u16::try_from(usize::from(base) + 3 * index)
                     .ok()
                     .filter(|port| *port < u16::MAX - 3)
-                    .context("--base-port leaves no room for all nodes")?,
+                    .context("--base-port leaves too few ports for all nodes")?,
             ),
         };
         config.node.name = format!("n{}", index + 1);

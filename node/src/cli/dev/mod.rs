@@ -21,7 +21,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use weir_cluster::{
     NodeId,
-    journal::disk::{RealDisk, replace_file},
+    disk::{RealDisk, replace_file},
     state::Settings,
 };
 
@@ -31,7 +31,7 @@ use self::{
 };
 use super::{
     admin_client, init,
-    join::{self, Patience},
+    join::{self, JoinWait},
     say,
 };
 use crate::{data_dir::Founding, status::ClusterStatus, tls::ClusterCa};
@@ -44,10 +44,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// Run a development cluster on this machine
 ///
-/// Starts each node as a process of its own, prints a BuildStream configuration, and
+/// Starts each node as a separate process, prints a BuildStream configuration, and
 /// stays in the foreground until Ctrl-C or SIGTERM stops all nodes. A node that dies
-/// is reported and not restarted; start it again with
-/// `weir serve --config DIR/NAME/weir.toml`.
+/// is reported, not restarted; start it again with `weir serve --config
+/// DIR/NAME/weir.toml`.
 ///
 /// Examples:
 ///   weir dev
@@ -64,13 +64,12 @@ pub(super) struct Dev {
     #[arg(long, value_delimiter = ',', default_value = "a,b,c")]
     zones: Vec<String>,
 
-    /// Folder for configuration, data and logs. Another start with the same folder
-    /// continues the same cluster
+    /// Directory for configuration, data and logs. Reuse it to restart the same cluster
     #[arg(long, value_name = "DIR", default_value = "weir-dev")]
     dir: PathBuf,
 
-    /// First port; each node takes three (client, peer, admin). 0 chooses free ports.
-    /// An existing cluster keeps its ports
+    /// First port; each node uses three (client, peer, admin). 0 chooses free ports. An
+    /// existing cluster keeps its ports
     #[arg(long, value_name = "PORT", default_value_t = 8980)]
     base_port: u16,
 
@@ -79,7 +78,7 @@ pub(super) struct Dev {
     replicas: Option<u32>,
 
     /// Bytes that each node may use for blobs, e.g. 100GiB
-    #[arg(long, value_name = "BYTES", value_parser = weir_cluster::words::units::parse_bytes, default_value = "20GiB")]
+    #[arg(long, value_name = "BYTES", value_parser = weir_cluster::types::units::parse_bytes, default_value = "20GiB")]
     capacity: u64,
 
     /// Override a key of every node's weir.toml or, for a new cluster, a cluster
@@ -134,7 +133,7 @@ impl Dev {
         let dir = self.dir.canonicalize()?;
         // It goes into files that hold nothing else.
         if dir.to_str().is_none() {
-            bail!("{} is no UTF-8; choose another --dir", dir.display());
+            bail!("{} is not UTF-8; choose another --dir", dir.display());
         }
         let dev_file = dir.join("dev.json");
         let _ = std::fs::remove_file(&dev_file);
@@ -195,7 +194,7 @@ impl Dev {
                 }
                 let new = NodeId::mint(&mut rand::rng());
                 let invitation = join::invite(&first.admin()).await?;
-                join::join(&node.config, &invitation, new, Patience::Short)
+                join::join(&node.config, &invitation, new, JoinWait::Short)
                     .await
                     .with_context(|| format!("{} cannot join", node.name()))?;
                 processes.start(node)?;
@@ -249,7 +248,7 @@ async fn wait<T>(
         }
         if let Some((name, how)) = processes.any_ended()? {
             bail!(
-                "{name} ended {how}; its log: {}",
+                "{name} exited {how}; its log: {}",
                 processes.log(&name).display()
             );
         }
@@ -289,7 +288,7 @@ async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result
     loop {
         while let Some((name, how)) = processes.take_ended()? {
             say(format_args!(
-                "{name} ended {how}; start it again with: weir serve --config {}",
+                "{name} exited {how}; start it again with: weir serve --config {}",
                 layout.dir.join(&name).join("weir.toml").display()
             ));
             if processes.is_empty() {

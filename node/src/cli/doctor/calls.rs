@@ -67,7 +67,7 @@ impl Calls<'_> {
             }
             None if is_anonymous && self.client.credentials.has_certificate() => report.warn(
                 "identity",
-                "anonymous: the certificate is not used; that takes https://, and tls.client_ca \
+                "anonymous: the certificate is not used; that needs https://, and tls.client_ca \
                  on the node",
             ),
             None if is_anonymous && self.target.token.is_some() => report.warn(
@@ -88,8 +88,8 @@ impl Calls<'_> {
         must_push: bool,
     ) -> Result<bool, Failed> {
         const NAME: &str = "permissions";
-        let advice = "pushing takes https://, --token-file or --cert, and an access rule with \
-                      may = \"push\" (see `weir access explain`)";
+        let advice = "pushing needs https://, --token-file or --cert, and an access rule with may \
+                      = \"push\" (see `weir access explain`)";
         match node.may.as_str() {
             "nothing" => {
                 let denial = whoami::denial(&self.connection, &self.client.instance).await;
@@ -146,7 +146,10 @@ impl Calls<'_> {
         match in_time(self.read(&blob, Compressor::Zstd)).await {
             Ok(Some(read)) if read == blob => report.pass(NAME, "zstd works"),
             Ok(_) => {
-                report.fail(NAME, "a compressed read gave other bytes; please report it");
+                report.fail(
+                    NAME,
+                    "a compressed read returned different bytes; please report it",
+                );
             }
             Err(error) => report.fail(NAME, error),
         }

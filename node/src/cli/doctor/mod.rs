@@ -19,9 +19,10 @@ use super::{
 
 /// Check from this machine that build tools can use the cache
 ///
-/// Checks DNS, TCP, TLS, identity, permissions, a write and a read, ref lookups, compression and
-/// the round-trip time. Each failure says what to change. Give it the address and credentials
-/// that the build tool has: some tools drop a cache that they cannot use without a message.
+/// Checks DNS, TCP, TLS, identity, permissions, a write and a read, ref lookups,
+/// compression and the round-trip time. Each failure says what to change. Use the
+/// same address and credentials as the build tool: some tools silently disable a
+/// cache that they cannot use.
 ///
 /// With permission to upload it stores one blob of 64 KiB. Exits with 1 if a check fails.
 ///
@@ -34,7 +35,7 @@ pub(super) struct Doctor {
     /// Client address of the cache
     #[arg(value_name = "URL", default_value = "http://127.0.0.1:8980")]
     url: Address,
-    /// Fail without permission to push, as a CI job would want
+    /// Fail without permission to push; useful in CI
     #[arg(long)]
     push: bool,
     #[command(flatten)]

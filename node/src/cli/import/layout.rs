@@ -20,7 +20,7 @@ const OTHERS: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
 
 /// Something to import.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum ImportItem {
     Blob(BlobFile),
     /// A ref of BuildStream 1, with the file of its digest.
     Ref {
@@ -73,15 +73,17 @@ impl Walk {
 }
 
 impl Iterator for Walk {
-    type Item = io::Result<Found>;
+    type Item = io::Result<ImportItem>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             while let Some(file) = self.files.pop() {
                 let below = file.strip_prefix(&self.root).unwrap_or(&file);
                 let found = match ref_name(below) {
-                    Some(name) => Some(Ok(Found::Ref { name, file })),
-                    None => blob(&file).transpose().map(|blob| blob.map(Found::Blob)),
+                    Some(name) => Some(Ok(ImportItem::Ref { name, file })),
+                    None => blob(&file)
+                        .transpose()
+                        .map(|blob| blob.map(ImportItem::Blob)),
                 };
                 if found.is_some() {
                     return found;
@@ -186,7 +188,7 @@ mod tests {
         }
         let mut found: Vec<_> = Walk::below(dir.path()).map(Result::unwrap).collect();
         for (path, is_compressed) in blobs {
-            let expected = Found::Blob(BlobFile {
+            let expected = ImportItem::Blob(BlobFile {
                 path: dir.path().join(path),
                 digest,
                 is_compressed,
@@ -194,7 +196,7 @@ mod tests {
             let at = found.iter().position(|found| *found == expected);
             found.swap_remove(at.unwrap_or_else(|| panic!("{expected:?} is not in {found:?}")));
         }
-        let expected = Found::Ref {
+        let expected = ImportItem::Ref {
             name: "project/app/0a1b".into(),
             file: dir.path().join(heads),
         };

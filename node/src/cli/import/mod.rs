@@ -19,7 +19,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use weir_cluster::DigestFunction;
+use weir_cluster::{DigestFunction, task::spawn_blocking};
 use weir_proto::{
     bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
     reapi::{
@@ -29,7 +29,7 @@ use weir_proto::{
 };
 
 use self::{
-    layout::{BlobFile, Found, Walk},
+    layout::{BlobFile, ImportItem, Walk},
     totals::{Imported, Sum},
 };
 use super::{
@@ -52,13 +52,13 @@ const GROUPS: usize = 8;
 /// Bytes of a message of an upload.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// Upload what another cache server has stored
+/// Upload the contents of another cache server's directory
 ///
-/// Takes the directory of buildbox-casd, of BuildStream's own server (bst-artifact-server), or
-/// of bazel-remote, and finds blobs in it by their names. Refs are taken over from
-/// BuildStream 1 and from `weir ref export`; where they are not, the next build pushes them
-/// again, and uploads nothing that is there. Stop that server first, or run the command once more
-/// afterwards: it uploads only what is missing.
+/// Reads the directory of buildbox-casd, bst-artifact-server or bazel-remote, and
+/// finds blobs by their file names. Refs are imported from BuildStream 1 and from
+/// `weir ref export`. For other servers, the next build pushes the refs again without
+/// uploading existing blobs. Stop the other server first, or run the command again
+/// afterwards: it uploads only missing blobs.
 ///
 /// Examples:
 ///   weir import /srv/casd http://127.0.0.1:8980
@@ -82,7 +82,7 @@ impl Import {
         let runtime = tokio::runtime::Runtime::new()?;
         let imported = runtime.block_on(self.import())?;
         self.output.report(imported.text(), &imported);
-        anyhow::ensure!(!imported.is_incomplete, "some refs lack blobs");
+        anyhow::ensure!(!imported.is_incomplete, "some refs have missing blobs");
         Ok(ExitCode::SUCCESS)
     }
 
@@ -102,8 +102,8 @@ impl Import {
         let mut progress = ProgressLine::default();
         let mut sum = Sum::default();
         let blobs = Walk::below(dir).filter_map(|found| match found {
-            Ok(Found::Blob(blob)) => Some(Ok(blob)),
-            Ok(Found::Ref { name, file }) => {
+            Ok(ImportItem::Blob(blob)) => Some(Ok(blob)),
+            Ok(ImportItem::Ref { name, file }) => {
                 refs.push((name, file));
                 None
             }
@@ -237,7 +237,7 @@ impl Uploader {
 
     async fn batch(&self, group: &[BlobFile]) -> anyhow::Result<Vec<Outcome>> {
         let blobs = group.to_vec();
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = spawn_blocking(move || {
             let requests = blobs.iter().filter_map(|blob| {
                 let mut data = Vec::new();
                 match blob.open().and_then(|mut file| file.read_to_end(&mut data)) {
@@ -290,7 +290,7 @@ impl Uploader {
         );
         let (messages, received) = mpsc::channel(2);
         let blob = blob.clone();
-        let reading = tokio::task::spawn_blocking(move || send(&blob, &name, &messages));
+        let reading = spawn_blocking(move || send(&blob, &name, &messages));
         let mut client = ByteStreamClient::new(self.connection.clone());
         let written = client.write(ReceiverStream::new(received)).await;
         match reading.await? {

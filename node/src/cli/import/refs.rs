@@ -173,7 +173,7 @@ impl Uploader {
         let mut set = 0;
         for (name, file) in refs {
             let digest = reapi::Digest::decode(&*fs::read(file)?);
-            let digest = digest.with_context(|| format!("{} is no ref", file.display()))?;
+            let digest = digest.with_context(|| format!("{} is not a ref", file.display()))?;
             let request = UpdateReferenceRequest {
                 instance_name: self.instance.clone(),
                 keys: vec![name.clone()],

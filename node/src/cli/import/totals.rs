@@ -36,7 +36,7 @@ impl Imported {
         if self.pins_dropped > 0 {
             let pinned = self.pins_dropped;
             text +=
-                &format!("\n{pinned} refs had a pin, which is not taken over: see `weir ref pin`");
+                &format!("\n{pinned} refs had a pin, which is not imported: see `weir ref pin`");
         }
         text
     }

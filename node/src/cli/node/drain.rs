@@ -18,12 +18,12 @@ use crate::status::{ClusterStatus, NodeStatus};
 /// Interval of status polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Move all blobs of a node to the others, so that it can be removed
+/// Move all blobs of a node to other nodes, so that it can be removed
 ///
 /// The node keeps serving clients while its blobs move to their new owners. With
-/// --wait the command shows the progress, and ends with 0 once every blob is
-/// confirmed elsewhere; then remove the node with `weir node remove`. The drain goes
-/// on if the command is stopped: run it again to see the progress. --cancel ends the
+/// --wait, the command shows progress and exits with 0 once every blob is confirmed
+/// elsewhere; then remove the node with `weir node remove`. The drain continues if
+/// the command is interrupted: run it again to see the progress. --cancel stops the
 /// drain.
 ///
 /// Examples:
@@ -41,7 +41,7 @@ pub(super) struct Drain {
     /// Wait until every blob of the node is confirmed elsewhere
     #[arg(long, conflicts_with = "cancel")]
     wait: bool,
-    /// Stop waiting after this time and end with 1, e.g. 30m; the drain goes on
+    /// Timeout of --wait, e.g. 30m. The command then exits with 1, and the drain continues
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "wait")]
     timeout: Option<Duration>,
     /// Cancel the drain: the node owns its share of the blobs again
@@ -125,7 +125,7 @@ impl Drain {
             line.show(&text);
             if self.timeout.is_some_and(|limit| began.elapsed() >= limit) {
                 line.end();
-                note("the time is up; the drain goes on, and the same command shows its progress");
+                note("timed out; the drain continues, and the same command shows its progress");
                 return Ok(ExitCode::FAILURE);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -155,18 +155,20 @@ fn drain_state(status: &ClusterStatus, member: &str, name: &str) -> DrainState {
 /// The condition that a drain waits for, apart from bytes.
 fn waits_for(status: &ClusterStatus, node: &NodeStatus) -> String {
     if !node.is_up() {
-        return format!("; it does not answer: {}", node.why);
+        return format!("; it does not respond: {}", node.why);
     }
     let waiting = status.epochs.first().map(|current| &current.waiting);
     match waiting {
         Some(waiting) if !node.epochs.is_empty() && !waiting.is_empty() => {
             format!(
-                "; waits for {} to fetch all blobs that they own",
+                "; waiting for {} to fetch all blobs that they own",
                 waiting.join(", ")
             )
         }
         _ if !node.repair.trouble.is_empty() => format!("; trouble: {}", node.repair.trouble),
-        _ if node.repair.surplus_blobs == 0 => "; it compares its blobs with the others".into(),
+        _ if node.repair.surplus_blobs == 0 => {
+            "; it is comparing its blobs with the other nodes".into()
+        }
         _ => String::new(),
     }
 }
@@ -216,13 +218,13 @@ mod tests {
             matches!(state_of(done.clone()), DrainState::Done(text) if text.contains("remove n2"))
         );
         for (unfinished, says) in [
-            (draining(), "it compares"),
+            (draining(), "it is comparing"),
             (
                 NodeStatus {
                     epochs: vec![3],
                     ..done.clone()
                 },
-                "waits for n1, n3",
+                "waiting for n1, n3",
             ),
             (
                 NodeStatus {
@@ -241,7 +243,7 @@ mod tests {
                     why: "refused".into(),
                     ..done.clone()
                 },
-                "does not answer: refused",
+                "does not respond: refused",
             ),
         ] {
             match state_of(unfinished) {

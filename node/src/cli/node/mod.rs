@@ -49,9 +49,10 @@ impl Node {
 
 /// List the nodes with zone, state, blobs and repair
 ///
-/// REPAIR is `settled` when every blob is on its owners, `lacks N` while the node
-/// fetches blobs that it owns, `gives N` while it holds blobs for others, `short of room`
-/// if it evicts blobs that a larger node keeps, and `comparing` before it knows.
+/// REPAIR is `settled` when every blob is on its owners, `missing N` while the node
+/// fetches blobs that it owns, `sending N` while it holds blobs for others, `short of
+/// space` if it evicts blobs that a larger node keeps, and `comparing` before it
+/// knows.
 ///
 /// Examples:
 ///   weir node list
@@ -80,7 +81,7 @@ impl List {
 
 /// Change zone, host or weight of a node
 ///
-/// Blobs move to their new owners then; `weir plan set` shows how many before you
+/// Blobs then move to their new owners; `weir plan set` shows how many before you
 /// change anything. Write the same values into the node's weir.toml.
 ///
 /// Examples:
@@ -138,14 +139,14 @@ impl Set {
     }
 }
 
-/// Remove a node from the cluster for ever
+/// Remove a node from the cluster permanently
 ///
-/// Its id is never used again; a machine that returns joins as a new node. Drain a
-/// node that answers first. Remove a dead one with --dead: the others replace its
-/// copies from theirs.
+/// Its id is never reused; a machine that returns joins as a new node. Drain a
+/// running node first. Remove a dead one with --dead: the other nodes then restore
+/// its copies from theirs.
 ///
-/// The command is refused if the last copy of a blob could be lost; --force-lose
-/// removes the node all the same.
+/// The command fails if the last copy of a blob could be lost; --force-lose removes
+/// the node anyway.
 ///
 /// Examples:
 ///   weir node drain cache-2 --wait && weir node remove cache-2
@@ -158,7 +159,7 @@ struct Remove {
     /// The node, by name or id
     #[arg(value_name = "NODE")]
     member: String,
-    /// The node does not answer and will not come back
+    /// The node is down and will not return
     #[arg(long)]
     dead: bool,
     /// Remove it even if blobs are lost with it

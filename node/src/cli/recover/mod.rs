@@ -29,15 +29,15 @@ use crate::{
 /// Most former clusters whose members a node recognizes.
 const FORMER_CLUSTERS: usize = 8;
 
-/// Make this stopped node a working cluster again, after the majority is permanently lost
+/// Turn this stopped node into a working cluster, after the majority is permanently lost
 ///
-/// It keeps refs, pins, settings, rules, tokens and the CA, and moves no blob. Without --yes it
-/// only prints what it would keep and what may be lost. It also repairs a single node whose Raft
-/// files are damaged.
+/// Keeps refs, pins, settings, rules, tokens and the CA, and moves no blob. Without
+/// --yes, only prints what would be kept and what may be lost. Also repairs a single
+/// node whose Raft files are damaged.
 ///
-/// Leave other survivors running: the command asks them, and says which has the newest state.
-/// They rejoin afterwards with `weir join --keep-blobs`. Members of the old cluster stop when
-/// they reach this node.
+/// Leave other survivors running: the command queries them and reports which has the
+/// newest state. They rejoin afterwards with `weir join --keep-blobs`. Members of the
+/// old cluster stop when they reach this node.
 ///
 /// Example:
 ///   weir recover --config /etc/weir/weir.toml
@@ -53,11 +53,11 @@ pub(super) struct Recover {
     #[arg(long = "survivor", value_name = "NAME", value_delimiter = ',')]
     survivors: Vec<String>,
 
-    /// Go on although another node has a newer state, or blobs are on no survivor
+    /// Continue even if another node has a newer state, or some blobs are on no survivor
     #[arg(long)]
     force_lose: bool,
 
-    /// Do it
+    /// Perform the recovery
     #[arg(long)]
     yes: bool,
 
@@ -86,7 +86,7 @@ impl Recover {
         let me = data.identity().node;
         ensure!(
             salvage.state.members.contains_key(&me),
-            "this node is no member of the cluster whose state it has; recover another node"
+            "this node is not a member of the cluster whose state it has; recover another node"
         );
         let survey = block_on(Survey::take(&config, &data, &salvage.state))??;
         survey.check_majority_is_lost(&salvage, boots.may_vote.then_some(me))?;
@@ -219,7 +219,7 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
             Some(Some(located)) => format!("survivor, at {}", end_text(located.log_end)),
             Some(None) => "survivor; it does not report its state".to_owned(),
             None if survivors.contains(id) => "survivor; stopped, so not compared".to_owned(),
-            None => "does not respond; is left out".to_owned(),
+            None => "does not respond; is excluded".to_owned(),
         };
         if *id == newest && survivors.len() > 1 {
             what += " (newest state)";

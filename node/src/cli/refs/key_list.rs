@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context, bail, ensure};
-use weir_cluster::{state::refs::artifact_name::ArtifactName, words::printable::printable};
+use weir_cluster::{state::refs::artifact_name::ArtifactName, types::printable::printable};
 
 use crate::{
     admin::artifact_keys::{KEY_DIGITS, MAX_KEYS, SHORT_KEY_DIGITS},

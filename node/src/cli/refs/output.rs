@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 
 use serde_json::{Value, json};
-use weir_cluster::words::printable::printable;
+use weir_cluster::types::printable::printable;
 use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
 
 use super::Selection;
@@ -98,7 +98,7 @@ pub(super) fn end_text(until: u64) -> String {
 
 pub(super) fn details(row: &RefRow) -> String {
     let kept = match &row.kept_by[..] {
-        [] => "by its last use alone".to_owned(),
+        [] => "evicted when least recently used".to_owned(),
         rules => format!("by {}", rules.join(", ")),
     };
     let pushed = format!("{} by {}", time_text(row.pushed_at), row.pushed_by);

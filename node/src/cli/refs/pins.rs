@@ -36,13 +36,14 @@ const SHOWN_PINS: usize = 10;
 
 type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
-/// Pin refs: all blobs that they need stay, and pushes change nothing
+/// Pin refs: their blobs are never evicted, and pushes do not replace them
 ///
-/// A ref can have several pins, and stays while any of them holds. Give each release a name, since
-/// releases share artifacts. Pinning again extends a pin, and shortens it only with --force.
+/// A ref can have several pins, and is kept while any of them is active. Give each
+/// release a name, since releases share artifacts. Pinning again extends a pin, and
+/// shortens it only with --force.
 ///
-/// Says at once what is missing: a key without an artifact, or an artifact that lacks a blob.
-/// Then the exit status is 1, and the others are pinned all the same.
+/// Reports keys without an artifact, and artifacts with a missing blob. The exit code
+/// is then 1, and the other refs are still pinned.
 ///
 /// --node may be the client address. There, pinning needs the permission to push, and a pin
 /// belongs to the identity that set it.
@@ -59,10 +60,10 @@ pub(super) struct Add {
     /// Name of the pin, such as the version of a release
     #[arg(long)]
     name: Option<String>,
-    /// Date or time at which the pin ends, or 90d for in 90 days. Without it, never
+    /// When the pin expires: a date, a time, or 90d for 90 days from now. Default: never
     #[arg(long, alias = "expires", value_name = "TIME", value_parser = End::parse)]
     until: Option<End>,
-    /// The reason, for people
+    /// Free-text reason for the pin
     #[arg(long, default_value = "", hide_default_value = true)]
     note: String,
     /// Replace the pin of this name even if it lasts longer
@@ -73,9 +74,9 @@ pub(super) struct Add {
     allow_empty: bool,
 }
 
-/// Remove pins. A ref stays while another pin holds, or a retention rule keeps it
+/// Remove pins. A ref is kept while it has another pin, or a retention rule matches it
 ///
-/// Without --name, removes the pin without a name from the selected refs. Through the client
+/// Without --name, removes the unnamed pin from the selected refs. Through the client
 /// address, removes only the caller's own pins.
 ///
 /// Examples:
@@ -86,10 +87,10 @@ pub(super) struct Add {
 pub(super) struct Unpin {
     #[command(flatten)]
     selection: Selection,
-    /// Name of the pin; one * stands for anything, so '*' is every pin
+    /// Name of the pin; one * is a wildcard, so '*' is every pin
     #[arg(long)]
     name: Option<String>,
-    /// Only pins that this identity has set; one * stands for anything
+    /// Only pins set by this identity; one * is a wildcard
     #[arg(long, value_name = "IDENTITY")]
     owner: Option<String>,
     /// Succeed if there is no such pin or ref
@@ -223,8 +224,8 @@ impl Unpin {
         ensure!(self.owner.as_deref() != Some(""), "--owner is empty");
         ensure!(
             self.name.is_some() || (selection.pin.is_none() && self.owner.is_none()),
-            "say which pins to remove: --name NAME, --name '*' for all, or --name '' for those \
-             without a name"
+            "specify which pins to remove: --name NAME, --name '*' for all, or --name '' for \
+             those without a name"
         );
         if name.is_empty() {
             selection.require_condition()?;
@@ -282,7 +283,7 @@ impl Unpin {
             );
             ensure!(
                 left.0.is_empty(),
-                "no pin was removed; say which with --name, or add --allow-empty"
+                "no pin was removed; select one with --name, or add --allow-empty"
             );
         }
         note(&format!("{unpinned} refs are not pinned any more"));

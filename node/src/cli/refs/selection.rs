@@ -7,7 +7,7 @@ use clap::Args;
 use tonic::{Code, Status, Streaming};
 use weir_cluster::{
     state::refs::artifact_name::{ArtifactName, normal_element},
-    words::{glob::Glob, printable::printable},
+    types::{glob::Glob, printable::printable},
 };
 use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
 
@@ -26,36 +26,36 @@ use crate::{
 pub(in crate::cli) struct Selection {
     #[command(flatten)]
     pub(in crate::cli) node: NodeArgs,
-    /// URI of the refs; one * stands for anything
+    /// URI of the refs; one * is a wildcard
     #[arg(value_name = "URI")]
     uri: Option<String>,
-    /// Only artifacts of this BuildStream element, as bst prints it; one * stands for anything
+    /// Only artifacts of this BuildStream element, as bst prints it; one * is a wildcard
     #[arg(long, value_name = "NAME")]
     element: Option<String>,
-    /// Only artifacts of this BuildStream project; one * stands for anything
+    /// Only artifacts of this BuildStream project; one * is a wildcard
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
     /// Only artifacts with these cache keys or names, as `bst show` prints them: a file, or - for
     /// standard input
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
-    /// Only those that this identity has pushed, e.g. certificate:ci or token:*
+    /// Only those pushed by this identity, e.g. certificate:ci or token:*
     #[arg(long, value_name = "IDENTITY")]
     by: Option<String>,
-    /// Only those that were pushed since then: 2026-11-02T08:00:00Z, or 2d for two days ago
+    /// Only those pushed since this time: 2026-11-02T08:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<u64>,
-    /// Only those of this instance and of those below it
+    /// Only this instance and those below it
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
-    /// Only those on which a pin holds
+    /// Only those with an active pin
     #[arg(long)]
     pub(super) pinned: bool,
-    /// Only those with this pin, even if it has ended. A pin without a name goes by its note; one *
-    /// stands for anything
+    /// Only those with this pin, even if it has expired. An unnamed pin is matched by its
+    /// note; one * is a wildcard
     #[arg(long, value_name = "NAME")]
     pub(super) pin: Option<String>,
-    /// Print JSON, one document a line
+    /// Print JSON, one document per line
     #[arg(long)]
     pub(in crate::cli) json: bool,
     #[arg(skip)]
@@ -106,7 +106,7 @@ impl Selection {
         let names = [&self.uri, &self.element, &self.project, &self.by, &self.pin];
         ensure!(
             names.iter().any(|name| name.is_some()) || self.keys.is_some() || self.since.is_some(),
-            "say which: a URI, --element, --keys, --by or --since; the URI '*' is every ref"
+            "select refs with a URI, --element, --keys, --by or --since; the URI '*' is every ref"
         );
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Selection {
         let names = [&self.uri, &element, &self.project, &self.by, &self.pin];
         ensure!(
             !names.into_iter().flatten().any(String::is_empty),
-            "the URI, --element, --project, --by or --pin is empty; '*' stands for anything"
+            "the URI, --element, --project, --by or --pin is empty; '*' matches everything"
         );
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let keys = match &self.keys {

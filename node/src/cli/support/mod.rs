@@ -26,14 +26,15 @@ use crate::clock::unix_now;
 /// Last lines of a log that are taken: some megabytes.
 const LOG_LINES: usize = 20_000;
 
-/// Write one redacted archive for a bug report
+/// Write a redacted archive for a bug report
 ///
-/// It has the status of all nodes, the rules, and the metrics and configuration of one node. What
-/// cannot be had is named and left out, so it works with a node that is down, too.
+/// The archive contains the status of all nodes, the rules, and the metrics and
+/// configuration of one node. Unavailable parts are listed and omitted, so the
+/// command also works when the node is down.
 ///
-/// Hashes of tokens, comments in rules, a printed push token, credentials in URLs and IP
-/// addresses are replaced. Names of hosts, instances and identities stay, and those of refs in a
-/// log: read it before you send it.
+/// Token hashes, comments in rules, a printed push token, credentials in URLs and IP
+/// addresses are redacted. Names of hosts, instances and identities remain, as do ref
+/// names in a log: read the archive before you send it.
 ///
 /// Examples:
 ///   journalctl -u weir | weir support --config /etc/weir/weir.toml --log -

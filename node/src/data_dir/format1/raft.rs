@@ -17,7 +17,8 @@ use std::{
 
 use weir_cluster::{
     NodeId,
-    journal::{BadRecord, Journal, Position, disk::RealDisk},
+    disk::RealDisk,
+    journal::{BadRecord, Journal, Position},
     raft::import::{self, Header, LogId, Marks, Payload},
     state::{Ref, RefKey},
 };

@@ -7,8 +7,8 @@ use futures::TryStreamExt;
 use tracing::{info, warn};
 use weir_cluster::{
     Digest, Error,
-    blob::{CHUNK_BYTES, Held, Inventory, Put, SMALL_BLOB_BYTES, Stage, Verified},
-    journal::disk::RealDisk,
+    blob::{Held, Inventory, Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Stage, Verified},
+    disk::RealDisk,
 };
 
 use super::progress::Progress;
@@ -64,7 +64,7 @@ pub(super) async fn copy(old: &Store, dir: &Path, config: &StoreConfig) -> anyho
     if damaged > 0 {
         warn!(
             damaged,
-            "damaged or unfinished blobs are left out; repair fetches those that other nodes have"
+            "damaged or unfinished blobs are skipped; repair fetches those that other nodes have"
         );
     }
 
@@ -112,15 +112,15 @@ impl Copier<'_> {
         };
         let mut file = File::open(path)?.take(digest.size);
         let result = loop {
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let mut block = Vec::with_capacity(STREAM_BUFFER_BYTES);
             match (&mut file)
-                .take(CHUNK_BYTES as u64)
-                .read_to_end(&mut chunk)?
+                .take(STREAM_BUFFER_BYTES as u64)
+                .read_to_end(&mut block)?
             {
                 0 => break upload.commit().await,
                 read => self.progress.advance(read as u64),
             }
-            if let Err(error) = upload.write(chunk.into()).await {
+            if let Err(error) = upload.write(block.into()).await {
                 break Err(error);
             }
         };
@@ -153,10 +153,10 @@ async fn verify(store: &LocalStore, digests: &[Digest]) -> Result<(), Error> {
             progress.advance(digest.size);
         }
         for digest in large {
-            let (mut chunks, mut stage) = (store.read(digest).await?, Stage::new(digest));
-            while let Some(chunk) = chunks.try_next().await? {
-                stage.update(&chunk)?;
-                progress.advance(chunk.len() as u64);
+            let (mut blocks, mut stage) = (store.read(digest).await?, Stage::new(digest));
+            while let Some(block) = blocks.try_next().await? {
+                stage.update(&block)?;
+                progress.advance(block.len() as u64);
             }
             stage.finish()?;
         }

@@ -22,7 +22,7 @@ use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 use anyhow::{Context, bail, ensure};
 use tracing::{info, warn};
 use weir_cluster::{
-    journal::disk::{Disk, RealDisk, replace_file},
+    disk::{Disk, RealDisk, replace_file},
     raft::import,
 };
 
@@ -78,7 +78,7 @@ pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
     }
     ensure!(
         is_current(),
-        "{} is missing: the migration cannot go on",
+        "{} is missing: the migration cannot continue",
         data.join(WORK).display()
     );
     info!("the data directory is migrated; when all nodes run, run `weir finalize`");

@@ -42,7 +42,7 @@ impl Push {
         let probed = self.publisher.probe(&connection.caller(instance)?).await;
         probed.map_err(|error| {
             Status::failed_precondition(format!(
-                "this cache cannot take pushes now: {error}; see `weir status`"
+                "this cache cannot accept pushes now: {error}; see `weir status`"
             ))
         })
     }

@@ -43,7 +43,7 @@ impl Cursor {
     pub(super) fn accept(&mut self, message: &Head) -> Result<(), Status> {
         if !message.resource_name.is_empty() && message.resource_name != self.name {
             return Err(Status::invalid_argument(
-                "resource_name changed in the middle of an upload; begin another call",
+                "resource_name changed in the middle of an upload; start a new call",
             ));
         }
         if u64::try_from(message.write_offset) != Ok(self.offset) {

@@ -19,7 +19,7 @@ use http_body::Frame;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use tonic::{Status, Streaming, body::Body, codec::Codec, metadata::GRPC_CONTENT_TYPE};
 use tonic_prost::ProstCodec;
-use weir_cluster::blob::{BlobStream, ByteRange, CHUNK_BYTES};
+use weir_cluster::blob::{BlobStream, ByteRange, STREAM_BUFFER_BYTES};
 use weir_proto::bytestream::{ReadRequest, ReadResponse};
 
 use super::{ByteStream, MESSAGE_BYTES};
@@ -103,7 +103,7 @@ fn range(size: u64, request: &ReadRequest) -> Result<ByteRange, Status> {
 fn answer(stream: BlobStream, bytes: u64, share: Share) -> Response<Body> {
     let mut response = Response::new(Body::new(Messages {
         share,
-        chunk_bytes: bytes.min(CHUNK_BYTES as u64),
+        chunk_bytes: bytes.min(STREAM_BUFFER_BYTES as u64),
         stream,
         state: State::Next,
     }));

@@ -12,10 +12,10 @@ use weir_proto::{
 
 use super::Cas;
 use crate::{
+    config::ANNOUNCED_BATCH_BYTES,
     grpc::{
         admission::with_permit,
         arguments::digest_function,
-        capabilities::BATCH_BYTES,
         status::{from_error, of_blob, short},
     },
     listen::caller::Connection,
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Largest answer to a batch over the announced limit. gRPC clients refuse messages over 4 MiB unless told otherwise.
-const ANSWER_BYTES: u64 = (4 << 20) - 1_024;
+const RESPONSE_BYTES: u64 = (4 << 20) - 1_024;
 
 /// Bytes of a blob's entry in the answer beside its content: hash, size, status, tags.
 /// A malformed digest takes the same, as it is sent back unchanged.
@@ -62,7 +62,7 @@ impl Cas {
                 if compressed.next() == Some(true) {
                     compressor = compressor::Value::Zstd;
                 }
-                let lost = || Err(Error::Internal("a store left out an answer".into()));
+                let lost = || Err(Error::Internal("a store omitted a result".into()));
                 answers
                     .next()
                     .unwrap_or_else(lost)
@@ -92,20 +92,20 @@ impl Cas {
 fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
     let size = |blob: &Result<Digest, Status>| blob.as_ref().map_or(0, |digest| digest.size);
     let sizes = asked.iter().map(size).fold(0, u64::saturating_add);
-    if sizes <= BATCH_BYTES {
+    if sizes <= ANNOUNCED_BATCH_BYTES {
         return Ok(sizes + ENTRY_BYTES * asked.len() as u64);
     }
     let left_out = LEFT_OUT_BYTES * asked.len() as u64;
-    if sizes.max(left_out) > ANSWER_BYTES {
+    if sizes.max(left_out) > RESPONSE_BYTES {
         return Err(Status::invalid_argument(format!(
-            "{} blobs of {sizes} bytes are no batch that clients take the answer of \
-             ({ANSWER_BYTES} bytes); split it, or use ByteStream",
+            "{} blobs of {sizes} bytes exceed the response size that clients accept \
+             ({RESPONSE_BYTES} bytes); split the batch, or use ByteStream",
             asked.len()
         )));
     }
-    let mut left = ANSWER_BYTES - left_out;
+    let mut left = RESPONSE_BYTES - left_out;
     // Said once: it would take the space of blobs.
-    let mut why = "the answer is full; ask again for the rest";
+    let mut why = "the response is full; request the rest again";
     for blob in asked {
         let more = size(blob) + ENTRY_BYTES - LEFT_OUT_BYTES;
         match left.checked_sub(more) {
@@ -113,5 +113,5 @@ fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
             None => *blob = Err(Status::resource_exhausted(std::mem::take(&mut why))),
         }
     }
-    Ok(ANSWER_BYTES - left)
+    Ok(RESPONSE_BYTES - left)
 }

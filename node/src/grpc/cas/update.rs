@@ -76,7 +76,7 @@ impl Cas {
             Ok(compressor::Value::Identity) => Ok((digest, Content::Plain(data))),
             Ok(compressor::Value::Zstd) => Ok((digest, Content::Zstd(data))),
             _ => Err(Status::invalid_argument(format!(
-                "compressor {} is not offered; use zstd, or send the bytes as they are",
+                "compressor {} is not supported; use zstd, or no compression",
                 blob.compressor
             ))),
         }

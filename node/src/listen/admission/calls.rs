@@ -20,8 +20,8 @@ pub(crate) struct Calls(Arc<Quota>);
 /// The error of a call that is one too many.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this identity or address has {0} calls under way, its limit (api.calls_per_caller); \
-     try again in a second, or on another node"
+    "this identity or address has {0} calls in progress, its limit (api.calls_per_caller); try \
+     again in a second, or on another node"
 )]
 pub(crate) struct TooManyCalls(usize);
 

@@ -8,13 +8,13 @@ use weir_cluster::{
     action_cache::MAX_RECORD_BYTES,
     blob::{Verified, put_blob},
     results::ResultEvent,
-    words::{digest, key::ActionKey},
+    types::{digest, key::ActionKey},
 };
 use weir_proto::reapi::ActionResult;
 
-use super::{ANSWER_BYTES, ActionResults, malformed};
+use super::{ActionResults, RESPONSE_BYTES, malformed};
 use crate::{
-    access::{Denied, Permit, Right},
+    access::{Denied, Permission, Permit},
     clock::unix_now,
     listen::{admission::memory_budget::MemoryPermit, caller::Caller},
     service::{
@@ -54,10 +54,10 @@ impl ActionResults {
     ) -> Result<(Bytes, Option<MemoryPermit>), Error> {
         check_entries(&result)?;
         let answer = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
-        let permit = caller.permit(Right::Push);
+        let permit = caller.permit(Permission::Push);
         let permit = permit.inspect_err(|_| self.note_refusal(caller, action))?;
         // With that for the record: no call may wait for memory while it holds some.
-        let memory = match answer.len() > ANSWER_BYTES {
+        let memory = match answer.len() > RESPONSE_BYTES {
             true => {
                 let bytes = RECORD_BYTES + answer.len() as u64;
                 Some(self.reads.reserve(caller, bytes).await?)
@@ -132,7 +132,7 @@ impl ActionResults {
 
     /// Checks that the caller may store results, before it sends one.
     pub(crate) fn check_update(&self, caller: &Caller, action: BlobHash) -> Result<(), Denied> {
-        let checked = caller.check(Right::Push).map(drop);
+        let checked = caller.check(Permission::Push).map(drop);
         checked.inspect_err(|_| self.note_refusal(caller, action))
     }
 

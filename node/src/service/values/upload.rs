@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use weir_cluster::{
     BlobHash, Digest,
     blob::{Verified, put_blob},
-    words::digest,
+    types::digest,
 };
 use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
 

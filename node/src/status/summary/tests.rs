@@ -1,12 +1,12 @@
 //! Tests of the text of `weir status`.
 
 use weir_cluster::{
-    peer::{Usage, VolumeState},
+    peer::{StoreUsage, VolumeState},
     placement::failure_impact::FailureImpact,
 };
 
 use super::*;
-use crate::status::{DegradedPromise, EpochStatus, RepairStatus, SlotCopies};
+use crate::status::{DegradedGuarantee, EpochStatus, RepairStatus, SlotCopies};
 
 const TIB: u64 = 1 << 40;
 
@@ -17,10 +17,10 @@ fn node(name: &str) -> NodeStatus {
         state: "active".into(),
         capacity_bytes: 2 * TIB,
         version: "0.4.1".into(),
-        usage: Usage {
+        usage: StoreUsage {
             used_bytes: TIB / 2,
             evicted_idle_seconds: Some(41 * 86_400),
-            ..Usage::default()
+            ..StoreUsage::default()
         },
         repair: RepairStatus {
             settled: true,
@@ -74,12 +74,12 @@ fn trouble_comes_first() {
     status.nodes[1].up_seconds = 0;
     status.nodes[2].version = "0.4.0".into();
     status.weaker = vec!["b1 is down (P2 fault tolerance)".into()];
-    status.promises = vec![DegradedPromise {
+    status.promises = vec![DegradedGuarantee {
         promise: "P2".into(),
         promise_names: vec!["fault tolerance".into()],
-        what: "b1 is down (connection refused); all blobs have a copy less".into(),
+        what: "b1 is down (connection refused); all blobs have one copy fewer".into(),
         since_seconds: 180,
-        until: "b1 answers or is removed".into(),
+        until: "b1 responds or is removed".into(),
     }];
     status.copies = SlotCopies {
         quorum: 16_384,
@@ -94,8 +94,8 @@ fn trouble_comes_first() {
         [
             "weir  degraded · 3 nodes in 3 zones, 1 down · all blobs have fewer than 3 copies · \
                  safe to stop: no node",
-            "- b1 is down (connection refused); all blobs have a copy less; since 3m, until b1 \
-                 answers or is removed (P2 fault tolerance)",
+            "- b1 is down (connection refused); all blobs have one copy fewer; since 3m, until b1 \
+             responds or is removed (P2 fault tolerance)",
             "- losing zone a stops pushes of refs (no majority of voters is left)",
         ]
     );
@@ -110,7 +110,11 @@ fn an_upgrade_that_can_be_finalized_is_mentioned() {
         node.newest_version = 2;
     }
     status.cluster_version = 1;
-    assert!(status.to_text().ends_with("can go back: weir finalize\n"));
+    assert!(
+        status
+            .to_text()
+            .ends_with("can be downgraded: weir finalize\n")
+    );
     // It may run an older version.
     status.nodes[1].newest_version = 0;
     assert!(status.to_text().ends_with("version 0.4.1 everywhere\n"));
@@ -124,7 +128,7 @@ fn a_certificate_is_named_in_its_last_month() {
         (12 * 86_400, "\n- the certificate of b1 expires in 12d\n"),
         (
             0,
-            "\n- the certificate of b1 has expired: clients refuse it\n",
+            "\n- the certificate of b1 has expired: clients reject it\n",
         ),
     ] {
         status.nodes[1].certificate_seconds = Some(seconds);

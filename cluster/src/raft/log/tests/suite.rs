@@ -11,7 +11,7 @@ use openraft::{
 };
 
 use crate::{
-    journal::disk::{Disk, read_exact_at},
+    disk::{Disk, read_exact_at},
     raft::{
         StateCache,
         log::LogStore,

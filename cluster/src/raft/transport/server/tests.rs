@@ -12,11 +12,11 @@ use weir_proto::cluster::raft_client::RaftClient;
 
 use super::*;
 use crate::{
-    journal::disk::{Disk, RealDisk},
+    disk::{Disk, RealDisk},
     peer::dial::plain,
     raft::{
         Consensus, LogStore, RaftConsensus, Setup, Standing, StateCache,
-        rows::tests::{key, value},
+        ref_store::tests::{key, value},
         snapshot::SnapshotHeader,
         types::{CommittedLeaderId, LogId, SnapshotMeta, Vote},
     },

@@ -4,7 +4,7 @@
 use anyhow::{bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
 use tonic::{Code, Response, Status, Streaming};
-use weir_cluster::words::printable::printable;
+use weir_cluster::types::printable::printable;
 use weir_proto::cluster::{
     AddPinRequest, Pin, PinOutcome, PinRefsRequest, RefFilter, RemovePinsRequest,
     admin_client::AdminClient,
@@ -17,7 +17,8 @@ use crate::{
 };
 
 pub(super) const UNSUPPORTED: &str = "this node runs an older weir, which has no named pins and \
-    takes pins only on its admin address; upgrade it, or ask another node";
+                                      accepts pins only on its admin address; upgrade it, or use \
+                                      another node";
 
 /// Waits for the first message of a response. An admin port answers an unknown service with HTTP
 /// 404, which becomes UNIMPLEMENTED only when the body is read.
@@ -53,7 +54,7 @@ pub(super) async fn add_pin(
             if let Some(longer) = pins.iter().find(|pin| end(pin.until) > end(request.until)) {
                 bail!(
                     "nothing was pinned: {} is pinned {}, and this node runs an older weir that \
-                     would shorten that. Ask an upgraded node, or add --force",
+                     would shorten that. Use an upgraded node, or add --force",
                     printable(&row.uri),
                     pin_text(longer)
                 );

@@ -1,0 +1,67 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "steps=$(bash .ci/long --list | jq -Rcn '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  long:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      # The fault rig needs namespaces, loop devices, FUSE and TUN.
+      options: --init --privileged --volume /dev:/dev
+    env:
+      STEP: ${{ matrix.step }}
+      # A hosted job ends after six hours, including its build.
+      WEIR_MINUTES: ${{ matrix.step == 'endurance' && 300 || 60 }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade test builds the last release from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - if: matrix.step == 'fuzz'
+        run: rustup toolchain install nightly --profile minimal --no-self-update
+      - run: bash .ci/long "$STEP"
+      - if: failure() && matrix.step == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-inputs
+          path: target/fuzz/*-*-*
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: bash .ci/tools
+      - run: target/lint-tools/bin/cargo-deny --locked --workspace check --config .config/deny.toml advisories

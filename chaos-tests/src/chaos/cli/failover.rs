@@ -1,0 +1,46 @@
+//! `chaos failover`: kills leaders again and again, and measures how long pushes wait.
+
+use anyhow::{Result, ensure};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    FailoverArgs, fresh_seed, say, smoke, tell,
+    workers::{Task, run_all},
+};
+use crate::chaos::{run::Summary, scenario};
+
+/// The scenario that is repeated.
+const SCENARIO: &str = "kill-leaders";
+
+/// Kills leaders until there were enough; `true` if all runs passed.
+pub(super) fn run(args: &FailoverArgs) -> Result<bool> {
+    ensure!(args.kills > 0, "no kills");
+    let seed = args.seed.map_or_else(fresh_seed, Ok)?;
+    say(format!(
+        "chaos failover --kills {} --seed {seed}",
+        args.kills
+    ));
+    smoke::prepare()?;
+    let scenario = scenario::find(SCENARIO)?;
+    let kills = scenario.script(seed, |_| true)?.steps.len();
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let seeds = (0..args.kills.div_ceil(kills)).map(|_| rng.random_range(0..1_000_000_000));
+    let mut seeds = seeds.collect::<Vec<_>>().into_iter();
+    let mut summary = Summary::default();
+    run_all(
+        1,
+        || {
+            seeds.next().map(|seed| Task {
+                scenario,
+                seed,
+                fetches_times: 1,
+            })
+        },
+        |report| {
+            summary.add(&report);
+            tell(&report);
+        },
+    );
+    say(format!("\n{summary}"));
+    Ok(summary.runs > 0 && summary.failed_runs == 0)
+}

@@ -1,0 +1,385 @@
+//! Command line of `chaos`.
+
+mod drill;
+mod failover;
+mod mutants;
+mod smoke;
+mod soak;
+mod workers;
+
+use std::{
+    fmt::Display,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Result, ensure};
+use clap::{Args, Parser, Subcommand};
+
+use crate::{
+    chaos::{
+        run::{self, Report, RunOptions, Target, target},
+        scenario::{self, SCENARIOS, Scenario},
+    },
+    faults::{nemesis::Needs, rig},
+    workloads::{action, client::BlockingClient},
+};
+
+/// Number of problems that a run lists; its directory has all of them.
+const LISTED: usize = 5;
+
+/// Runs clusters of real `weir` processes under real faults and real clients,
+/// and checks that no guarantee is violated.
+///
+/// A run starts a cluster and a workload, injects and heals faults, waits until the
+/// cluster reports that it is healthy, reads back every acknowledged write, and
+/// checks every response. A failed run keeps its directory, and prints the command
+/// to repeat it.
+///
+/// With root, /dev/net/tun and loop devices, each node has its own network and
+/// volume, and all faults are available. Otherwise nodes are plain processes that
+/// can only be killed and paused.
+///
+/// It uses the `weir` binary next to it, and builds it with cargo if it is missing
+/// or older than its sources.
+///
+/// Examples:
+///   chaos list
+///   chaos run --scenario kill-leader
+///   chaos run --scenario mixed-two --seed 7
+///   chaos run --scenario endurance --minutes 60
+///   chaos smoke
+///   chaos drill
+///   chaos soak --minutes 60
+///   chaos failover --kills 200
+///   chaos run --scenario calm --target nodes.toml
+#[derive(Parser)]
+#[command(name = "chaos", version, verbatim_doc_comment)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// List the scenarios: name, group numbers (shared by related faults), description.
+    List,
+    /// Run one scenario.
+    Run(RunArgs),
+    /// Run a fixed selection of scenarios with fixed seeds, and one with a
+    /// fresh seed, each in a process of its own. For every change of the code.
+    Smoke(SmokeArgs),
+    /// Run real builds through partial failures, and print for each fault how many builds
+    /// failed and how long pushes waited. Without options, one short case of each kind.
+    Drill(drill::DrillArgs),
+    /// Run drawn scenarios with fresh seeds until the timeout.
+    Soak(SoakArgs),
+    /// Kill leaders, one after the other, and say how long the next push took
+    /// each time. Use a program that is optimised, and an idle machine.
+    Failover(FailoverArgs),
+    /// Switch known bugs on, one after the other, and see whether each is caught.
+    ///
+    /// A check that finds nothing may not be looking. The table in
+    /// chaos-tests/mutants has known bugs ("mutants"), each as a small edit of
+    /// the sources, with the test that has to fail then, and for some a scenario
+    /// and its checker. This command
+    ///
+    ///   1. copies the sources to <target>/mutants/sources and puts all mutants
+    ///      into the copy, each behind a switch, so that one build serves all;
+    ///   2. builds that copy in <target>/mutants/build. Both stay there, which
+    ///      makes the next time shorter; remove the directory to free its space;
+    ///   3. runs each mutant's test without the mutant, when it has to pass, and
+    ///      with it, when it has to reach the mutant and fail;
+    ///   4. runs the scenarios, where networks and volumes are available.
+    ///
+    /// It exits with 0 if all were caught, with 1 if one was not, and with 2 if
+    /// there was no run: then an edit no longer fits the sources, or the copy does
+    /// not compile.
+    ///
+    /// Examples:
+    ///   chaos mutants
+    ///   chaos mutants --only AckBelowQuorum,VoteInMemory
+    #[command(verbatim_doc_comment)]
+    Mutants(MutantsArgs),
+    /// Check the histories of a run again, from the directory that it kept.
+    Replay {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// Serve the disk of a volume; see `rig::faultdisk`.
+    #[command(hide = true)]
+    Disk { image: PathBuf, mount: PathBuf },
+    /// Run a command on a file, with an action cache; see `action`.
+    #[command(hide = true)]
+    Cached {
+        /// URL of the cache, or `unix:` and the path of its socket.
+        cache: String,
+        input: PathBuf,
+        output: PathBuf,
+        #[arg(required = true)]
+        command: Vec<String>,
+    },
+}
+
+#[derive(Args)]
+struct RunArgs {
+    /// Its name, as `chaos list` shows it.
+    #[arg(long)]
+    scenario: String,
+    /// Seed of all random choices: of the work, of the faults, of their victims. A
+    /// fresh one if none is given.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Run on the cluster that this file describes, with the faults that are
+    /// commands in it; see docs/testing.md.
+    #[arg(long, value_name = "FILE")]
+    target: Option<PathBuf>,
+    /// Repeat the faults for this long on the same cluster, and check whether memory, open
+    /// files and disk space level off. Made for the scenario `endurance`.
+    #[arg(long, conflicts_with = "target", default_value_t = 0)]
+    minutes: u32,
+    /// Directory for the histories of a run on a target.
+    #[arg(long, value_name = "DIR", requires = "target")]
+    keep: Option<PathBuf>,
+    /// Keep the directory of the run also when nothing was found.
+    #[arg(long, conflicts_with = "target")]
+    keep_always: bool,
+    /// Plain processes on loopback, whatever this machine has.
+    #[arg(long)]
+    loopback: bool,
+    /// Write the report of the run to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    #[command(flatten)]
+    fetches: FetchesArgs,
+}
+
+#[derive(Args, Clone, Copy)]
+struct FetchesArgs {
+    /// Multiplies the fetches of refs; those of a scenario suit a program that is not
+    /// optimised.
+    #[arg(long, value_name = "TIMES", default_value_t = 1,
+          value_parser = clap::value_parser!(u32).range(1..=1000))]
+    fetches_times: u32,
+}
+
+#[derive(Args)]
+struct SmokeArgs {
+    /// Number of concurrent runs.
+    #[arg(long, default_value_t = 2)]
+    at_once: usize,
+    /// Another seed for the selection.
+    // With 3, `isolate` and `leader-alone` cut off clients in one turn and not in the other. A stale
+    // read shows only where clients still reach the isolated node.
+    #[arg(long, default_value_t = 3)]
+    seed: u64,
+    /// Only these scenarios, separated by commas.
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    only: Vec<String>,
+    /// Start no more runs after this many minutes; those that are left out are
+    /// named.
+    #[arg(long, default_value_t = 5.5)]
+    minutes: f64,
+    #[command(flatten)]
+    fetches: FetchesArgs,
+}
+
+#[derive(Args)]
+struct SoakArgs {
+    /// Start no more runs after this many minutes.
+    #[arg(long)]
+    minutes: f64,
+    /// Number of concurrent runs.
+    #[arg(long, default_value_t = 2)]
+    at_once: usize,
+    /// Seed from which scenarios and their seeds are drawn. A fresh one if none is
+    /// given.
+    #[arg(long)]
+    seed: Option<u64>,
+    #[command(flatten)]
+    fetches: FetchesArgs,
+}
+
+#[derive(Args)]
+struct FailoverArgs {
+    /// Number of kills; rounded up to whole runs, each of which has a cluster of its
+    /// own.
+    #[arg(long, default_value_t = 200)]
+    kills: usize,
+    /// Seed from which the seeds of the runs are drawn. A fresh one if none is given.
+    #[arg(long)]
+    seed: Option<u64>,
+}
+
+#[derive(Args)]
+struct MutantsArgs {
+    /// Only these mutants, separated by commas.
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    only: Vec<String>,
+}
+
+/// Runs the command line of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let done = match Cli::parse().command {
+        Command::List => list(),
+        Command::Run(args) => run_one(&args),
+        Command::Smoke(args) => smoke::run(&args),
+        Command::Drill(args) => drill::run(&args),
+        Command::Soak(args) => soak::run(&args),
+        Command::Failover(args) => failover::run(&args),
+        Command::Mutants(args) => mutants::run(&args),
+        Command::Replay { dir } => replay(&dir),
+        Command::Disk { image, mount } => rig::faultdisk::serve(&image, &mount).map(|()| true),
+        Command::Cached {
+            cache,
+            input,
+            output,
+            command,
+        } => run_cached(&cache, &command, &input, &output),
+    };
+    match done {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(1),
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "chaos: {error:#}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Prints a line. A closed pipe is no reason to stop a run.
+fn say(line: impl Display) {
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
+/// `true` if this machine has the networks, volumes and disks that a scenario needs.
+/// Without the rig each would be the same run of kills and pauses.
+fn can_be_had(scenario: &Scenario) -> Result<bool> {
+    Ok(match scenario.needs()? {
+        Needs::Processes => true,
+        Needs::Testbed | Needs::HostNames | Needs::PipedLogs | Needs::Clocks => {
+            rig::available().is_ok()
+        }
+        Needs::Disks => rig::faultdisk::available().is_ok(),
+    })
+}
+
+fn fresh_seed() -> Result<u64> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+    // Short enough to be typed.
+    Ok(now.as_micros() as u64 % 1_000_000_000)
+}
+
+fn list() -> Result<bool> {
+    let rig = rig::available();
+    for scenario in SCENARIOS {
+        let rows: Vec<_> = scenario.rows.iter().map(ToString::to_string).collect();
+        let needs = match scenario.needs()? {
+            Needs::Processes => "",
+            Needs::Testbed | Needs::HostNames | Needs::PipedLogs => " (networks and volumes)",
+            Needs::Disks => " (disks that fail)",
+            Needs::Clocks => " (clocks)",
+        };
+        let Scenario { name, about, .. } = scenario;
+        say(format!("{name:22} {:>9}  {about}{needs}", rows.join(",")));
+    }
+    if let Err(why) = rig {
+        say(format!("networks and volumes cannot be had here: {why}"));
+    } else if let Err(why) = rig::faultdisk::available() {
+        say(format!("disks that fail cannot be had here: {why}"));
+    }
+    Ok(true)
+}
+
+fn run_one(args: &RunArgs) -> Result<bool> {
+    let scenario = scenario::find(&args.scenario)?;
+    let seed = args.seed.map_or_else(fresh_seed, Ok)?;
+    say(format!(
+        "chaos run --scenario {} --seed {seed}",
+        scenario.name
+    ));
+    let report = match &args.target {
+        None => run::run(RunOptions {
+            scenario,
+            seed,
+            fetches_times: args.fetches.fetches_times,
+            minutes: args.minutes,
+            loopback: args.loopback,
+            keep: args.keep_always,
+        })?,
+        Some(file) => {
+            let target = Target::load(file)?;
+            let dir = args.keep.clone();
+            let dir = dir.unwrap_or_else(|| target::default_dir(scenario, seed));
+            target.run(scenario, seed, args.fetches.fetches_times, &dir)?
+        }
+    };
+    if let Some(file) = &args.report {
+        report.save(file)?;
+    }
+    tell(&report);
+    Ok(report.has_passed())
+}
+
+/// Prints the result of a run.
+fn tell(report: &Report) {
+    say(report);
+    let _ = write!(io::stdout(), "{}", report.first_problems(LISTED));
+    if let Some(kept) = &report.kept {
+        say(format!("  everything is kept in {}", kept.display()));
+    }
+    if !report.has_passed() {
+        say(format!("  again: {}", report.reproduce()));
+    }
+}
+
+fn run_cached(cache: &str, command: &[String], input: &Path, output: &Path) -> Result<bool> {
+    let found = action::run(&BlockingClient::at(cache)?, command, input, output)?;
+    say(if found { "found" } else { "ran" });
+    Ok(true)
+}
+
+fn replay(dir: &Path) -> Result<bool> {
+    let (lines, problems) = run::replay(dir)?;
+    for line in lines {
+        say(line);
+    }
+    for problem in &problems {
+        say(problem);
+    }
+    say(if problems.is_empty() {
+        "everything that was answered is possible"
+    } else {
+        "FAILED"
+    });
+    Ok(problems.is_empty())
+}
+
+fn minutes(minutes: f64) -> Result<Duration> {
+    ensure!(
+        minutes.is_finite() && minutes > 0.0,
+        "no such time: {minutes} minutes"
+    );
+    Ok(Duration::from_secs_f64(minutes * 60.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_sound() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn minutes_are_a_time() {
+        assert_eq!(minutes(1.5).unwrap(), Duration::from_secs(90));
+        assert!(minutes(f64::NAN).is_err() && minutes(0.0).is_err());
+    }
+}

@@ -1,0 +1,234 @@
+//! `chaos mutants`: switches known bugs on, one after the other, and insists that the
+//! tests and scenarios that are named for each of them find it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    time::Instant,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::{
+    MutantsArgs, say,
+    workers::{self, Task},
+};
+use crate::{
+    chaos::{
+        mutants::{
+            VARIABLE, copy, fit, reached,
+            suites::Suites,
+            table::{self, JudgedScenario, Mutant, Test},
+        },
+        run::Report,
+        scenario,
+    },
+    checkers::invariants::logs,
+    faults::rig,
+    harness::program::{self, PROGRAM_VARIABLE},
+};
+
+/// The package of `weir`, which scenarios need.
+const NODE: &str = "weir-node";
+
+/// Runs the mutants; `true` if each was caught by everything that is named for it.
+pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
+    let start = Instant::now();
+    let root = program::workspace();
+    let mutants = table::load(root)?;
+    fit::check(&mutants, &fit::read_sources(root)?)?;
+    let chosen = chosen(&mutants, &args.only)?;
+    let scenarios = scenarios(&chosen);
+    let suites = build(root, &mutants, &chosen, !scenarios.is_empty())?;
+
+    let mut missed = BTreeSet::new();
+    let mut note = |mutant: &Mutant, by: String, since: Instant, outcome: Result<()>| {
+        tell(mutant, &by, since, &outcome);
+        if outcome.is_err() {
+            missed.insert(mutant.name.clone());
+        }
+    };
+    let mut passing = BTreeMap::new();
+    for mutant in &chosen {
+        for test in mutant.tests() {
+            let since = Instant::now();
+            let outcome = check_test(&suites, &mut passing, mutant, &test);
+            note(mutant, test.to_string(), since, outcome);
+        }
+    }
+    for (mutant, scenario) in scenarios {
+        let since = Instant::now();
+        let weir = suites.weir.as_ref().context("cargo built no weir")?;
+        let outcome = check_scenario(weir, mutant, scenario);
+        let JudgedScenario { name, judge, .. } = scenario;
+        note(mutant, format!("{name} ({judge})"), since, outcome);
+    }
+
+    let (all, seconds) = (chosen.len(), start.elapsed().as_secs());
+    let caught = all - missed.len();
+    say(format!(
+        "{caught} of {all} mutants were caught, in {seconds} s"
+    ));
+    if !missed.is_empty() {
+        let names: Vec<_> = missed.into_iter().collect();
+        say(format!("NOT caught: {}", names.join(",")));
+    }
+    Ok(caught == all)
+}
+
+/// The scenarios of these mutants; none, with a line that says why, where networks and
+/// volumes cannot be had.
+fn scenarios<'a>(chosen: &[&'a Mutant]) -> Vec<(&'a Mutant, &'a JudgedScenario)> {
+    let with_scenario = |mutant: &&'a Mutant| Some((*mutant, mutant.scenario.as_ref()?));
+    let found: Vec<_> = chosen.iter().filter_map(with_scenario).collect();
+    if !found.is_empty()
+        && let Err(why) = rig::available()
+    {
+        say(format!("{} scenarios are left out: {why}", found.len()));
+        return Vec::new();
+    }
+    found
+}
+
+/// Builds a copy of the sources with all mutants, as far as the chosen ones need it.
+fn build(root: &Path, all: &[Mutant], chosen: &[&Mutant], with_weir: bool) -> Result<Suites> {
+    let tests = chosen.iter().flat_map(|mutant| mutant.tests());
+    let mut packages: BTreeSet<_> = tests.map(|test| test.package).collect();
+    if with_weir {
+        packages.insert(NODE.into());
+    }
+    let folder = program::target_dir()?.join("mutants");
+    let sources = folder.join("sources");
+    say(format!(
+        "building a copy of the sources with {} mutants: {}",
+        all.len(),
+        sources.display()
+    ));
+    copy::make(root, &sources, all)?;
+    Suites::build(&sources, &folder.join("build"), &packages)
+}
+
+fn tell(mutant: &Mutant, by: &str, since: Instant, outcome: &Result<()>) {
+    let Mutant { name, promise, .. } = mutant;
+    let seconds = since.elapsed().as_secs_f64();
+    say(match outcome {
+        Ok(()) => format!("P{promise} {name}: caught by {by} in {seconds:.1} s"),
+        Err(why) => format!("P{promise} {name}: NOT caught by {by}: {why:#}"),
+    });
+}
+
+/// All mutants, or of them those that are named.
+fn chosen<'a>(mutants: &'a [Mutant], only: &[String]) -> Result<Vec<&'a Mutant>> {
+    if only.is_empty() {
+        return Ok(mutants.iter().collect());
+    }
+    let find = |name: &String| {
+        let found = mutants.iter().find(|mutant| mutant.name == *name);
+        found.with_context(|| format!("{} has no mutant {name:?}", table::FOLDER))
+    };
+    only.iter().map(find).collect()
+}
+
+/// Fails unless the test passes, and comes to the mutant and fails once that is on.
+/// `passing` remembers the first half of tests that have several mutants.
+fn check_test(
+    suites: &Suites,
+    passing: &mut BTreeMap<Test, bool>,
+    mutant: &Mutant,
+    test: &Test,
+) -> Result<()> {
+    let passes = match passing.get(test) {
+        Some(passes) => *passes,
+        None => {
+            let passes = suites.run(test, None)?.has_passed;
+            passing.insert(test.clone(), passes);
+            passes
+        }
+    };
+    ensure!(passes, "it fails without the mutant, too");
+    let name = &mutant.name;
+    let outcome = suites.run(test, Some(name))?;
+    let again = || suites.reproduce(test, name);
+    if !outcome.output.contains(&reached(name)) {
+        bail!("it does not come to the mutant\n  again: {}", again()?);
+    }
+    ensure!(
+        !outcome.has_passed,
+        "it passes all the same\n  again: {}",
+        again()?
+    );
+    Ok(())
+}
+
+/// Fails unless a node comes to the mutant and the judge that is named finds something.
+fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Result<()> {
+    let name = &mutant.name;
+    let task = Task {
+        scenario: scenario::find(&wanted.name)?,
+        seed: wanted.seed,
+        fetches_times: 1,
+    };
+    let report = workers::run(task, |command| {
+        // Its folder has the logs, which say that a node came to the mutant.
+        command.arg("--keep-always");
+        command.env(PROGRAM_VARIABLE, weir).env(VARIABLE, name);
+    });
+    let kept = report.kept.as_deref();
+    let is_reached = kept.is_some_and(|kept| logs::any_says(kept, &reached(name)));
+    let verdict = verdict(&report, is_reached, &wanted.judge);
+    match (kept, &verdict) {
+        (Some(kept), Ok(())) => fs::remove_dir_all(kept)?,
+        (Some(kept), Err(_)) => say(format!("everything is kept in {}", kept.display())),
+        (None, _) => {}
+    }
+    verdict.with_context(|| {
+        let (weir, again) = (weir.display(), report.reproduce());
+        format!("again: {VARIABLE}={name} {PROGRAM_VARIABLE}={weir} {again}")
+    })
+}
+
+/// A fleet that cannot be started, or another judge, catches nothing.
+fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
+    let others = || report.first_problems(2);
+    ensure!(is_reached, "no node came to the mutant\n{}", others());
+    let is_its = |problem: &String| {
+        let said = problem.strip_prefix(judge);
+        said.is_some_and(|said| said.starts_with(": "))
+    };
+    let has_found = report.problems.iter().any(is_its);
+    ensure!(has_found, "{judge} found nothing\n{}", others());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_mutants_are_chosen() {
+        let mutants = table::load(program::workspace()).unwrap();
+        assert_eq!(chosen(&mutants, &[]).unwrap().len(), mutants.len());
+        let named = chosen(&mutants, &["UrisOneByOne".into()]).unwrap();
+        assert_eq!(named.len(), 1);
+        assert!(chosen(&mutants, &["Happiness".into()]).is_err());
+    }
+
+    #[test]
+    fn only_the_judge_that_is_named_catches_a_mutant_and_only_if_it_was_reached() {
+        let is_caught = |problem: &str, is_reached| {
+            let report = Report {
+                problems: vec![problem.into()],
+                ..Report::default()
+            };
+            verdict(&report, is_reached, "refs").is_ok()
+        };
+        let good = "refs: 1 keys have a violation";
+        assert!(is_caught(good, true));
+        assert!(!is_caught(good, false));
+        assert!(!is_caught("the run: n1 ended early", true));
+        assert!(!is_caught("availability: refs: nobody answered", true));
+        assert!(!is_caught("refsx: 1 keys", true));
+        assert!(verdict(&Report::default(), true, "refs").is_err());
+    }
+}

@@ -1,0 +1,160 @@
+//! The faults that are drilled, and the clusters that they run on.
+
+use std::{fmt, time::Duration};
+
+use clap::ValueEnum;
+
+/// Numbers of nodes in the matrix.
+pub const SIZES: [usize; 3] = [2, 3, 5];
+
+/// Sizes of the volumes of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Volumes {
+    /// All of one size.
+    Equal,
+    /// The last node has a small volume. Among three or more nodes it is full.
+    Unequal,
+}
+
+/// A fault, and what a cluster is expected to do about it.
+#[derive(Debug)]
+pub struct Drill {
+    /// See [`Kind::name`](crate::faults::nemesis::Kind::name).
+    pub fault: &'static str,
+    /// `true` if the victims do not count towards a quorum while the fault lasts, and pushes
+    /// through them may fail.
+    pub(super) disables_victims: bool,
+    /// Longest time without an acknowledged push, on an idle machine.
+    pub(super) resumes_within: Duration,
+    /// Time after which the status has to show the fault.
+    pub(super) reported_within: Duration,
+    /// The cluster of its case in the short selection, if it has one.
+    short: Option<(usize, Volumes)>,
+}
+
+const fn drill(fault: &'static str, disables_victims: bool) -> Drill {
+    Drill {
+        fault,
+        disables_victims,
+        resumes_within: Duration::from_secs(20),
+        reported_within: Duration::from_secs(3),
+        short: None,
+    }
+}
+
+/// A fault that takes its victims out.
+const fn disabling(fault: &'static str) -> Drill {
+    drill(fault, true)
+}
+
+/// A fault through which every node that runs has to serve.
+const fn tolerated(fault: &'static str) -> Drill {
+    drill(fault, false)
+}
+
+impl Drill {
+    const fn short(mut self, nodes: usize, volumes: Volumes) -> Drill {
+        self.short = Some((nodes, volumes));
+        self
+    }
+
+    const fn resumes_within(mut self, seconds: u64) -> Drill {
+        self.resumes_within = Duration::from_secs(seconds);
+        self
+    }
+
+    const fn reported_within(mut self, seconds: u64) -> Drill {
+        self.reported_within = Duration::from_secs(seconds);
+        self
+    }
+
+    /// Its case in the short selection, if it has one.
+    #[must_use]
+    pub fn short_case(&'static self, seed: u64) -> Option<Case> {
+        let (nodes, volumes) = self.short?;
+        Some(self.case(nodes, volumes, seed))
+    }
+
+    /// Its case on this cluster.
+    #[must_use]
+    pub fn case(&'static self, nodes: usize, volumes: Volumes, seed: u64) -> Case {
+        Case {
+            drill: self,
+            nodes,
+            volumes,
+            seed,
+        }
+    }
+}
+
+use Volumes::{Equal, Unequal};
+
+/// All drills.
+#[rustfmt::skip]
+pub static DRILLS: &[Drill] = &[
+    disabling("unreachable-leader").resumes_within(10).reported_within(8).short(3, Equal),
+    disabling("unreachable").reported_within(8),
+    disabling("deaf-leader").resumes_within(10).reported_within(8),
+    disabling("mute").reported_within(8),
+    tolerated("slow-dns").short(3, Equal),
+    tolerated("blocked-stderr").short(2, Unequal),
+    disabling("frozen-disk").reported_within(14).short(3, Equal),
+    disabling("frozen-disk-leader").reported_within(14),
+    disabling("no-descriptors").short(3, Equal),
+    tolerated("restored-newest-last").short(3, Equal),
+    tolerated("restored"),
+    tolerated("cloned-volume").short(5, Equal),
+    tolerated("cloned-leader"),
+    disabling("raft-deleted-behind").short(3, Equal),
+    tolerated("raft-deleted"),
+    disabling("majority-down").short(3, Unequal),
+];
+
+/// One drill on one cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Case {
+    pub drill: &'static Drill,
+    pub nodes: usize,
+    pub volumes: Volumes,
+    /// Seed of the victims and of the other choices of the fault.
+    pub seed: u64,
+}
+
+impl Case {
+    /// `true` if the last node is full. With two nodes no upload would succeed then.
+    pub(super) fn has_full_node(&self) -> bool {
+        self.volumes == Unequal && self.nodes > 2
+    }
+}
+
+/// The command that runs this case again.
+impl fmt::Display for Case {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (fault, nodes, seed) = (self.drill.fault, self.nodes, self.seed);
+        let volumes = format!("{:?}", self.volumes).to_lowercase();
+        write!(
+            out,
+            "chaos drill --only {fault} --nodes {nodes} --volumes {volumes} --seed {seed}"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faults::nemesis;
+
+    #[test]
+    fn every_fault_exists_and_the_short_selection_has_every_kind_of_cluster() {
+        for drill in DRILLS {
+            nemesis::find(drill.fault).unwrap();
+        }
+        let short: Vec<_> = DRILLS.iter().filter_map(|drill| drill.short).collect();
+        for size in SIZES {
+            assert!(short.iter().any(|(nodes, _)| *nodes == size), "{size}");
+        }
+        for wanted in [Equal, Unequal] {
+            assert!(short.iter().any(|(_, volumes)| *volumes == wanted));
+        }
+    }
+}

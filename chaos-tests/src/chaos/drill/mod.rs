@@ -1,0 +1,25 @@
+//! Drills: one partial failure on a new cluster, judged by what users and operators see of it.
+//!
+//! ```text
+//!  cluster ─► fault ─► real builds ─► service ─► stop what is ─► heal ─► equal state,
+//!  setup               builds         service    "safe to stop"          nothing lost
+//!                                                safe_to_stop            invariants::agreement
+//! ```
+//!
+//! A [scenario](crate::chaos::scenario) judges the history of a load. A drill checks the three
+//! invariants of a degraded cluster: no build fails, nodes agree, and the status is true. All
+//! checks run, also after one has failed.
+
+mod builds;
+mod cases;
+mod execute;
+mod outcome;
+mod safe_to_stop;
+mod service;
+mod setup;
+
+pub use self::{
+    cases::{Case, DRILLS, Drill, SIZES, Volumes},
+    execute::run,
+    outcome::{Check, Outcome, Table},
+};

@@ -1,0 +1,153 @@
+//! Results of drills, and their table.
+
+use std::{fmt, path::PathBuf, time::Duration};
+
+use anyhow::Result;
+
+use super::Case;
+
+/// A check of a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// Every `bst build` that starts during the fault exits with 0.
+    Builds,
+    /// Pushes resume in time: during the fault if a quorum is left, else after it.
+    Service,
+    /// Refs are served during the fault while their blobs are readable, and none is lost.
+    Reads,
+    /// Service goes on after a node is stopped that the status calls safe to stop.
+    SafeToStop,
+    /// All nodes have applied the same state after healing.
+    EqualState,
+    /// The fault happens and heals, and no node panics.
+    Recovery,
+}
+
+/// The result of one case.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    pub case: Case,
+    pub builds: usize,
+    pub failed_builds: usize,
+    /// Longest time without an acknowledged push through a node that had to serve.
+    pub outage: Option<Duration>,
+    /// `true` if the fault left no quorum, so that the outage counts from its end.
+    pub needed_healing: bool,
+    /// Number of nodes that were stopped as safe to stop.
+    pub stops: usize,
+    pub problems: Vec<(Check, String)>,
+    /// The directory of a case that failed.
+    pub kept: Option<PathBuf>,
+}
+
+impl Outcome {
+    pub(super) fn new(case: Case) -> Outcome {
+        Outcome {
+            case,
+            builds: 0,
+            failed_builds: 0,
+            outage: None,
+            needed_healing: false,
+            stops: 0,
+            problems: Vec::new(),
+            kept: None,
+        }
+    }
+
+    /// Records the failure of a check; returns its value if it passed.
+    pub(super) fn note<T>(&mut self, check: Check, result: Result<T>) -> Option<T> {
+        let problem = |error| self.problems.push((check, format!("{error:#}")));
+        result.map_err(problem).ok()
+    }
+
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        self.problems.is_empty()
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = match self.has_passed() {
+            true => "passed",
+            false => "FAILED",
+        };
+        write!(out, "{verdict} {}", self.case)?;
+        if let Some(outage) = self.outage {
+            write!(out, ": resumed after {:.1} s", outage.as_secs_f64())?;
+        }
+        for (check, problem) in &self.problems {
+            write!(out, "\n  - {check:?}: {}", problem.replace('\n', "\n    "))?;
+        }
+        match &self.kept {
+            Some(kept) => write!(out, "\n  everything is kept in {}", kept.display()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Totals by fault, as a Markdown table.
+pub struct Table<'a>(pub &'a [Outcome]);
+
+impl fmt::Display for Table<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            out,
+            "| fault | cases passed | builds failed | resumed during the fault | resumed after healing | safe stops |\n\
+             |---|---|---|---|---|---|"
+        )?;
+        let same_fault = |a: &Outcome, b: &Outcome| a.case.drill.fault == b.case.drill.fault;
+        for cases in self.0.chunk_by(same_fault) {
+            let sum = |count: fn(&Outcome) -> usize| cases.iter().map(count).sum::<usize>();
+            writeln!(
+                out,
+                "| {:20} | {} of {} | {} of {} | {} | {} | {} |",
+                cases[0].case.drill.fault,
+                sum(|case| case.has_passed().into()),
+                cases.len(),
+                sum(|case| case.failed_builds),
+                sum(|case| case.builds),
+                longest(cases.iter().filter(|case| !case.needed_healing)),
+                longest(cases.iter().filter(|case| case.needed_healing)),
+                sum(|case| case.stops),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// The longest outage of these cases.
+fn longest<'a>(cases: impl Iterator<Item = &'a Outcome>) -> String {
+    let outages: Option<Vec<_>> = cases.map(|case| case.outage).collect();
+    match outages.map(|outages| outages.into_iter().max()) {
+        None => "not resumed".into(),
+        Some(None) => "-".into(),
+        Some(Some(outage)) => format!("{:.1} s", outage.as_secs_f64()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::drill::{DRILLS, Volumes};
+
+    #[test]
+    fn the_table_sums_builds_and_shows_the_longest_outage() {
+        let outcome = |drill: usize, failed_builds, seconds: Option<u64>| Outcome {
+            builds: 2,
+            failed_builds,
+            outage: seconds.map(Duration::from_secs),
+            ..Outcome::new(DRILLS[drill].case(3, Volumes::Equal, 1))
+        };
+        let outcomes = [
+            outcome(0, 1, Some(7)),
+            outcome(0, 0, Some(2)),
+            outcome(1, 0, Some(1)),
+            outcome(1, 0, None),
+        ];
+        let table = Table(&outcomes).to_string();
+        let rows: Vec<_> = table.lines().skip(2).collect();
+        assert!(rows[0].contains("| 1 of 4 | 7.0 s | - |"), "{table}");
+        assert!(rows[1].contains("| 0 of 4 | not resumed | - |"), "{table}");
+    }
+}

@@ -1,0 +1,72 @@
+//! Takes the status at its word: stops a node that it calls safe to stop.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use rand::{Rng, rngs::SmallRng};
+use serde_json::json;
+
+use super::{
+    service::{self, Probe},
+    setup::Cluster,
+};
+use crate::harness::wait::{eventually, until};
+
+/// Time after SIGTERM until a node has exited, or is taken to be stuck on its disk.
+const EXIT_LIMIT: Duration = Duration::from_secs(12);
+
+/// A node that the status of some running node calls safe to stop. Nodes that are not `disabled`
+/// come first: to stop one that is out already shows little.
+pub(super) fn choose(
+    cluster: &mut Cluster,
+    disabled: &[usize],
+    rng: &mut SmallRng,
+) -> Result<Option<usize>> {
+    let running = cluster.running(&[])?;
+    let fleet = &cluster.fleet;
+    let mut named = Vec::new();
+    for &asked in &running {
+        // A node that does not respond gives no advice.
+        let Ok(status) = fleet.status(asked) else {
+            continue;
+        };
+        let names = status["safe_to_stop"].as_array();
+        let names = names.context("the status has no safe_to_stop")?;
+        let detail = json!({"by": fleet.node(asked).name, "nodes": names});
+        fleet.events().enter("safe to stop", detail);
+        let is_named = |number: &&usize| names.contains(&json!(fleet.node(**number).name));
+        named.extend(running.iter().filter(is_named));
+    }
+    if named.iter().any(|number| !disabled.contains(number)) {
+        named.retain(|number| !disabled.contains(number));
+    }
+    Ok((!named.is_empty()).then(|| named[rng.random_range(0..named.len())]))
+}
+
+/// Stops a node. Fails unless the other nodes that are not `disabled` take pushes and serve
+/// everything that was acknowledged, within `limit`.
+pub(super) fn stop(
+    cluster: &mut Cluster,
+    stopped: usize,
+    disabled: &[usize],
+    probe: &Probe,
+    limit: Duration,
+) -> Result<()> {
+    let acknowledged = probe.acknowledged();
+    cluster.fleet.terminate(stopped)?;
+    let _ = until("a node to exit", EXIT_LIMIT, || {
+        Ok(cluster.fleet.has_ended(stopped)?.then_some(()))
+    });
+    let since = Instant::now();
+    let mut others = cluster.running(&[disabled, &[stopped]].concat())?;
+    if others.is_empty() {
+        others = cluster.running(&[stopped])?;
+    }
+    let fleet = &cluster.fleet;
+    let name = &fleet.node(stopped).name;
+    let what = format!("service without {name}, which was called safe to stop");
+    eventually(what, limit, || {
+        probe.served(&others, since)?;
+        service::read_back_once(fleet, &others, &acknowledged)
+    })
+}

@@ -1,0 +1,73 @@
+//! Copy of the sources in which all mutants are, each behind its switch.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::{Context, Result};
+
+use super::table::Mutant;
+use crate::harness::sources::{self, Files, edit};
+
+/// The module that has the switch, in each package that has mutants.
+const SWITCH: &str = include_str!("switch.rs");
+const DECLARATION: &str = "\nmod mutant;\nuse mutant::mutant;\n";
+
+/// Makes `copy` the sources of the checkout at `root` with these mutants in them.
+pub fn make(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
+    let mut files = sources::read(root)?;
+    add_mutants(&mut files, mutants)?;
+    sources::write(copy, files)
+}
+
+fn add_mutants(files: &mut Files, mutants: &[Mutant]) -> Result<()> {
+    let edits = || mutants.iter().flat_map(|mutant| &mutant.edits);
+    edit::apply_all(files, edits())?;
+    let packages = edits().map(|edit| {
+        let package = edit.file.split_once("/src/").map(|(package, _)| package);
+        package.with_context(|| format!("{} is in no package", edit.file))
+    });
+    for package in packages.collect::<Result<BTreeSet<_>>>()? {
+        files.insert(format!("{package}/src/mutant.rs"), SWITCH.into());
+        let root = files.get_mut(&format!("{package}/src/lib.rs"));
+        let root = root.with_context(|| format!("{package} is no library"))?;
+        root.extend(DECLARATION.bytes());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, time::SystemTime};
+
+    use super::*;
+    use crate::{chaos::mutants::table, harness::program};
+
+    #[test]
+    fn a_copy_has_all_mutants_and_follows_the_sources() {
+        let root = program::workspace();
+        let mutants = table::load(root).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let copy = dir.path();
+        make(root, copy, &mutants).unwrap();
+        for mutant in &mutants {
+            for edit in &mutant.edits {
+                let text = fs::read_to_string(copy.join(&edit.file)).unwrap();
+                assert!(text.contains(edit.replace.trim()), "{}", mutant.name);
+            }
+        }
+        let written = |file: &str| fs::metadata(copy.join(file)).unwrap().modified().unwrap();
+        let library = fs::read_to_string(copy.join("cluster/src/lib.rs")).unwrap();
+        assert!(library.ends_with(DECLARATION));
+        // A second time only what differs is written.
+        let long_ago = SystemTime::UNIX_EPOCH;
+        let same = fs::File::options()
+            .write(true)
+            .open(copy.join("Cargo.lock"));
+        same.unwrap().set_modified(long_ago).unwrap();
+        fs::write(copy.join("Cargo.toml"), "").unwrap();
+        fs::write(copy.join("cluster/src/gone.rs"), "").unwrap();
+        make(root, copy, &mutants).unwrap();
+        assert_eq!(written("Cargo.lock"), long_ago);
+        assert_ne!(fs::read(copy.join("Cargo.toml")).unwrap(), b"");
+        assert!(!copy.join("cluster/src/gone.rs").exists());
+    }
+}

@@ -1,0 +1,52 @@
+//! Mutation testing: known bugs, each of which has to make its tests fail.
+//!
+//! ```text
+//!  chaos-tests/mutants/*.toml ──► copy of the sources ──► one build ──► each test, without
+//!  (table, fit)                   with all edits (copy)   (suites)      and with its mutant
+//! ```
+//!
+//! All mutants are in one build: the edited code asks `crate::mutant("Name")`, which is
+//! true only in a process whose environment names it ([`VARIABLE`]). The tempting
+//! alternative, a build for each mutant, takes minutes instead of seconds a mutant.
+
+pub mod copy;
+pub mod fit;
+pub mod suites;
+#[cfg(test)]
+mod switch;
+pub mod table;
+
+/// Environment variable that switches a mutant on in a process of the copy.
+pub const VARIABLE: &str = "WEIR_MUTANT";
+
+/// Message of a process that comes to its mutant.
+#[must_use]
+pub fn reached(name: &str) -> String {
+    format!("mutant reached: {name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{suites::TestProgram, *};
+
+    /// Fails where its mutant is switched on, which the test below does.
+    #[test]
+    fn probe() {
+        assert!(!switch::mutant("Probe"));
+    }
+
+    #[test]
+    fn a_mutant_is_on_where_it_is_named_and_tells_that_it_was_reached() {
+        let own = TestProgram {
+            program: std::env::current_exe().unwrap(),
+            folder: env!("CARGO_MANIFEST_DIR").into(),
+        };
+        let probe = "chaos::mutants::tests::probe";
+        let run = |name: &str| own.run(probe, &[(VARIABLE, name.into())]).unwrap();
+        let (on, other) = (run("Probe"), run("Another"));
+        assert!(!on.has_passed && on.output.contains(&reached("Probe")));
+        assert!(other.has_passed && !other.output.contains("mutant reached"));
+        let error = own.run("chaos::mutants::tests::none", &[]).err().unwrap();
+        assert!(error.to_string().contains("there is no test"), "{error}");
+    }
+}

@@ -1,0 +1,200 @@
+//! Test programs of the copy: their build, and runs of single tests.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::Deserialize;
+
+use super::{VARIABLE, table::Test};
+use crate::harness::{process::wait_or_kill, program};
+
+/// Limit of a test; some mutants make it wait for ever.
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// Environment variable for the number of seeds of the simulation.
+const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
+
+/// Test programs that cargo built of the copy.
+pub struct Suites {
+    /// By the names of the package and of the suite.
+    programs: BTreeMap<(String, String), TestProgram>,
+    /// The program `weir`, if its package was wanted.
+    pub weir: Option<PathBuf>,
+}
+
+/// The test program of one suite.
+pub struct TestProgram {
+    pub program: PathBuf,
+    /// Folder of its package, in which cargo would run it.
+    pub folder: PathBuf,
+}
+
+/// Result of a test.
+pub struct Outcome {
+    pub has_passed: bool,
+    pub output: String,
+}
+
+/// Message of cargo about something that it has built.
+#[derive(Deserialize)]
+struct Artifact {
+    manifest_path: PathBuf,
+    target: Target,
+    profile: Profile,
+    executable: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    name: String,
+    kind: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Profile {
+    test: bool,
+}
+
+impl Suites {
+    /// Builds programs and tests of these packages, with the sources in `copy`. Cargo
+    /// tells about its progress itself.
+    pub fn build(copy: &Path, target: &Path, packages: &BTreeSet<String>) -> Result<Self> {
+        let mut cargo = program::cargo();
+        cargo
+            .current_dir(copy)
+            .env("RUSTFLAGS", rustflags())
+            .args([
+                "build",
+                "--bins",
+                "--tests",
+                "--profile",
+                &program::profile()?,
+            ])
+            .arg("--message-format=json-render-diagnostics")
+            .arg("--target-dir")
+            .arg(target)
+            .stderr(Stdio::inherit());
+        for package in packages {
+            cargo.args(["--package", package]);
+        }
+        let built = cargo.output().context("cannot run cargo")?;
+        ensure!(
+            built.status.success(),
+            "the copy in {} does not compile: does an edit no longer fit the code around it?",
+            copy.display()
+        );
+        let mut suites = Self {
+            programs: BTreeMap::new(),
+            weir: None,
+        };
+        for line in String::from_utf8_lossy(&built.stdout).lines() {
+            // Other messages have other fields.
+            if let Ok(artifact) = serde_json::from_str(line) {
+                suites.add(artifact)?;
+            }
+        }
+        Ok(suites)
+    }
+
+    fn add(&mut self, artifact: Artifact) -> Result<()> {
+        let Artifact {
+            target, profile, ..
+        } = artifact;
+        let Some(program) = artifact.executable else {
+            return Ok(());
+        };
+        if !profile.test {
+            if target.name == "weir" {
+                self.weir = Some(program);
+            }
+            return Ok(());
+        }
+        let folder = artifact.manifest_path.parent().context("no package")?;
+        let package = folder.file_name().context("no package")?;
+        let suite = match target.kind.iter().any(|kind| kind == "lib") {
+            true => "lib".into(),
+            false => target.name,
+        };
+        // Each package is named after its directory.
+        let key = (format!("weir-{}", package.display()), suite);
+        let folder = folder.to_owned();
+        self.programs.insert(key, TestProgram { program, folder });
+        Ok(())
+    }
+
+    /// Runs a test, with a mutant or without.
+    pub fn run(&self, test: &Test, mutant: Option<&str>) -> Result<Outcome> {
+        self.program_of(test)?
+            .run(&test.name, &variables(test, mutant))
+    }
+
+    /// Command line that runs a test with a mutant again.
+    pub fn reproduce(&self, test: &Test, mutant: &str) -> Result<String> {
+        let program = self.program_of(test)?.program.display();
+        let variables = variables(test, Some(mutant)).into_iter();
+        let variables: String = variables
+            .map(|(name, value)| format!("{name}={value} "))
+            .collect();
+        Ok(format!(
+            "{variables}{program} --exact {} --nocapture",
+            test.name
+        ))
+    }
+
+    fn program_of(&self, test: &Test) -> Result<&TestProgram> {
+        let key = (test.package.clone(), test.suite.clone());
+        let program = self.programs.get(&key);
+        program.with_context(|| format!("cargo built no {} of {}", test.suite, test.package))
+    }
+}
+
+/// The flags of this program, with the one without which the simulation is not compiled.
+fn rustflags() -> String {
+    match program::rustflags().unwrap_or_default() {
+        flags if flags.contains("tokio_unstable") => flags.into(),
+        flags => format!("{flags} --cfg tokio_unstable"),
+    }
+}
+
+fn variables(test: &Test, mutant: Option<&str>) -> Vec<(&'static str, String)> {
+    let mutant = mutant.map(|name| (VARIABLE, name.into()));
+    let seeds = test.seeds.map(|seeds| (SEEDS_VARIABLE, seeds.to_string()));
+    mutant.into_iter().chain(seeds).collect()
+}
+
+impl TestProgram {
+    /// Runs one test with these environment variables.
+    pub fn run(&self, test: &str, variables: &[(&str, String)]) -> Result<Outcome> {
+        let dir = tempfile::tempdir()?;
+        let log = dir.path().join("output");
+        let out = File::create(&log)?;
+        let child = Command::new(&self.program)
+            .current_dir(&self.folder)
+            // Also what a test says that passes.
+            .args(["--exact", test, "--nocapture"])
+            .env_remove(VARIABLE)
+            .envs(variables.iter().map(|(name, value)| (*name, value)))
+            // Failures are expected here: not to be kept as examples, nor made small.
+            .env("PROPTEST_MAX_SHRINK_ITERS", "0")
+            .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
+            .stdin(Stdio::null())
+            .stdout(out.try_clone()?)
+            .stderr(out)
+            .spawn()
+            .with_context(|| format!("cannot start {}", self.program.display()))?;
+        let status = wait_or_kill(child, LIMIT)?;
+        let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+        ensure!(output.contains("running 1 test"), "there is no test {test}");
+        let has_passed = output.contains("1 passed; 0 failed");
+        if !has_passed && !output.contains("0 passed; 1 failed") {
+            bail!("{test} ended with {status} and without a result\n{output}");
+        }
+        Ok(Outcome { has_passed, output })
+    }
+}

@@ -1,0 +1,185 @@
+//! Table of mutants (`chaos-tests/mutants/*.toml`): the edits that make them, and the
+//! tests that catch them.
+
+use std::{fmt, fs, path::Path};
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+use crate::harness::sources::edit::Edit;
+
+/// Folder of the table, from the root of the repository.
+pub const FOLDER: &str = "chaos-tests/mutants";
+
+/// The simulation by seeds, which catches some of them.
+const SIMULATION: (&str, &str, &str) = (
+    "weir-cluster",
+    "lib",
+    "simulation::tests::seeds_of_faults_break_no_promise",
+);
+
+/// The mutants of one promise, as a file has them.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Group {
+    promise: u8,
+    #[serde(rename = "mutant")]
+    mutants: Vec<Mutant>,
+}
+
+/// A known bug and the tests that catch it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Mutant {
+    pub name: String,
+    /// Number of the promise that it breaks.
+    #[serde(skip)]
+    pub promise: u8,
+    /// The behaviour that it breaks.
+    pub breaks: String,
+    package: String,
+    suite: String,
+    test: String,
+    /// Number of simulation seeds, from 0 on, of which at least one catches it.
+    simulation_seeds: Option<u64>,
+    pub scenario: Option<JudgedScenario>,
+    #[serde(rename = "edit")]
+    pub edits: Vec<Edit>,
+}
+
+/// A scenario of `chaos` that catches a mutant.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JudgedScenario {
+    pub name: String,
+    pub seed: u64,
+    /// The judge that finds it, as reports name it. What others find does not count.
+    pub judge: String,
+}
+
+/// A test that catches mutants.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Test {
+    /// Its package, as cargo names it.
+    pub package: String,
+    /// `lib` for unit tests, or the name of an integration test.
+    pub suite: String,
+    pub name: String,
+    /// Number of seeds, if it is the simulation.
+    pub seeds: Option<u64>,
+}
+
+impl Test {
+    /// Folder of its package, from the root of the repository.
+    #[must_use]
+    pub fn folder(&self) -> &str {
+        match self.package.trim_start_matches("weir-") {
+            "store" => "node/store",
+            top_level => top_level,
+        }
+    }
+}
+
+impl fmt::Display for Test {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.seeds {
+            Some(seeds) => write!(out, "{seeds} seeds of the simulation"),
+            None => out.write_str(&self.name),
+        }
+    }
+}
+
+impl Mutant {
+    /// The tests that have to fail with it.
+    #[must_use]
+    pub fn tests(&self) -> Vec<Test> {
+        let own = Test {
+            package: self.package.clone(),
+            suite: self.suite.clone(),
+            name: self.test.clone(),
+            seeds: None,
+        };
+        let (package, suite, name) = SIMULATION;
+        let simulation = self.simulation_seeds.map(|seeds| Test {
+            package: package.into(),
+            suite: suite.into(),
+            name: name.into(),
+            seeds: Some(seeds),
+        });
+        [own].into_iter().chain(simulation).collect()
+    }
+}
+
+/// Reads the table of the repository at `root`.
+pub fn load(root: &Path) -> Result<Vec<Mutant>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(root.join(FOLDER))? {
+        files.push(entry?.path());
+    }
+    files.sort();
+    let mut all = Vec::new();
+    for file in files {
+        let text = fs::read_to_string(&file)?;
+        let group: Group =
+            toml::from_str(&text).with_context(|| format!("cannot read {}", file.display()))?;
+        all.extend(group.mutants.into_iter().map(|mutant| Mutant {
+            promise: group.promise,
+            ..mutant
+        }));
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::{chaos::scenario, harness::program};
+
+    /// The beginnings of problems, but for [`COURSE`](crate::chaos::run::COURSE).
+    const JUDGES: &[&str] = &[
+        "refs",
+        "blobs",
+        "artifacts",
+        "presence",
+        "durable",
+        "convergence",
+        "availability",
+        "bounds",
+        "copies",
+        "leftovers",
+        "logs",
+        "faults",
+        "honesty",
+    ];
+
+    /// Fewest mutants that say something about the tests.
+    const FEWEST: usize = 20;
+
+    #[test]
+    fn there_are_mutants_for_each_promise() {
+        let mutants = load(program::workspace()).unwrap();
+        assert!(mutants.len() >= FEWEST);
+        let promises: BTreeSet<_> = mutants.iter().map(|mutant| mutant.promise).collect();
+        // P13 is not there yet, and no single place keeps P14.
+        assert_eq!(promises, (1..=12).collect());
+        let names: BTreeSet<_> = mutants.iter().map(|mutant| &mutant.name).collect();
+        assert_eq!(names.len(), mutants.len(), "a name is given twice");
+    }
+
+    #[test]
+    fn each_scenario_and_judge_exists() {
+        let mutants = load(program::workspace()).unwrap();
+        let scenarios = mutants.iter().filter_map(|mutant| mutant.scenario.as_ref());
+        let scenarios: Vec<_> = scenarios.collect();
+        assert!(!scenarios.is_empty());
+        for JudgedScenario { name, judge, .. } in scenarios {
+            assert!(scenario::find(name).is_ok(), "there is no scenario {name}");
+            assert!(
+                JUDGES.contains(&judge.as_str()),
+                "there is no judge {judge}"
+            );
+        }
+    }
+}

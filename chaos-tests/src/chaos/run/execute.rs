@@ -1,0 +1,389 @@
+//! Execution of a run on any cluster: work, faults, and judges.
+
+use std::{fs, ops::Range, path::Path, thread, time::Duration};
+
+use anyhow::{Result, anyhow, ensure};
+use serde_json::json;
+
+use super::{
+    cluster_under_test::ClusterUnderTest,
+    judge::{Terms, judge},
+    read_back,
+    record::{self, Record},
+    report::{COURSE, Report},
+    timeline::WORK_BEGINS,
+    workloads::{Built, Kind, RunningWorkloads, WorkloadResult, WorkloadResults},
+};
+use crate::{
+    chaos::scenario::{Limits, Work},
+    checkers::{
+        history::{Clock, Operation, Outcome},
+        invariants::{
+            availability, convergence,
+            levels::{self, Usage},
+            pace,
+        },
+        oracle::doubt::Doubt,
+    },
+    workloads::{
+        builds::Builders,
+        load::{
+            content::Digest,
+            ledger,
+            meter::{self, Rpc},
+        },
+    },
+};
+
+/// The longest that a run waits until all is settled: it has to say who is not
+/// before it is taken for one that hangs.
+const SETTLED_MOST: Duration = Duration::from_secs(600);
+
+/// Load of the machine above which calls may run out of time though nothing happens: so
+/// many processes want each processor that nodes wait for one.
+const CROWDED: f64 = 4.0;
+
+/// Work before the faults and after them, in seconds of an idle machine.
+const WARM_UP: f64 = 1.5;
+const AFTERWARDS: f64 = 1.0;
+
+/// Time after the last fault in which nodes may still lack a quorum. A connection that the fault
+/// has broken silently is replaced only when its keepalive fails, after up to 10 s.
+const RECONNECT_MICROS: u64 = 12_000_000;
+
+/// Work between two rounds of faults, in the same seconds.
+const BETWEEN_ROUNDS: f64 = 30.0;
+
+/// Specification of a run.
+pub(super) struct RunSpec<'a> {
+    pub(super) name: &'a str,
+    /// Seed of the run, as it is printed.
+    pub(super) seed: u64,
+    /// Seed of the work: the same, unless the cluster has seen that before.
+    pub(super) work_seed: u64,
+    pub(super) work: Work,
+    pub(super) limits: Limits,
+    pub(super) is_calm: bool,
+    /// For work that has builds.
+    pub(super) builders: Option<Builders>,
+    /// Lease of blobs and refs, where it is shorter than a run.
+    pub(super) lease: Option<Duration>,
+    /// Time after which no further round of faults begins.
+    pub(super) lasting: Duration,
+}
+
+/// Input of the judges when the work has ended.
+struct Judged {
+    parts: Vec<WorkloadResult>,
+    /// See [`WorkloadResults`].
+    calls: meter::Report,
+    reads: Vec<Operation>,
+    reading: Result<()>,
+    clock: Clock,
+    /// Time from the first call until the work ended, and the part of it in which
+    /// faults lasted.
+    course: Range<u64>,
+    faults: Range<u64>,
+    /// Resource usage between the rounds of faults, with its time.
+    usage: Vec<(u64, Usage)>,
+    /// `true` if the cluster has come back.
+    is_whole: bool,
+    /// See [`busy`].
+    slack: f64,
+}
+
+/// Number of processes that want each processor of this machine, at least 1. Limits of
+/// time are multiplied by it: where other work takes the processors, a gap says little
+/// about the cluster.
+pub fn busy() -> f64 {
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let wanting = load
+        .split_whitespace()
+        .next()
+        .and_then(|one| one.parse().ok());
+    let processors = thread::available_parallelism().map_or(1, usize::from);
+    (wanting.unwrap_or(0.0) / processors as f64).max(1.0)
+}
+
+/// Time within which everything has to be settled.
+pub(super) fn settled_within(limits: Limits, slack: f64) -> Duration {
+    limits.settled.mul_f64(slack).min(SETTLED_MOST)
+}
+
+/// Results of a run, for further checks.
+#[derive(Default)]
+pub(super) struct Executed {
+    /// The pushes of refs, and reads of them.
+    pub(super) pushes: Vec<Operation>,
+    /// Reads of blobs that were tried until they were answered.
+    pub(super) reads: Vec<Operation>,
+    /// Acknowledged blobs.
+    pub(super) promised: Vec<Digest>,
+    /// `true` if every node has said that all is whole, as of a comparison with the
+    /// others that it made after the last write.
+    pub(super) is_settled: bool,
+}
+
+/// Executes a run, and enters its results into the report. Everything is written to
+/// `dir`.
+pub(super) fn execute(
+    cluster: &mut dyn ClusterUnderTest,
+    spec: &RunSpec<'_>,
+    dir: &Path,
+    report: &mut Report,
+) -> Result<Executed> {
+    let begun = busy();
+    let inside = cluster.enter()?;
+    let running = RunningWorkloads::start(
+        spec.work,
+        cluster.clients(),
+        spec.work_seed,
+        dir,
+        spec.builders.as_ref(),
+    )?;
+    drop(inside);
+    let clock = running.clock;
+    cluster.note(WORK_BEGINS, json!({"seed": spec.work_seed}));
+
+    // Whatever goes wrong on the way, what clients were told is judged.
+    let begin = clock.now();
+    let (mut faults, mut usage) = (0..0, Vec::new());
+    let outcome = running
+        .go_on(spec.work, WARM_UP)
+        .and_then(|()| {
+            faults.start = clock.now();
+            let trouble = inject_rounds(cluster, spec, &running, &mut usage);
+            faults.end = clock.now();
+            trouble
+        })
+        .and_then(|()| running.go_on(spec.work, AFTERWARDS));
+    let course = begin..clock.now();
+    let is_whole = outcome.is_ok();
+    note(report, COURSE, outcome);
+    cluster.note("work ends", json!({}));
+    let WorkloadResults {
+        parts,
+        calls,
+        reads,
+        reading,
+        built,
+    } = running.finish()?;
+    let slack = begun.max(busy());
+    cluster.note("limits of time are wider by", json!(slack));
+    let limit = settled_within(spec.limits, slack);
+    let is_settled = is_whole && settle(cluster, limit, report);
+    if let Some(built) = built {
+        note(
+            report,
+            "builds",
+            pull_builds(cluster, spec, built, is_whole),
+        );
+    }
+    let judged = Judged {
+        parts,
+        calls,
+        reads,
+        reading,
+        clock,
+        course,
+        faults,
+        usage,
+        is_whole,
+        slack,
+    };
+    let executed = judge_all(cluster, spec, judged, dir, report)?;
+    Ok(Executed {
+        is_settled,
+        ..executed
+    })
+}
+
+/// Injects the faults once, and again for as long as the run is to last.
+fn inject_rounds(
+    cluster: &mut dyn ClusterUnderTest,
+    spec: &RunSpec<'_>,
+    running: &RunningWorkloads,
+    usage: &mut Vec<(u64, Usage)>,
+) -> Result<()> {
+    cluster.inject_faults()?;
+    while Duration::from_micros(running.clock.now()) < spec.lasting {
+        running.go_on(spec.work, BETWEEN_ROUNDS)?;
+        usage.extend(cluster.usage().map(|now| (running.clock.now(), now)));
+        cluster.inject_faults()?;
+    }
+    Ok(())
+}
+
+/// Fails if a build failed, or cannot be pulled afterwards.
+fn pull_builds(
+    cluster: &dyn ClusterUnderTest,
+    spec: &RunSpec<'_>,
+    built: Built,
+    is_whole: bool,
+) -> Result<()> {
+    let (project, done) = built?;
+    let counts = json!({"built": done.trees.len(), "pulls that found nothing": done.missed});
+    cluster.note("builds", counts);
+    if let Some(builders) = spec.builders.as_ref().filter(|_| is_whole) {
+        let _inside = cluster.enter()?;
+        done.pull_in_turn(builders, &project, &cluster.urls())?;
+    }
+    Ok(())
+}
+
+/// Waits until all is settled; `true` if it is.
+fn settle(cluster: &dyn ClusterUnderTest, limit: Duration, report: &mut Report) -> bool {
+    let admins = cluster.admins();
+    if admins.is_empty() {
+        cluster.note("nobody can be asked whether all is settled", json!({}));
+        return false;
+    }
+    cluster.note("waits until all is settled", json!({}));
+    let settled = cluster.enter().and_then(|_inside| {
+        if cluster.is_rotten() {
+            convergence::wait_verified(&admins, limit)?;
+        }
+        convergence::wait_anew(&admins, limit)
+    });
+    let is_settled = settled.is_ok();
+    note(report, "convergence", settled);
+    is_settled
+}
+
+fn judge_all(
+    cluster: &dyn ClusterUnderTest,
+    spec: &RunSpec<'_>,
+    judged: Judged,
+    dir: &Path,
+    report: &mut Report,
+) -> Result<Executed> {
+    let Judged {
+        parts,
+        calls,
+        reads,
+        reading,
+        clock,
+        course,
+        faults,
+        usage,
+        is_whole,
+        slack,
+    } = judged;
+    let mut times = Vec::new();
+    let doubt = Doubt::of(&cluster.cuts(clock));
+    let degraded = faults.start..faults.end + (RECONNECT_MICROS as f64 * slack) as u64;
+    let degraded = Vec::from_iter((!spec.is_calm).then_some(degraded));
+    let terms = Terms::new(spec.work.reads, degraded, doubt, spec.lease);
+    note(report, "reading", reading);
+    let kinds = parts.iter().map(|part| part.kind).collect();
+    Record {
+        scenario: spec.name.into(),
+        seed: spec.seed,
+        terms: terms.clone(),
+        kinds,
+    }
+    .save(dir)?;
+    let mut executed = Executed {
+        reads,
+        ..Executed::default()
+    };
+    cluster.note("calls", json!(calls.summary().to_string()));
+    for WorkloadResult { kind, done } in parts {
+        let name = kind.name();
+        note(report, name, done.insist());
+        let mut entries = done.ledger.entries();
+        entries.retain(|entry| !terms.doubt.covers(entry.at));
+        let ended = read_back::ended(&mut entries, spec.lease, clock);
+        let counts = json!({
+            "load": name, "operations": done.history.len(), "acknowledged": entries.len(),
+            "counts": done.counts,
+        });
+        cluster.note("done", counts);
+        report.acknowledged += entries.len() as u64;
+        executed.promised.extend(ledger::blobs(&entries));
+        let mut history = done.history;
+        let answered = history.iter().filter(|op| op.outcome == Outcome::Ok);
+        times.extend(answered.map(|op| (op.start, op.end)));
+        // A cluster that is not whole has promised none of this.
+        if is_whole {
+            for read in [
+                read_back::all(cluster, spec.seed, &entries, clock, report),
+                read_back::whole_or_gone(cluster, &ended, clock, report),
+            ] {
+                match read {
+                    Ok(read) => history.extend(read),
+                    Err(error) => note(report, name, Err(error)),
+                }
+            }
+        }
+        record::save_history(dir, kind, &history)?;
+        let verdict = judge(kind, &terms, &history);
+        report.operations += verdict.operations as u64;
+        note(report, name, verdict.insist());
+        if matches!(kind, Kind::Refs | Kind::Artifacts) {
+            report.ref_operations += verdict.operations as u64;
+            executed.pushes.extend(history);
+        }
+    }
+    report.levels = levels::by_quarter(&usage, &times);
+    note(report, "levels", levels::check(&report.levels));
+    let limits = spec.limits.times(slack);
+    let insists = spec.is_calm && slack <= CROWDED;
+    note(report, "availability", available(&calls, limits, insists));
+    if let Some(least) = limits.pace.filter(|_| is_whole) {
+        let ends: Vec<_> = times.iter().map(|(_, end)| *end).collect();
+        let kept = pace::check(&ends, &course, &faults, least);
+        note(report, "pace", kept);
+    }
+    Ok(executed)
+}
+
+/// Checks the limits for those calls that were made, or that `each` of them was
+/// answered.
+fn available(calls: &meter::Report, limits: Limits, each: bool) -> Result<()> {
+    let limit = |rpc, longest: Option<Duration>| {
+        let was_called = calls.over_all(rpc).is_some();
+        let longest_gap = longest.filter(|_| was_called)?;
+        Some(availability::Limit {
+            rpc,
+            least_success: if each { 1.0 } else { 0.0 },
+            longest_gap,
+            least_calls: 1,
+        })
+    };
+    if let Some(longest) = limits.slowest_push
+        && let Some(row) = calls.over_all(Rpc::PushBlob)
+    {
+        let slowest = Duration::from_micros(row.latency(1.0));
+        ensure!(
+            slowest <= longest,
+            "a push took {slowest:?}, {longest:?} is the limit"
+        );
+    }
+    let all = [
+        (Rpc::Read, limits.reads),
+        (Rpc::BatchRead, limits.reads),
+        (Rpc::FetchBlob, limits.pushes.filter(|_| each)),
+        (Rpc::PushBlob, limits.pushes),
+    ];
+    let limits: Vec<_> = all
+        .into_iter()
+        .filter_map(|(rpc, longest)| limit(rpc, longest))
+        .collect();
+    availability::check(calls, &limits)
+}
+
+/// Enters a violation into the report, if there is one.
+pub(super) fn note(report: &mut Report, what: &str, outcome: Result<()>) {
+    if let Err(error) = outcome {
+        report.problems.push(format!("{what}: {error:#}"));
+    }
+}
+
+/// The error of a run that found something.
+pub(super) fn conclusion(report: &Report) -> Result<()> {
+    if report.has_passed() {
+        return Ok(());
+    }
+    Err(anyhow!("{}", report.problems.join("\n")))
+}

@@ -1,0 +1,120 @@
+//! Choice of the judge for each history.
+
+use std::{collections::HashMap, ops::Range, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::workloads::Kind;
+use crate::{
+    chaos::scenario::Reads,
+    checkers::{
+        history::{ABSENT, Kind as Call, Operation, Outcome},
+        oracle::{Verdict, available, blobs, degraded, doubt::Doubt, is_leased, linear},
+    },
+};
+
+/// Facts of a run that a judge needs besides its history.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Terms {
+    /// Refs were read as of one machine.
+    pub(super) linearizable: bool,
+    /// Nothing was done to the cluster.
+    pub(super) undisturbed: bool,
+    /// Answers that are no evidence.
+    pub(super) doubt: Doubt,
+    /// Microseconds for which a blob or a ref is kept; for good if there are none.
+    #[serde(default)]
+    pub(super) lease: Option<u64>,
+    /// Times of faults, in which a node may lack a quorum or a closure.
+    #[serde(default)]
+    pub(super) faults: Vec<Range<u64>>,
+}
+
+impl Terms {
+    pub(super) fn new(
+        reads: Reads,
+        faults: Vec<Range<u64>>,
+        doubt: Doubt,
+        lease: Option<Duration>,
+    ) -> Terms {
+        Terms {
+            linearizable: reads == Reads::Linearizable,
+            undisturbed: faults.is_empty(),
+            faults,
+            doubt,
+            lease: lease.map(|lease| lease.as_micros() as u64),
+        }
+    }
+}
+
+/// Judges the history of one workload.
+pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
+    let mut history = terms.doubt.leave(history);
+    match kind {
+        Kind::Refs | Kind::Artifacts => {
+            let excused = if terms.linearizable {
+                &[][..]
+            } else {
+                &terms.faults
+            };
+            degraded::excuse_misses(&mut history, excused);
+            if let Some(lease) = terms.lease {
+                leave_unleased(&mut history, lease, |read| read.value == ABSENT);
+            }
+            match terms.linearizable {
+                true => linear::check(&history),
+                false => available::check(&history),
+            }
+        }
+        Kind::Results => {
+            degraded::excuse_unacknowledged(&mut history);
+            if let Some(lease) = terms.lease {
+                leave_unleased(&mut history, lease, |_| true);
+            }
+            linear::check(&history)
+        }
+        Kind::Blobs | Kind::Presence => blobs::check(&history, terms.undisturbed, terms.lease),
+    }
+}
+
+/// Drops reads of keys whose lease had ended, or might have: their blobs may have been evicted.
+/// Of refs that can have made misses, of action results also answers of before.
+fn leave_unleased(
+    history: &mut Vec<Operation>,
+    lease: u64,
+    may_be_evicted: impl Fn(&Operation) -> bool,
+) {
+    let mut pushes: HashMap<u32, Vec<Operation>> = HashMap::new();
+    for push in &*history {
+        if push.kind == Call::Write && push.outcome == Outcome::Ok {
+            pushes.entry(push.key).or_default().push(*push);
+        }
+    }
+    history.retain(|op| {
+        // A push leases all that it names.
+        let holds = |push: &Operation| is_leased(push, op, Some(lease));
+        let is_meant = op.kind == Call::Read && may_be_evicted(op);
+        !is_meant || pushes.get(&op.key).is_some_and(|all| all.iter().any(holds))
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ref_may_be_gone_when_its_lease_has_ended_and_not_before() {
+        let write = Operation::done(Call::Write, 1, 10, 19);
+        let miss = |start, end| Operation::done(Call::Read, ABSENT, start, end);
+        let judged = |miss, lease| {
+            let terms = Terms::new(Reads::Available, Vec::new(), Doubt::default(), lease);
+            let verdict = judge(Kind::Refs, &terms, &[write, miss]);
+            verdict.insist().is_ok()
+        };
+        let lease = Some(Duration::from_micros(100));
+        assert!(!judged(miss(20, 29), lease));
+        assert!(!judged(miss(90, 110), lease));
+        assert!(judged(miss(90, 111), lease));
+        assert!(!judged(miss(90, 111), None));
+    }
+}

@@ -1,0 +1,351 @@
+//! Runs on a fleet of their own.
+
+use std::{
+    fs,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use parking_lot::{Mutex, MutexGuard};
+use serde_json::Value;
+
+use super::{
+    cluster_under_test::ClusterUnderTest,
+    execute::{RunSpec, busy, conclusion, execute, note, settled_within},
+    fault_visibility,
+    report::{COURSE, Report},
+    step_checks::{self, Snapshot},
+    stopped_volumes,
+    timeline::Timeline,
+};
+use crate::{
+    Trial,
+    chaos::scenario::Scenario,
+    checkers::{
+        history,
+        invariants::{
+            bounds, convergence,
+            levels::{self, Usage},
+            logs,
+        },
+        oracle::doubt::Cut,
+    },
+    faults::{
+        nemesis::{self, Hit, Needs},
+        rig::{self, Backing, namespace::NetworkGuard},
+    },
+    harness::fleet::{Fleet, clock},
+    workloads::{
+        builds::{self, Builders},
+        buildstream::{BuildStream, Release},
+        load::Nodes,
+    },
+};
+
+/// Limit of a run, beside twice the time for which it repeats its faults.
+const LIMIT: Duration = Duration::from_secs(900);
+
+/// Interval of the samples of resource usage.
+const WATCH_EVERY: Duration = Duration::from_millis(500);
+
+/// Pushes before a run that repeats its faults. A node remembers the requests of the last 131,072
+/// entries of the log, so until then its memory grows without any leak.
+const EARLIER_PUSHES: usize = 140_000;
+
+/// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside
+/// what is evicted, and those of real builds.
+const SOME_KEPT: &str = "\
+[[rule]]
+name = 'some'
+uri = '*1'
+keep = '9d'
+[[rule]]
+name = 'builds'
+uri = 'urn:fdc:buildstream.build:2020:artifact:sample/*'
+keep = '9d'
+";
+
+/// Resource limits of a node.
+const BOUNDS: bounds::Limits = bounds::Limits {
+    rss_bytes: 256 << 20,
+    files: 2_000,
+    threads: 300,
+    growth_per_hour: 0.02,
+};
+
+/// Options of one run.
+#[derive(Clone, Copy, Debug)]
+pub struct RunOptions {
+    pub scenario: &'static Scenario,
+    pub seed: u64,
+    /// See [`Work::fetches_times`](crate::chaos::scenario::Work::fetches_times).
+    pub fetches_times: u32,
+    /// Minutes for which the faults are repeated, each time with another seed.
+    pub minutes: u32,
+    /// Plain processes, whatever this machine has.
+    pub loopback: bool,
+    /// The folder stays, also when nothing was found.
+    pub keep: bool,
+}
+
+impl RunOptions {
+    fn lasting(&self) -> Duration {
+        Duration::from_secs(60 * u64::from(self.minutes))
+    }
+}
+
+/// Runs a scenario. What it found is in the report; an error means that there
+/// was no run.
+pub fn run(orders: RunOptions) -> Result<Report> {
+    let RunOptions { scenario, seed, .. } = orders;
+    if scenario.work.builds {
+        builds::available()?;
+    }
+    let report = Arc::new(Mutex::new(Report {
+        scenario: scenario.name.into(),
+        seed,
+        fetches_times: orders.fetches_times,
+        minutes: orders.minutes,
+        ..Report::default()
+    }));
+    let shared = report.clone();
+    let start = Instant::now();
+    let limit = LIMIT + 2 * orders.lasting();
+    let outcome = Trial::attempt(scenario.name, limit, move |trial| {
+        if orders.keep {
+            trial.keep();
+            lock(&shared).kept = Some(trial.dir().to_owned());
+        }
+        let mut own = lock(&shared).clone();
+        let executed = stage(trial, orders, &mut own);
+        note(&mut own, COURSE, executed);
+        let conclusion = conclusion(&own);
+        *lock(&shared) = own;
+        conclusion
+    });
+    let mut report = lock(&report).clone();
+    report.seconds = start.elapsed().as_secs_f64();
+    if let Err((error, kept)) = outcome {
+        // One that hung has said nothing itself.
+        if report.has_passed() {
+            note(&mut report, COURSE, Err(error));
+        }
+        fs::write(kept.join("problems.txt"), report.problems.join("\n\n"))?;
+        report.save(&kept.join("report.json"))?;
+        report.kept = Some(kept);
+    }
+    Ok(report)
+}
+
+fn lock(report: &Mutex<Report>) -> MutexGuard<'_, Report> {
+    report.lock()
+}
+
+fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
+    let RunOptions { scenario, seed, .. } = orders;
+    trial.step(report.reproduce());
+    let mut options = scenario.fleet(seed)?;
+    if orders.minutes > 0 {
+        options.earlier_pushes = EARLIER_PUSHES;
+    }
+    if options.clocks
+        && let Err(why) = clock::available()
+    {
+        trial.step(format!("clocks are left alone: {why}"));
+        options.clocks = false;
+    }
+    if options.volume.backing == Backing::FaultDisk
+        && let Err(why) = rig::faultdisk::available()
+    {
+        trial.step(format!("disks do not fail: {why}"));
+        options.volume.backing = Backing::File;
+    }
+    let builders = match scenario.work.builds {
+        true => Some(Builders {
+            trial: trial.clone(),
+            bst: BuildStream::install(trial, Release::Two)?,
+        }),
+        false => None,
+    };
+    let fleet = match rig::available() {
+        Ok(()) if !orders.loopback => Fleet::in_testbed(trial, options)?,
+        found => {
+            let why = found.err().unwrap_or_else(|| "as ordered".into());
+            trial.step(format!("plain processes on loopback: {why}"));
+            Fleet::on_loopback(trial, options)?
+        }
+    };
+    if fleet.may_fill() {
+        fleet.set_retention(SOME_KEPT)?;
+    }
+    let has_testbed = fleet.has_testbed();
+    let mut cluster = OwnFleet {
+        fleet,
+        scenario,
+        seed,
+        rounds: 0,
+    };
+    let watch = bounds::Watch::start(WATCH_EVERY, cluster.fleet.pids())?;
+    let spec = RunSpec {
+        name: scenario.name,
+        seed,
+        work_seed: seed,
+        work: scenario.work.fetches_times(orders.fetches_times),
+        limits: scenario.limits,
+        is_calm: scenario.is_calm(),
+        lease: scenario.lease(),
+        lasting: orders.lasting(),
+        builders,
+    };
+    let executed = execute(&mut cluster, &spec, trial.dir(), report)?;
+    for node in cluster
+        .fleet
+        .healthy()
+        .into_iter()
+        .filter(|_| scenario.shape.refs > 0)
+    {
+        note(
+            report,
+            "prepared refs",
+            cluster.fleet.wait_prepared_refs(node),
+        );
+    }
+    let taken = watch.finish();
+    report.figures.rss_peak_bytes = bounds::rss_peak(&taken);
+    note(report, "bounds", bounds::check(&taken, BOUNDS));
+    let explained = scenario.explained();
+    let logs = logs::check(trial.dir(), &explained);
+    note(report, "logs", logs.map(drop));
+    if has_testbed {
+        let shown = logs::shown(trial.dir(), scenario.shown_by);
+        note(report, "what it is about", shown);
+    }
+    // Where blobs are evicted, each owner does it for itself.
+    if executed.is_settled && scenario.lease().is_none() {
+        // What a cut connection still held may have arrived since.
+        let inside = cluster.enter()?;
+        let limit = settled_within(scenario.limits, busy());
+        let anew = convergence::wait_anew(&cluster.admins(), limit);
+        drop(inside);
+        note(report, "convergence", anew);
+        let fleet = &mut cluster.fleet;
+        match stopped_volumes::check(fleet, &executed.promised) {
+            Ok(blobs) => report.figures.blobs_in_place = blobs as u64,
+            Err(error) => note(report, "copies", Err(error)),
+        }
+        let left = stopped_volumes::nothing_is_left_behind(fleet);
+        note(report, "leftovers", left);
+        // Once more, with what nodes said at their end.
+        let logs = logs::check(trial.dir(), &explained);
+        note(report, "logs at the end", logs.map(drop));
+    }
+    drop(cluster);
+    let done = Timeline::read(&trial.dir().join("events.jsonl"))?;
+    report.figures.failovers_ms = done.failovers(&executed.pushes);
+    report.figures.read_gaps_ms = done.read_gaps(&executed.reads);
+    report.figures.restarts_ms = done.restarts(&executed.pushes);
+    report.faults = done.faults;
+    report.problems.extend(done.problems);
+    Ok(())
+}
+
+fn can_be_had(name: &str, fleet: &Fleet) -> bool {
+    // Plain processes are killed and paused, and that is all.
+    let is_plain = ["kill", "kill-leader", "pause", "pause-leader"].contains(&name);
+    let Ok(kind) = nemesis::find(name) else {
+        return false;
+    };
+    kind.fits(fleet) && (is_plain || fleet.has_testbed() || kind.needs == Needs::Clocks)
+}
+
+/// A fleet with its faults.
+struct OwnFleet {
+    fleet: Fleet,
+    scenario: &'static Scenario,
+    /// Seed of the first round of faults.
+    seed: u64,
+    /// Number of rounds that were begun.
+    rounds: u64,
+}
+
+impl ClusterUnderTest for OwnFleet {
+    fn clients(&self) -> Nodes {
+        self.fleet.clients()
+    }
+
+    fn urls(&self) -> Vec<String> {
+        self.fleet.urls()
+    }
+
+    fn admins(&self) -> Vec<String> {
+        let members = self.fleet.members().into_iter();
+        members
+            .map(|number| self.fleet.node(number).admin.clone())
+            .collect()
+    }
+
+    fn enter(&self) -> Result<Option<NetworkGuard>> {
+        self.fleet.enter()
+    }
+
+    fn is_rotten(&self) -> bool {
+        self.fleet.is_rotten()
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        let mut most = Usage::default();
+        for number in self.fleet.members() {
+            let node = self.fleet.node(number);
+            let now = bounds::sample(node.pid()?)?;
+            most.rss_bytes = most.rss_bytes.max(now.rss_bytes);
+            most.files = most.files.max(now.files);
+            most.threads = most.threads.max(now.threads);
+            let disk_bytes = levels::disk_bytes(&node.data_outside());
+            most.disk_bytes = most.disk_bytes.max(disk_bytes);
+        }
+        Some(most)
+    }
+
+    fn cuts(&self, clock: history::Clock) -> Vec<Cut> {
+        let cuts = self.fleet.cuts().iter();
+        cuts.map(|cut| Cut {
+            node: cut.node,
+            from: clock.at(cut.ordered),
+            to: clock.at(cut.done),
+        })
+        .collect()
+    }
+
+    fn note(&self, what: &str, detail: Value) {
+        self.fleet.events().enter(what, detail);
+    }
+
+    fn inject_faults(&mut self) -> Result<()> {
+        let has = |name: &str| can_be_had(name, &self.fleet);
+        let seed = self.seed.wrapping_add(self.rounds);
+        let script = self.scenario.script(seed, has)?;
+        // A round stands for a day, whose retention pass lets go of what was replaced.
+        if self.rounds > 0 && self.fleet.may_fill() {
+            let rules = format!("{SOME_KEPT}# round {}\n", self.rounds);
+            self.fleet.set_retention(&rules)?;
+        }
+        self.rounds += 1;
+        let text = serde_json::to_string_pretty(&script)?;
+        fs::write(self.fleet.trial().dir().join("script.json"), text)?;
+        let limits = self.scenario.limits.times(busy());
+        let mut last = Snapshot::take(&self.fleet)?;
+        // What was not said once is not waited for again.
+        let mut all_said = true;
+        let watch = |fleet: &mut Fleet, hits: &[Hit<'_>]| {
+            if all_said {
+                all_said = fault_visibility::check(fleet, hits)?;
+            }
+            Ok(())
+        };
+        script.run_watched(&mut self.fleet, watch, |fleet, step| {
+            last = step_checks::judge(fleet, step, &last, limits)?;
+            Ok(())
+        })
+    }
+}

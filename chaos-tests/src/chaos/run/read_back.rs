@@ -1,0 +1,112 @@
+//! Read-back of everything acknowledged, through every node.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::{cluster_under_test::ClusterUnderTest, execute::note, report::Report};
+use crate::{
+    checkers::{
+        history::{ABSENT, Clock, Operation},
+        invariants::{complete, durable},
+    },
+    workloads::load::ledger::{self, Entry},
+};
+
+/// Time for retries while the answer is "not now".
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Longest read-back: leases that end sooner may do so while it goes on.
+const LONGEST: Duration = Duration::from_secs(30);
+
+/// Parts are read of about so many blobs, each read on its own; the others are
+/// read whole, many in a message.
+const IN_PARTS: usize = 64;
+
+/// Splits off the entries whose lease has ended, or may end during the read-back.
+/// Without a lease a promise holds for good.
+pub(super) fn ended(entries: &mut Vec<Entry>, lease: Option<Duration>, clock: Clock) -> Vec<Entry> {
+    let Some(lease) = lease else {
+        return Vec::new();
+    };
+    let until = clock.now() + LONGEST.as_micros() as u64;
+    let has_ended = |entry: &mut Entry| entry.at + lease.as_micros() as u64 <= until;
+    entries.extract_if(.., has_ended).collect()
+}
+
+/// Reads all acknowledged blobs and refs back; returns the reads of refs.
+pub(super) fn all(
+    cluster: &dyn ClusterUnderTest,
+    seed: u64,
+    promised: &[Entry],
+    clock: Clock,
+    report: &mut Report,
+) -> Result<Vec<Operation>> {
+    let _inside = cluster.enter()?;
+    let urls = cluster.urls();
+    let names = ledger::blobs(promised);
+    let depth = durable::Depth {
+        seed,
+        parts_every: names.len().div_ceil(IN_PARTS),
+        patience: PATIENCE,
+    };
+    match durable::check(&urls, &names, depth) {
+        Ok(reads) => report.reads += reads as u64,
+        Err(error) => note(report, "durable", Err(error)),
+    }
+    walk(&urls, promised, clock, report)
+}
+
+/// Insists that a ref whose lease has [`ended`] is complete or absent: its blobs may be
+/// evicted, and then it is gone, too. Gives the reads of those that are there.
+pub(super) fn whole_or_gone(
+    cluster: &dyn ClusterUnderTest,
+    ended: &[Entry],
+    clock: Clock,
+    report: &mut Report,
+) -> Result<Vec<Operation>> {
+    if ended.is_empty() {
+        return Ok(Vec::new());
+    }
+    let _inside = cluster.enter()?;
+    let mut read = walk(&cluster.urls(), ended, clock, report)?;
+    let asked = read.len();
+    read.retain(|read| read.value != ABSENT);
+    let counts = json!({"reads": asked, "whole": read.len()});
+    cluster.note("read after the leases", counts);
+    Ok(read)
+}
+
+/// Reads each ref with its closure; none may be incomplete.
+fn walk(
+    urls: &[String],
+    entries: &[Entry],
+    clock: Clock,
+    report: &mut Report,
+) -> Result<Vec<Operation>> {
+    let read = complete::check(urls, entries, clock, PATIENCE)?;
+    report.reads += read.len() as u64;
+    Ok(read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workloads::load::{content::Digest, ledger::Acknowledged};
+
+    #[test]
+    fn a_promise_ends_with_its_lease_or_never() {
+        let entry = |at| Entry {
+            at,
+            node: 0,
+            what: Acknowledged::Blob(Digest::of(b"anything")),
+        };
+        let clock = Clock::start();
+        let second = Duration::from_secs(1);
+        let mut entries = vec![entry(0), entry(LONGEST.as_micros() as u64 + 60_000_000)];
+        assert_eq!(ended(&mut entries, None, clock), []);
+        assert_eq!(ended(&mut entries, Some(second), clock), [entry(0)]);
+        assert_eq!(entries.len(), 1);
+    }
+}

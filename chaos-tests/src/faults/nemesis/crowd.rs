@@ -1,0 +1,124 @@
+//! Fault `crowd`: overload by a thousand uploads that begin at once.
+
+use std::{
+    sync::Arc,
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, anyhow, ensure};
+use bytes::Bytes;
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use super::Fault;
+use crate::{
+    harness::{fleet::Fleet, runtime},
+    workloads::load::{
+        connection::{Connection, upload_name},
+        content::{Content, Digest},
+    },
+};
+
+/// Uploads that begin in the same moment, each of a blob of its own. All copies of
+/// them have room on the volumes of any scenario.
+const UPLOADS: u32 = 1_000;
+const BLOB_BYTES: u64 = 64 << 10;
+
+/// Connections that they share, as if so many machines built.
+const CONNECTIONS: usize = 60;
+
+/// Timeout of the clients.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Event: clients of a crowd were not served.
+pub const TURNED_AWAY: &str = "turned clients away";
+
+/// Uploads to all members at once. Every one has to be answered well, within the
+/// time that clients wait, and to be found afterwards; healed when they are done.
+pub(super) struct Crowd {
+    seed: u64,
+    uploads: Option<JoinHandle<Result<()>>>,
+}
+
+impl Crowd {
+    /// One whose blobs follow from the seed.
+    pub(super) fn new(seed: u64) -> Crowd {
+        Crowd {
+            seed,
+            uploads: None,
+        }
+    }
+}
+
+impl Fault for Crowd {
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let members = fleet.members().into_iter();
+        let urls: Vec<String> = members.map(|n| fleet.node(n).client.clone()).collect();
+        let detail = json!({"uploads": UPLOADS, "bytes": BLOB_BYTES});
+        fleet.events().enter("crowd", detail);
+        // A thread is where the one is that starts it.
+        let inside = fleet.enter()?;
+        let seed = self.seed;
+        let uploads = runtime::spawn("crowd", move || upload_at_once(seed, urls));
+        drop(inside);
+        self.uploads = Some(uploads?);
+        Ok(())
+    }
+
+    fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let Some(uploads) = self.uploads.take() else {
+            return Ok(());
+        };
+        let began = Instant::now();
+        let done = uploads.join().map_err(|_| anyhow!("the crowd panicked"))?;
+        match done {
+            Ok(()) => {
+                let detail = json!({"waited_ms": began.elapsed().as_millis() as u64});
+                fleet.events().enter("crowd served", detail);
+            }
+            Err(why) => {
+                let detail = json!({"why": format!("{why:#}")});
+                fleet.events().enter(TURNED_AWAY, detail);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Uploads the blobs of one crowd to these nodes, and insists that all are taken and found.
+pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
+    let connections = (0..CONNECTIONS).map(|number| {
+        let at = number % urls.len();
+        anyhow::Ok(Arc::new(Connection::at(at as u16, &urls[at], PATIENCE)?))
+    });
+    let connections: Vec<Arc<Connection>> = connections.collect::<Result<_>>()?;
+    let mut uploads = JoinSet::new();
+    for key in 0..UPLOADS {
+        let node = Arc::clone(&connections[key as usize % CONNECTIONS]);
+        uploads.spawn(async move {
+            let content = Content {
+                seed,
+                key,
+                value: 0,
+                length: BLOB_BYTES,
+            };
+            let bytes = Bytes::from(content.bytes());
+            let name = Digest::of(&bytes);
+            let upload = upload_name(name, u64::from(key));
+            node.write(&upload, bytes, 0).await.map(|()| name)
+        });
+    }
+    let answers = uploads.join_all().await;
+    let (stored, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
+    if let Some(Err(first)) = refused.first() {
+        return Err(anyhow!("{} of {UPLOADS} uploads: {first}", refused.len()));
+    }
+    let stored: Vec<Digest> = stored.into_iter().flatten().collect();
+    for node in &connections[..urls.len()] {
+        let missing = node.find_missing(&stored).await?;
+        let count = missing.len();
+        ensure!(count == 0, "{count} of {UPLOADS} uploads are not found");
+    }
+    Ok(())
+}

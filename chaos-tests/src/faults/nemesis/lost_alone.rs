@@ -1,0 +1,67 @@
+//! Fault `lost-alone`: machines are cut off from the others, and then lost.
+
+use anyhow::Result;
+use rand::{SeedableRng, rngs::SmallRng};
+
+use super::{Fault, Target, partition::between};
+use crate::{
+    faults::rig::{Link, switch::Layer},
+    harness::fleet::Fleet,
+};
+
+/// A partition between some machines and the others, while clients reach both; then the
+/// disks of the former are lost. Whatever they alone had is gone: they must not have
+/// promised any of it. Healed by new nodes in their place.
+pub(super) struct LostAlone {
+    rng: SmallRng,
+    target: Target,
+    victims: Vec<usize>,
+    layer: Option<Layer>,
+}
+
+impl LostAlone {
+    /// One whose victims follow from the seed.
+    pub(super) fn new(seed: u64, target: Target) -> LostAlone {
+        LostAlone {
+            rng: SmallRng::seed_from_u64(seed),
+            target,
+            victims: Vec::new(),
+            layer: None,
+        }
+    }
+}
+
+impl Fault for LostAlone {
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
+        self.victims = self.target.pick(fleet, &mut self.rng)?;
+        self.layer = Some(cut_off(fleet, &self.victims)?);
+        Ok(())
+    }
+
+    fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
+        // Gone before anybody hears them again.
+        for number in &self.victims {
+            fleet.kill(*number);
+        }
+        if let Some(layer) = self.layer.take() {
+            fleet.testbed()?.switch().lift(layer);
+        }
+        for number in self.victims.drain(..) {
+            fleet.replace(number)?;
+        }
+        Ok(())
+    }
+}
+
+/// Cuts the links between these and the other members; clients reach all.
+pub(super) fn cut_off(fleet: &Fleet, apart: &[usize]) -> Result<Layer> {
+    let mut others = fleet.members();
+    others.retain(|number| !apart.contains(number));
+    let namespaces = |numbers: &[usize]| {
+        let namespaces = numbers.iter().map(|number| fleet.namespace_number(*number));
+        namespaces.collect::<Result<Vec<_>>>()
+    };
+    let cuts = between(&namespaces(apart)?, &namespaces(&others)?);
+    let links = cuts.into_iter().map(|pair| (pair, Link::CUT));
+    Ok(fleet.testbed()?.switch().lay("cut off", links))
+}

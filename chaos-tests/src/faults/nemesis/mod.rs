@@ -1,0 +1,274 @@
+//! Fault injection: the faults, and the scripts that order them.
+//!
+//! ```text
+//!  Script ── seed → steps; each is one or more faults and how long they last
+//!    └── Fault ── inject → ticks → heal; victims follow from the seed
+//!          └── Fleet, Testbed, Volume ── do it, and enter it in the EventLog
+//! ```
+//!
+//! Promised: the same script on the same fleet orders the same faults; [`Fault::heal`]
+//! undoes a fault, also after an injection that failed half way; after a step is healed
+//! every member serves again, and lost copies have been made up for.
+//!
+//! Not promised: that the same script meets the same instant of the work. A
+//! leader is whoever leads then; processes take their own time.
+//!
+//! Files have the names of their faults. The simplest faults are in the table of
+//! `node_fault`.
+
+mod blocked_stderr;
+mod churn;
+mod cloned;
+mod crowd;
+mod damage;
+mod descriptors;
+mod disk_errors;
+mod disk_full;
+mod firewall;
+mod flap;
+mod frozen_disk;
+mod lost_alone;
+mod names;
+mod network;
+mod node_fault;
+mod old_image;
+mod partition;
+mod power_cut;
+mod raft_deleted;
+mod refusal;
+mod removed_unaware;
+mod restored;
+mod rot;
+mod script;
+mod slow_dns;
+mod starve;
+mod target;
+mod zone_loss;
+
+use anyhow::{Context, Result};
+
+use self::{
+    blocked_stderr::BlockedStderr,
+    churn::Churn,
+    cloned::Cloned,
+    crowd::Crowd,
+    damage::{Damage, Part},
+    descriptors::NoDescriptors,
+    disk_errors::DiskErrors,
+    disk_full::DiskFull,
+    firewall::Firewall,
+    flap::Flap,
+    frozen_disk::FrozenDisk,
+    lost_alone::LostAlone,
+    names::Names,
+    network::{Network, Trouble},
+    node_fault::{
+        Actions, CLOCK, KILL, NodeFault, PAUSE, READ_ONLY, REMOVED_RETURNS, REPLACE, SLOW_DISK,
+        STOP, VANISH,
+    },
+    old_image::OldImage,
+    partition::{Partition, Shape},
+    power_cut::PowerCut,
+    raft_deleted::{Others, RaftDeleted},
+    removed_unaware::RemovedUnaware,
+    restored::{Restored, StartOrder},
+    rot::Rot,
+    slow_dns::SlowDns,
+    starve::{Scarce, Starve},
+    target::Target,
+    zone_loss::ZoneLoss,
+};
+pub use self::{
+    crowd::{TURNED_AWAY, upload_at_once},
+    script::{Hit, Order, Script, Step},
+};
+use crate::{faults::rig::faultdisk::Access, harness::fleet::Fleet};
+
+/// Event: a node had to be started again that should have come back by itself.
+pub const NOT_ALONE: &str = "did not come back by itself";
+
+/// Event: a node was taken for a member that is none, or not any more.
+pub const BELIEVED: &str = "was believed";
+
+/// A fault: something that happens to a fleet and ends again.
+pub trait Fault: Send {
+    /// Chooses victims and begins the fault.
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()>;
+
+    /// Advances the fault; called about twice a second while it lasts, with the share
+    /// of the time that has passed.
+    fn tick(&mut self, _fleet: &mut Fleet, _passed: f64) -> Result<()> {
+        Ok(())
+    }
+
+    /// The victims, while it lasts; none where it hits no member in particular.
+    fn victims(&self) -> &[usize] {
+        &[]
+    }
+
+    /// Ends the fault, as far as it began. Nodes are started again, not waited for.
+    fn heal(&mut self, fleet: &mut Fleet) -> Result<()>;
+}
+
+/// Requirements of a fault to a fleet, the least first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Needs {
+    /// Processes alone.
+    Processes,
+    /// Networks and volumes.
+    Testbed,
+    /// A testbed in which nodes know each other by host names.
+    HostNames,
+    /// A testbed in which nodes log to pipes.
+    PipedLogs,
+    /// Volumes on disks that fail as ordered.
+    Disks,
+    /// Wall clocks that step.
+    Clocks,
+}
+
+/// An entry of the table of faults.
+pub struct Kind {
+    /// Its name in scripts and records.
+    pub name: &'static str,
+    /// Its requirements.
+    pub needs: Needs,
+    /// `true` if copies are lost by it: the next may have to wait until others were
+    /// made.
+    pub loses_copies: bool,
+    /// Makes a fault whose choices follow from a seed.
+    pub make: fn(seed: u64) -> Box<dyn Fault>,
+}
+
+impl Kind {
+    /// `true` if a fleet has all that it needs.
+    pub fn fits(&self, fleet: &Fleet) -> bool {
+        match self.needs {
+            Needs::Processes => true,
+            Needs::Testbed => fleet.has_testbed(),
+            Needs::HostNames => fleet.has_testbed() && fleet.options().host_names,
+            Needs::PipedLogs => fleet.has_testbed() && fleet.options().piped_logs,
+            Needs::Disks => fleet.has_disks(),
+            Needs::Clocks => fleet.options().clocks,
+        }
+    }
+}
+
+/// The fault of this name.
+pub fn find(name: &str) -> Result<&'static Kind> {
+    let found = KINDS.iter().find(|kind| kind.name == name);
+    found.with_context(|| format!("no fault is called {name:?}"))
+}
+
+const fn passing(name: &'static str, needs: Needs, make: fn(seed: u64) -> Box<dyn Fault>) -> Kind {
+    Kind {
+        name,
+        needs,
+        loses_copies: false,
+        make,
+    }
+}
+
+const fn losing(name: &'static str, needs: Needs, make: fn(seed: u64) -> Box<dyn Fault>) -> Kind {
+    Kind {
+        name,
+        needs,
+        loses_copies: true,
+        make,
+    }
+}
+
+fn on_nodes(seed: u64, target: Target, actions: &'static Actions) -> Box<dyn Fault> {
+    Box::new(NodeFault::new(seed, target, actions))
+}
+
+use Needs::{Clocks, Disks, HostNames, PipedLogs, Processes, Testbed};
+
+/// Table of all faults.
+#[rustfmt::skip]
+pub static KINDS: &[Kind] = &[
+    passing("kill", Processes, |seed| on_nodes(seed, Target::Any, &KILL)),
+    passing("kill-leader", Processes, |seed| on_nodes(seed, Target::Leader, &KILL)),
+    passing("stop", Processes, |seed| on_nodes(seed, Target::Any, &STOP)),
+    passing("stop-leader", Processes, |seed| on_nodes(seed, Target::Leader, &STOP)),
+    passing("pause", Processes, |seed| on_nodes(seed, Target::Any, &PAUSE)),
+    passing("pause-leader", Processes, |seed| on_nodes(seed, Target::Leader, &PAUSE)),
+    passing("flap", Processes, |seed| Box::new(Flap::new(seed, Target::Any))),
+    passing("power-cut", Testbed, |seed| Box::new(PowerCut::new(seed, Target::Any))),
+    passing("power-cut-leader", Testbed, |seed| Box::new(PowerCut::new(seed, Target::Leader))),
+    passing("power-cut-all", Testbed, |seed| Box::new(PowerCut::new(seed, Target::All))),
+    passing("torn-cut", Disks, |seed| Box::new(PowerCut::torn(seed, Target::Any))),
+    passing("torn-cut-all", Disks, |seed| Box::new(PowerCut::torn(seed, Target::All))),
+    passing("zone-loss", Processes, |seed| Box::new(ZoneLoss::new(seed))),
+    passing("isolate", Testbed, |seed| Box::new(Partition::new(seed, Shape::Isolate(Target::Any)))),
+    passing("leader-alone", Testbed, |seed| Box::new(Partition::new(seed, Shape::Isolate(Target::Leader)))),
+    passing("zone-away", Testbed, |seed| Box::new(Partition::new(seed, Shape::Isolate(Target::Zone)))),
+    passing("halves", Testbed, |seed| Box::new(Partition::new(seed, Shape::Halves))),
+    passing("deaf", Testbed, |seed| Box::new(Partition::new(seed, Shape::Deaf(Target::Any)))),
+    passing("deaf-leader", Testbed, |seed| Box::new(Partition::new(seed, Shape::Deaf(Target::Leader)))),
+    passing("mute", Testbed, |seed| Box::new(Partition::new(seed, Shape::Mute(Target::Any)))),
+    passing("mute-leader", Testbed, |seed| Box::new(Partition::new(seed, Shape::Mute(Target::Leader)))),
+    passing("ring", Testbed, |seed| Box::new(Partition::new(seed, Shape::Ring))),
+    passing("bridge", Testbed, |seed| Box::new(Partition::new(seed, Shape::Bridge))),
+    passing("clients-away", Testbed, |seed| Box::new(Partition::new(seed, Shape::Clients(Target::Any)))),
+    passing("delay", Testbed, |seed| Box::new(Network::new(seed, Trouble::Delay))),
+    passing("loss", Testbed, |seed| Box::new(Network::new(seed, Trouble::Loss))),
+    passing("duplicate", Testbed, |seed| Box::new(Network::new(seed, Trouble::Duplicate))),
+    passing("reorder", Testbed, |seed| Box::new(Network::new(seed, Trouble::Reorder))),
+    passing("rate", Testbed, |seed| Box::new(Network::new(seed, Trouble::Rate))),
+    passing("names", Testbed, |seed| Box::new(Names::new(seed))),
+    passing("disk-full", Testbed, |seed| Box::new(DiskFull::bytes(seed))),
+    passing("inodes-full", Testbed, |seed| Box::new(DiskFull::inodes(seed))),
+    passing("read-only", Testbed, |seed| on_nodes(seed, Target::Any, &READ_ONLY)),
+    passing("vanish", Testbed, |seed| on_nodes(seed, Target::Any, &VANISH)),
+    passing("read-errors", Disks, |seed| Box::new(DiskErrors::new(seed, Access::Read))),
+    passing("write-errors", Disks, |seed| Box::new(DiskErrors::new(seed, Access::Write))),
+    passing("sync-errors", Disks, |seed| Box::new(DiskErrors::new(seed, Access::Sync))),
+    passing("slow-disk", Disks, |seed| on_nodes(seed, Target::Any, &SLOW_DISK)),
+    passing("slow-disk-leader", Disks, |seed| on_nodes(seed, Target::Leader, &SLOW_DISK)),
+    losing("rot", Testbed, |seed| Box::new(Rot::new(seed))),
+    losing("damage-journal", Testbed, |seed| Box::new(Damage::new(seed, Part::Journal))),
+    losing("damage-tail", Testbed, |seed| Box::new(Damage::new(seed, Part::Tail))),
+    losing("damage-snapshot", Testbed, |seed| Box::new(Damage::new(seed, Part::Snapshot))),
+    losing("damage-state", Testbed, |seed| Box::new(Damage::new(seed, Part::State))),
+    passing("clock", Clocks, |seed| on_nodes(seed, Target::Any, &CLOCK)),
+    passing("clock-all", Clocks, |seed| on_nodes(seed, Target::All, &CLOCK)),
+    passing("crowd", Processes, |seed| Box::new(Crowd::new(seed))),
+    losing("churn", Processes, |_| Box::new(Churn::new())),
+    losing("replace", Processes, |seed| on_nodes(seed, Target::Any, &REPLACE)),
+    losing("removed-returns", Processes, |seed| on_nodes(seed, Target::Any, &REMOVED_RETURNS)),
+    losing("removed-unaware", Testbed, |seed| Box::new(RemovedUnaware::new(seed))),
+    losing("lost-alone", Testbed, |seed| Box::new(LostAlone::new(seed, Target::Any))),
+    losing("old-image", Testbed, |seed| Box::new(OldImage::new(seed))),
+    passing("starve-files", Processes, |seed| Box::new(Starve::new(seed, Scarce::Files))),
+    passing("starve-cpu", Testbed, |seed| Box::new(Starve::new(seed, Scarce::Cpu))),
+    passing("unreachable", Testbed, |seed| Box::new(Firewall::new(seed, Target::Any))),
+    passing("unreachable-leader", Testbed, |seed| Box::new(Firewall::new(seed, Target::Leader))),
+    passing("slow-dns", HostNames, |seed| Box::new(SlowDns::new(seed))),
+    passing("blocked-stderr", PipedLogs, |seed| Box::new(BlockedStderr::new(seed))),
+    passing("frozen-disk", Testbed, |seed| Box::new(FrozenDisk::new(seed, Target::Any))),
+    passing("frozen-disk-leader", Testbed, |seed| Box::new(FrozenDisk::new(seed, Target::Leader))),
+    passing("no-descriptors", Processes, |seed| Box::new(NoDescriptors::new(seed))),
+    passing("majority-down", Processes, |seed| on_nodes(seed, Target::Majority, &KILL)),
+    losing("restored", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::Any))),
+    losing("restored-newest-last", Testbed, |seed| Box::new(Restored::new(seed, StartOrder::NewestLast))),
+    losing("cloned-volume", Testbed, |seed| Box::new(Cloned::new(seed, Target::Follower))),
+    losing("cloned-leader", Testbed, |seed| Box::new(Cloned::new(seed, Target::Leader))),
+    losing("raft-deleted", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Running))),
+    losing("raft-deleted-behind", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Behind))),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_is_used_once() {
+        for kind in KINDS {
+            let same = KINDS.iter().filter(|other| other.name == kind.name);
+            assert_eq!(same.count(), 1, "{}", kind.name);
+            assert!(find(kind.name).is_ok());
+        }
+        assert!(find("happiness").is_err());
+    }
+}

@@ -1,0 +1,99 @@
+//! Faults of the whole network: delay, loss, duplicates, reordering and low bandwidth.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{Fault, Target};
+use crate::{
+    faults::rig::{
+        Link,
+        switch::{Layer, Pair},
+        testbed::{CLIENTS, both},
+    },
+    harness::fleet::Fleet,
+};
+
+/// Kind of network fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trouble {
+    /// Packets take 5 to 100 ms, and up to half as much more.
+    Delay,
+    /// 1, 10 or 30 % are lost.
+    Loss,
+    /// 1 or 25 % arrive twice.
+    Duplicate,
+    /// A quarter is overtaken by others.
+    Reorder,
+    /// One node has 1 or 10 Mbit/s in each direction.
+    Rate,
+}
+
+/// The same trouble on every wire, those of clients included; healed by
+/// lifting it.
+pub(super) struct Network {
+    rng: SmallRng,
+    trouble: Trouble,
+    layer: Option<Layer>,
+}
+
+impl Network {
+    /// One whose figures follow from the seed.
+    pub(super) fn new(seed: u64, trouble: Trouble) -> Network {
+        Network {
+            rng: SmallRng::seed_from_u64(seed),
+            trouble,
+            layer: None,
+        }
+    }
+
+    fn link(&mut self) -> Link {
+        fn one_of<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
+            values[rng.random_range(0..values.len())]
+        }
+        let mut link = Link::default();
+        let rng = &mut self.rng;
+        match self.trouble {
+            Trouble::Delay => {
+                link.delay = Duration::from_millis(one_of(rng, &[5, 25, 100]));
+                link.jitter = link.delay / 2;
+            }
+            Trouble::Loss => link.loss = one_of(rng, &[0.01, 0.1, 0.3]),
+            Trouble::Duplicate => link.duplicate = one_of(rng, &[0.01, 0.25]),
+            Trouble::Reorder => link.reorder = 0.25,
+            Trouble::Rate => link.rate = Some(one_of(rng, &[1_000_000, 10_000_000])),
+        }
+        link
+    }
+}
+
+impl Fault for Network {
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let link = self.link();
+        let mut namespaces = vec![CLIENTS];
+        for number in fleet.members() {
+            namespaces.push(fleet.namespace_number(number)?);
+        }
+        let mut pairs: Vec<Pair> = Vec::new();
+        for (place, one) in namespaces.iter().enumerate() {
+            pairs.extend(namespaces[..place].iter().flat_map(|two| both(*one, *two)));
+        }
+        if self.trouble == Trouble::Rate {
+            let slow = Target::Any.pick_one(fleet, &mut self.rng)?;
+            let slow = fleet.namespace_number(slow)?;
+            pairs.retain(|(from, to)| *from == slow || *to == slow);
+        }
+        let what = format!("{:?}", self.trouble);
+        let links = pairs.into_iter().map(|pair| (pair, link));
+        self.layer = Some(fleet.testbed()?.switch().lay(&what, links));
+        Ok(())
+    }
+
+    fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
+        if let Some(layer) = self.layer.take() {
+            fleet.testbed()?.switch().lift(layer);
+        }
+        Ok(())
+    }
+}

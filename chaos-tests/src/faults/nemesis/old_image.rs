@@ -1,0 +1,65 @@
+//! Fault `old-image`: a volume is rolled back to an older copy.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use rand::{SeedableRng, rngs::SmallRng};
+
+use super::{Fault, Target, refusal::insist_refused};
+use crate::harness::fleet::Fleet;
+
+/// A copy of a volume is taken at first; half way through the node starts
+/// on that copy, as from a backup, and has forgotten what it promised since.
+/// It must be noticed, not believed. Healed by a new node in its place.
+pub(super) struct OldImage {
+    rng: SmallRng,
+    victim: Option<usize>,
+    copy: Option<PathBuf>,
+}
+
+impl OldImage {
+    /// One whose victim follows from the seed.
+    pub(super) fn new(seed: u64) -> OldImage {
+        OldImage {
+            rng: SmallRng::seed_from_u64(seed),
+            victim: None,
+            copy: None,
+        }
+    }
+}
+
+impl Fault for OldImage {
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
+        self.victim = Some(victim);
+        let copy = fleet.testbed()?.dir().join("old-image");
+        fleet.copy_volume(victim, &copy)?;
+        self.copy = Some(copy);
+        fleet.start_node(victim)?;
+        fleet.wait_serving(victim)
+    }
+
+    fn tick(&mut self, fleet: &mut Fleet, passed: f64) -> Result<()> {
+        if passed < 0.5 {
+            return Ok(());
+        }
+        if let (Some(victim), Some(copy)) = (self.victim, self.copy.take()) {
+            fleet.restore_volume(victim, &copy)?;
+            std::fs::remove_file(copy)?;
+            // It may end by itself at once, and should say why.
+            fleet.start_node(victim)?;
+        }
+        Ok(())
+    }
+
+    fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let Some(victim) = self.victim.take() else {
+            return Ok(());
+        };
+        // Else it still runs on what it has.
+        if self.copy.is_none() {
+            insist_refused(fleet, victim, "old-image")?;
+        }
+        fleet.replace(victim)
+    }
+}

@@ -1,0 +1,61 @@
+//! Fault `rot`: flipped bits in stored blobs.
+
+use std::path::Path;
+
+use anyhow::Result;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{Fault, Target};
+use crate::harness::fleet::Fleet;
+
+/// Directories of blobs in a volume.
+pub(super) const BLOBS: [&str; 2] = ["data/blobs/segments", "data/blobs/files"];
+
+/// Places that rot in one step, and bytes of each at most.
+const PLACES: usize = 4;
+const BYTES_MAX: usize = 64;
+
+/// Bytes of stored blobs are inverted under a running node. There is nothing
+/// to heal: the node finds them when they are read or scrubbed, and repair
+/// makes new copies.
+pub(super) struct Rot {
+    rng: SmallRng,
+}
+
+impl Rot {
+    /// One whose places follow from the seed.
+    pub(super) fn new(seed: u64) -> Rot {
+        Rot {
+            rng: SmallRng::seed_from_u64(seed),
+        }
+    }
+}
+
+impl Fault for Rot {
+    fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
+        let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
+        let volume = fleet.node(victim).volume()?;
+        let mut files = Vec::new();
+        for dir in BLOBS {
+            files.extend(volume.files(Path::new(dir))?);
+        }
+        files.retain(|(_, length)| *length > 0);
+        for _ in 0..PLACES {
+            let Some((path, length)) = files.get(self.rng.random_range(0..files.len().max(1)))
+            else {
+                break;
+            };
+            let offset = self.rng.random_range(0..*length as usize);
+            let count = self
+                .rng
+                .random_range(1..=BYTES_MAX)
+                .min(*length as usize - offset);
+            fleet.rot(victim, path, offset as u64, count)?;
+        }
+        Ok(())
+    }
+
+    fn heal(&mut self, _fleet: &mut Fleet) -> Result<()> {
+        Ok(())
+    }
+}

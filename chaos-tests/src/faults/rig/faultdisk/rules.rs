@@ -1,0 +1,175 @@
+//! Fault rules of a disk: refused accesses and delays. Pure: nothing waits here.
+
+use std::{ops::Range, time::Duration};
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use serde::{Deserialize, Serialize};
+
+/// Kind of access to a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Access {
+    Read,
+    Write,
+    /// A sync. It has no place, and meets every failure of its kind.
+    Sync,
+}
+
+/// A rule: accesses that give EIO.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    pub access: Access,
+    /// Range of the disk; an access to any byte of it fails.
+    pub range: Range<u64>,
+    /// Number of failures; `None` for as long as the rule lasts.
+    pub times: Option<u32>,
+}
+
+impl Failure {
+    /// A failure of all accesses of this kind.
+    #[must_use]
+    pub fn everywhere(access: Access, times: Option<u32>) -> Failure {
+        Failure {
+            access,
+            range: 0..u64::MAX,
+            times,
+        }
+    }
+}
+
+/// Added delays of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slow {
+    /// Milliseconds of each sync, drawn from this range.
+    pub sync_ms: Range<u64>,
+    /// Milliseconds added to each read and write.
+    pub access_ms: Range<u64>,
+    /// Seed of the delays.
+    pub seed: u64,
+}
+
+/// Active rules, and counts of failed accesses.
+#[derive(Debug)]
+pub(super) struct Rules {
+    failures: Vec<Failure>,
+    slow: Slow,
+    rng: SmallRng,
+    refused: u64,
+}
+
+impl Default for Rules {
+    /// None.
+    fn default() -> Rules {
+        Rules {
+            failures: Vec::new(),
+            slow: Slow::default(),
+            rng: SmallRng::seed_from_u64(0),
+            refused: 0,
+        }
+    }
+}
+
+impl Rules {
+    /// Adds a failure.
+    pub(super) fn fail(&mut self, failure: Failure) {
+        self.failures.push(failure);
+    }
+
+    /// Replaces the delays.
+    pub(super) fn slow(&mut self, slow: Slow) {
+        self.rng = SmallRng::seed_from_u64(slow.seed);
+        self.slow = slow;
+    }
+
+    /// Lifts all of them.
+    pub(super) fn lift(&mut self) {
+        self.failures.clear();
+        self.slow = Slow::default();
+    }
+
+    /// Accesses that were refused so far.
+    pub(super) fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    /// `true` if an access is to be refused.
+    pub(super) fn refuse(&mut self, access: Access, offset: u64, length: u64) -> bool {
+        let meets = |failure: &&mut Failure| {
+            let Range { start, end } = failure.range;
+            let is_there = access == Access::Sync || offset < end && start < offset + length;
+            failure.access == access && failure.times != Some(0) && is_there
+        };
+        let Some(met) = self.failures.iter_mut().find(meets) else {
+            return false;
+        };
+        met.times = met.times.map(|times| times - 1);
+        self.refused += 1;
+        true
+    }
+
+    /// The delay of an access.
+    pub(super) fn delay(&mut self, access: Access) -> Duration {
+        let range = match access {
+            Access::Sync => &self.slow.sync_ms,
+            Access::Read | Access::Write => &self.slow.access_ms,
+        };
+        let drawn = match range.is_empty() {
+            true => 0,
+            false => self.rng.random_range(range.clone()),
+        };
+        Duration::from_millis(drawn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_meets_its_range_and_kind_and_no_other() {
+        let mut rules = Rules::default();
+        rules.fail(Failure {
+            access: Access::Read,
+            range: 100..200,
+            times: None,
+        });
+        for (access, offset, length, refused) in [
+            (Access::Read, 0, 100, false),
+            (Access::Read, 0, 101, true),
+            (Access::Read, 199, 10, true),
+            (Access::Read, 200, 10, false),
+            (Access::Write, 150, 10, false),
+            (Access::Sync, 0, 0, false),
+        ] {
+            let is = rules.refuse(access, offset, length);
+            assert_eq!(is, refused, "{access:?} of {length} at {offset}");
+        }
+        assert_eq!(rules.refused(), 2);
+        rules.lift();
+        assert!(!rules.refuse(Access::Read, 150, 1));
+    }
+
+    #[test]
+    fn a_failure_that_is_counted_ends() {
+        let mut rules = Rules::default();
+        rules.fail(Failure::everywhere(Access::Sync, Some(1)));
+        assert!(rules.refuse(Access::Sync, 0, 0));
+        assert!(!rules.refuse(Access::Sync, 0, 0));
+    }
+
+    #[test]
+    fn delays_are_within_their_range() {
+        let mut rules = Rules::default();
+        assert_eq!(rules.delay(Access::Sync), Duration::ZERO);
+        rules.slow(Slow {
+            sync_ms: 10..300,
+            access_ms: 0..0,
+            seed: 5,
+        });
+        let drawn: Vec<u128> = (0..100)
+            .map(|_| rules.delay(Access::Sync).as_millis())
+            .collect();
+        assert!(drawn.iter().all(|ms| (10..300).contains(ms)), "{drawn:?}");
+        assert!(drawn.iter().max() > drawn.iter().min());
+        assert_eq!(rules.delay(Access::Read), Duration::ZERO);
+    }
+}

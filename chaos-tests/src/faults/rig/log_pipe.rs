@@ -1,0 +1,134 @@
+//! A pipe between a process and its log file, as under a container runtime, whose reader can
+//! be stopped.
+
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read, Write},
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{Arc, Weak},
+    thread,
+    time::Duration,
+};
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
+
+/// Interval at which the pipe is emptied.
+const POLL: Duration = Duration::from_millis(10);
+
+/// Fills the pipe, and is left out of the log.
+const FILLER: u8 = 0;
+
+/// A named pipe that is copied to a log file until it is dropped.
+pub struct LogPipe {
+    path: PathBuf,
+    reader: Arc<Mutex<Reader>>,
+}
+
+struct Reader {
+    /// Open for writing too: the pipe outlives its writers, and can be filled from here.
+    pipe: File,
+    log: File,
+    is_blocked: bool,
+}
+
+impl LogPipe {
+    /// Creates a pipe beside `log`, to which its contents are appended.
+    pub fn new(log: &Path) -> Result<LogPipe> {
+        let path = log.with_extension("pipe");
+        mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR)?;
+        let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let reader = Arc::new(Mutex::new(Reader {
+            pipe: open(&path, flags, Mode::empty())?.into(),
+            log: File::options().create(true).append(true).open(log)?,
+            is_blocked: false,
+        }));
+        let weak = Arc::downgrade(&reader);
+        let thread = thread::Builder::new().name("log pipe".into());
+        thread.spawn(move || relay(&weak))?;
+        Ok(LogPipe { path, reader })
+    }
+
+    /// A command that runs `program` with the pipe as its standard error.
+    #[must_use]
+    pub fn command(&self, program: &Path) -> Command {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "exec \"$@\" 2>\"$0\""]);
+        shell.arg(&self.path).arg(program);
+        shell
+    }
+
+    /// Stops reading and fills the pipe, so that the next write to it blocks.
+    pub fn block(&self) -> Result<()> {
+        let mut reader = self.reader.lock();
+        reader.is_blocked = true;
+        loop {
+            match reader.pipe.write(&[FILLER]) {
+                Ok(_) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Reads the pipe again.
+    pub fn unblock(&self) {
+        self.reader.lock().is_blocked = false;
+    }
+}
+
+impl Reader {
+    fn copy(&mut self) -> io::Result<()> {
+        if self.is_blocked {
+            return Ok(());
+        }
+        let mut bytes = Vec::new();
+        // Always ends with `WouldBlock`, and keeps what it has read.
+        let _ = self.pipe.read_to_end(&mut bytes);
+        bytes.retain(|byte| *byte != FILLER);
+        self.log.write_all(&bytes)
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.is_blocked = false;
+        // There is nobody to report an error to.
+        let _ = self.copy();
+    }
+}
+
+fn relay(reader: &Weak<Mutex<Reader>>) {
+    let copy = || reader.upgrade().map(|reader| reader.lock().copy());
+    while let Some(Ok(())) = copy() {
+        thread::sleep(POLL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::harness::wait::until;
+
+    #[test]
+    fn a_blocked_pipe_takes_no_line_and_loses_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("some.log");
+        let pipe = LogPipe::new(&log).unwrap();
+        pipe.block().unwrap();
+        let refused = pipe.reader.lock().pipe.write(b"x").unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::WouldBlock);
+        let mut writer = pipe.command(Path::new("sh"));
+        let mut writer = writer.args(["-c", "echo line >&2"]).spawn().unwrap();
+        pipe.unblock();
+        assert!(writer.wait().unwrap().success());
+        until("the line", Duration::from_secs(60), || {
+            Ok((fs::read_to_string(&log)? == "line\n").then_some(()))
+        })
+        .unwrap();
+    }
+}

@@ -1,0 +1,216 @@
+//! Testbed of a run: network namespaces on a switch, and volumes.
+
+use std::{
+    fs,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use super::{
+    EventLog, Namespace, Switch, Volume, VolumeSpec,
+    name_server::NameServer,
+    namespace::NetworkGuard,
+    reaper::Reaper,
+    switch::{Pair, tun},
+};
+use crate::{Trial, harness::tools::Missing};
+
+/// The first three numbers of every address.
+pub(super) const NETWORK: [u8; 3] = [10, 99, 0];
+
+/// Namespaces of one testbed: as many as there are addresses.
+const NAMESPACES_MAX: usize = 250;
+
+/// Large enough that a megabyte is not hundreds of packets for a switch in
+/// user space, small enough that loss means something.
+const MTU: u32 = 9000;
+
+/// The control groups of processors, in the layout of the first version.
+const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
+
+/// Environment variable that keeps volumes and images after the run.
+const KEEP: &str = "WEIR_KEEP_WORLD";
+
+/// Number of testbeds of this process so far.
+static TESTBEDS: AtomicU32 = AtomicU32::new(0);
+
+/// A private testbed; see the [module](super).
+pub struct Testbed {
+    // In this order they are dropped: wires first, then the mounts with the
+    // last namespace, then the files.
+    name_server: Option<NameServer>,
+    switch: Switch,
+    endpoints: Vec<Endpoint>,
+    base: Arc<Namespace>,
+    events: EventLog,
+    dir: PathBuf,
+    groups: PathBuf,
+    _reaper: Reaper,
+}
+
+/// A namespace with its address on the switch. The first is the clients'.
+struct Endpoint {
+    namespace: Arc<Namespace>,
+    address: Ipv4Addr,
+}
+
+/// Number of the clients' namespace.
+pub const CLIENTS: usize = 0;
+
+impl Testbed {
+    /// A testbed with a namespace for clients and none for nodes. Its files are in
+    /// `testbed` in the trial's directory. The error is [`Missing`] where this machine
+    /// cannot have one.
+    pub fn new(trial: &Trial, seed: u64, events: EventLog) -> Result<Testbed> {
+        super::available().map_err(Missing)?;
+        let number = TESTBEDS.fetch_add(1, Ordering::Relaxed);
+        let dir = trial.dir().join(format!("testbed-{number}"));
+        fs::create_dir(&dir)?;
+        let groups = format!("weir-{}-{number}", std::process::id());
+        let groups = Path::new(CPU_GROUPS).join(groups);
+        let mut reaper = Reaper::new(&dir, &groups)?;
+        if std::env::var_os(KEEP).is_some() {
+            reaper.dismiss();
+        }
+        let base = Namespace::with_mounts()?;
+        events.enter("testbed", json!({"seed": seed, "dir": dir}));
+        let mut testbed = Testbed {
+            name_server: None,
+            switch: Switch::new(seed, events.clone())?,
+            endpoints: Vec::new(),
+            base,
+            events,
+            dir,
+            groups,
+            _reaper: reaper,
+        };
+        testbed.add_namespace()?;
+        Ok(testbed)
+    }
+
+    /// Adds a namespace and plugs it in; returns its number, which is also that of
+    /// its port.
+    pub fn add_namespace(&mut self) -> Result<usize> {
+        let number = self.endpoints.len();
+        ensure!(
+            number < NAMESPACES_MAX,
+            "a testbed has {NAMESPACES_MAX} namespaces at most"
+        );
+        // Clients have the last address, nodes count from 1.
+        let octet = if number == CLIENTS { 254 } else { number as u8 };
+        let [a, b, c] = NETWORK;
+        let address = Ipv4Addr::new(a, b, c, octet);
+        let namespace = self.base.with_network()?;
+        let wire = tun::open(&namespace, address, MTU)?;
+        let port = self.switch.plug(wire, octet);
+        ensure!(port == number, "namespaces and ports are counted alike");
+        self.endpoints.push(Endpoint { namespace, address });
+        Ok(number)
+    }
+
+    /// A namespace by its number.
+    pub fn namespace(&self, number: usize) -> &Arc<Namespace> {
+        &self.endpoints[number].namespace
+    }
+
+    /// The address of a namespace.
+    pub fn address(&self, number: usize) -> Ipv4Addr {
+        self.endpoints[number].address
+    }
+
+    /// Number of namespaces, that of clients included.
+    pub fn namespaces(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    /// The switch between the namespaces.
+    pub fn switch(&self) -> &Switch {
+        &self.switch
+    }
+
+    /// Starts a name server for the processes of this testbed, and for no others.
+    pub fn start_name_server(&mut self) -> Result<()> {
+        let server = NameServer::start(self.namespace(CLIENTS), self.address(CLIENTS), &self.dir)?;
+        self.name_server = Some(server);
+        Ok(())
+    }
+
+    /// The name server, if one was started.
+    pub fn name_server(&self) -> Result<&NameServer> {
+        let server = self.name_server.as_ref();
+        server.context("this testbed has no name server")
+    }
+
+    /// The event log of this run.
+    pub fn events(&self) -> &EventLog {
+        &self.events
+    }
+
+    /// Moves the calling thread into the clients' namespace, until the guard is
+    /// dropped. Threads and processes that it starts meanwhile are there, too.
+    pub fn enter(&self) -> Result<NetworkGuard> {
+        self.namespace(CLIENTS).enter()
+    }
+
+    /// Makes and mounts a volume that all namespaces see.
+    pub fn volume(&self, name: &str, spec: VolumeSpec) -> Result<Volume> {
+        Volume::create(self.base.clone(), &self.dir, name, spec)
+    }
+
+    /// The testbed's directory, which is removed with it.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Exchanges the addresses of two namespaces: names lead to the wrong node.
+    pub fn swap_addresses(&mut self, one: usize, two: usize) -> Result<()> {
+        let (first, second) = (self.address(one), self.address(two));
+        tun::readdress(self.namespace(one), first, second)?;
+        tun::readdress(self.namespace(two), second, first)?;
+        self.switch.route(second.octets()[3], one);
+        self.switch.route(first.octets()[3], two);
+        self.endpoints[one].address = second;
+        self.endpoints[two].address = first;
+        self.events
+            .enter("addresses swapped", json!({"namespaces": [one, two]}));
+        Ok(())
+    }
+
+    /// Limits a process to a share of one processor, if this machine has
+    /// control groups for it. Returns what [`unlimit`](Self::unlimit) needs.
+    pub fn limit_cpu(&self, pid: u32, percent: u32) -> Result<PathBuf> {
+        ensure!(
+            Path::new(CPU_GROUPS).join("cpu.cfs_quota_us").exists(),
+            "no control group limits processors here"
+        );
+        let group = self.groups.join(pid.to_string());
+        fs::create_dir_all(&group).with_context(|| format!("cannot make {}", group.display()))?;
+        fs::write(group.join("cpu.cfs_period_us"), "100000")?;
+        let quota = (percent.max(1) * 1000).to_string();
+        fs::write(group.join("cpu.cfs_quota_us"), quota)?;
+        fs::write(group.join("cgroup.procs"), pid.to_string())?;
+        Ok(group)
+    }
+
+    /// Lifts a limit; the process may be gone meanwhile.
+    pub fn unlimit(&self, group: &Path) -> Result<()> {
+        fs::write(group.join("cpu.cfs_quota_us"), "-1")?;
+        for pid in fs::read_to_string(group.join("cgroup.procs"))?.lines() {
+            // Fails only for one that has just ended.
+            let _ = fs::write(Path::new(CPU_GROUPS).join("cgroup.procs"), pid);
+        }
+        fs::remove_dir(group).with_context(|| format!("cannot remove {}", group.display()))
+    }
+}
+
+/// Both directions between two namespaces.
+pub fn both(one: usize, two: usize) -> [Pair; 2] {
+    [(one, two), (two, one)]
+}

@@ -1,0 +1,61 @@
+//! Frozen volumes, whose writes block without an error, and snapshots of volumes in use.
+
+use std::{
+    io::{BufRead, BufReader},
+    os::unix::process::CommandExt,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Volume, copy};
+use crate::harness::tools::require;
+
+/// Freezes a mount until its input ends. A process that writes to a frozen file system cannot
+/// be killed, so the thaw must not depend on this process ending in good order. The path comes
+/// by the environment: trials kill processes that have their directory on the command line.
+const SCRIPT: &str = "cd \"$MOUNT\" && mountpoint -q . && \"$FSFREEZE\" --freeze . || exit
+    trap '' PIPE
+    echo frozen
+    cat >/dev/null
+    \"$FSFREEZE\" --unfreeze .";
+
+/// Keeps a volume frozen until it is dropped.
+pub struct Frozen(Child);
+
+impl Volume {
+    /// Blocks all writes to the volume, as a hung disk does.
+    pub fn freeze(&self) -> Result<Frozen> {
+        self.insist_mounted()?;
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", SCRIPT])
+            .env("MOUNT", &self.mount)
+            .env("FSFREEZE", require("fsfreeze", "util-linux")?)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            // A signal to our group is not for it.
+            .process_group(0);
+        let mut frozen = Frozen(self.namespace.run(move || shell.spawn())??);
+        let output = frozen.0.stdout.take().context("the output is piped")?;
+        let mut line = String::new();
+        BufReader::new(output).read_line(&mut line)?;
+        let mount = self.mount.display();
+        ensure!(line == "frozen\n", "{mount} cannot be frozen");
+        Ok(frozen)
+    }
+
+    /// Copies the image while the volume is in use, as a storage platform takes a snapshot.
+    pub fn snapshot_to(&self, file: &Path) -> Result<()> {
+        let _frozen = self.freeze()?;
+        copy(&self.namespace, &self.image, file)
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        // Closes its input first. Fails only if it has been waited for.
+        let _ = self.0.wait();
+    }
+}

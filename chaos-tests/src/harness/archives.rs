@@ -1,0 +1,55 @@
+//! Archived data directories (`chaos-tests/data-directories`), and the content that they hold.
+//!
+//! Archives never change, so this content must not change either.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use anyhow::Result;
+use bytes::Bytes;
+
+use crate::{Trial, harness::process::run};
+
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// Refs of each of the node's two lives: more than [`SNAPSHOT_ENTRIES`].
+const REFS: usize = 30;
+
+/// `raft.snapshot_entries` of the node that wrote an archive.
+pub const SNAPSHOT_ENTRIES: usize = 20;
+
+/// Runs of the node, by their ends: a stop leaves a checkpoint, `kill -9` the tails of the logs.
+pub const LIVES: [&str; 2] = ["stopped", "killed"];
+
+/// Bytes that compress well, so that an archive is small.
+pub fn content(name: &str, len: usize) -> Bytes {
+    name.bytes().cycle().take(len).collect()
+}
+
+/// URI and blob of each ref of a life. The first blob is large enough for a file of its own.
+pub fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
+    (0..REFS).map(move |number| {
+        let uri = format!("urn:formats:{life}:{number}");
+        let len = if number == 0 { 3 << 19 } else { number * 100 };
+        let blob = content(&uri, len);
+        (uri, blob)
+    })
+}
+
+/// Archives a data directory.
+pub fn pack(trial: &Trial, data: &Path, archive: &Path) -> Result<()> {
+    tar(trial, data, archive, &["--create", "--sparse", "."])
+}
+
+/// Extracts an archive as a data directory.
+pub fn unpack(trial: &Trial, archive: &Path, data: &Path) -> Result<()> {
+    fs::create_dir_all(data)?;
+    tar(trial, data, archive, &["--extract", "--no-same-owner"])
+}
+
+fn tar(trial: &Trial, folder: &Path, archive: &Path, words: &[&str]) -> Result<()> {
+    let mut tar = Command::new("tar");
+    tar.current_dir(folder).arg("--gzip").arg("--file");
+    tar.arg(archive).args(words);
+    let log = trial.dir().join("tar.log");
+    run(trial, "tar", tar, &log, COMMAND_LIMIT).map(drop)
+}

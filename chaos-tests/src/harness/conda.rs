@@ -1,0 +1,84 @@
+//! Programs from conda-forge, installed with micromamba.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+use crate::{
+    Trial,
+    harness::{
+        installed::{self, DOWNLOAD_LIMIT, refused},
+        process::run,
+        tools::{Missing, find},
+    },
+};
+
+/// Ignores the channels of the user's configuration.
+const CHANNEL: [&str; 3] = ["--override-channels", "--channel", "conda-forge"];
+
+/// A conda environment that is being created.
+pub struct Environment<'a> {
+    trial: &'a Trial,
+    pub prefix: &'a Path,
+    log: PathBuf,
+}
+
+/// Returns the prefix of an environment with these packages. If it does not exist yet, this
+/// creates it and calls `finish`; see [`installed::folder`].
+pub fn environment(
+    trial: &Trial,
+    name: &str,
+    packages: &[&str],
+    finish: impl FnOnce(&Environment<'_>) -> Result<()>,
+) -> Result<PathBuf> {
+    installed::folder(trial, name, packages, |prefix| {
+        let log = trial.dir().join(format!("{name}-install.log"));
+        let environment = Environment { trial, prefix, log };
+        environment.install("create", packages)?;
+        finish(&environment)
+    })
+}
+
+impl Environment<'_> {
+    /// Adds one package and none of its dependencies.
+    pub fn add_without_dependencies(&self, package: &str) -> Result<()> {
+        // `--no-deps` still fails if a dependency does not exist. A URL skips the solver.
+        let mut search = micromamba()?;
+        search.args(["search", "--json", package]).args(CHANNEL);
+        let log = self.log.with_extension("json");
+        let found = run(self.trial, "micromamba", search, &log, DOWNLOAD_LIMIT);
+        let found = found.map_err(|error| refused(&[package], &error))?;
+        let found: Value = serde_json::from_str(&found).context("micromamba search")?;
+        let url = found["result"]["pkgs"][0]["url"].as_str();
+        let url = url.ok_or_else(|| Missing(format!("conda-forge has no {package}")))?;
+        Ok(self.install("install", &[url])?)
+    }
+
+    /// Adds a package from PyPI to an environment with pip.
+    pub fn add_from_pypi(&self, package: &str) -> Result<()> {
+        let mut pip = Command::new(self.prefix.join("bin/pip"));
+        pip.args(["install", "--quiet", package]);
+        let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_LIMIT);
+        installed.map_err(|error| refused(&[package], &error))?;
+        Ok(())
+    }
+
+    fn install(&self, verb: &str, packages: &[&str]) -> Result<(), Missing> {
+        let mut command = micromamba()?;
+        command.args([verb, "--yes", "--prefix"]).arg(self.prefix);
+        command.args(CHANNEL).args(packages);
+        let installed = run(self.trial, "micromamba", command, &self.log, DOWNLOAD_LIMIT);
+        installed.map_err(|error| refused(packages, &error))?;
+        Ok(())
+    }
+}
+
+fn micromamba() -> Result<Command, Missing> {
+    let advice = "micromamba is missing: install it from https://mamba.readthedocs.io";
+    let program = find("micromamba").ok_or_else(|| Missing(advice.into()))?;
+    Ok(Command::new(program))
+}

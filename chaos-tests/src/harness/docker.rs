@@ -1,0 +1,177 @@
+//! A Docker engine of a trial's own, in a network of its own, with the image `weir`.
+//!
+//! Its containers, volumes and ports are nobody else's. There is no registry: the image is
+//! made by its Dockerfile, but with a program that is built already.
+
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+
+use crate::{
+    Trial,
+    faults::rig::namespace::{Namespace, NetworkGuard},
+    harness::{
+        process::{self, Process},
+        program,
+        tools::{Missing, require},
+        wait::until,
+    },
+};
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+const BUILD_LIMIT: Duration = Duration::from_secs(180);
+const STOP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Programs that an engine and its trials need, with their Debian packages.
+const PROGRAMS: [(&str, &str); 6] = [
+    ("dockerd", "docker.io"),
+    ("docker", "docker.io"),
+    ("docker-compose", "docker-compose"),
+    ("iptables", "iptables"),
+    ("cgroupfs-mount", "cgroupfs-mount"),
+    ("strip", "binutils"),
+];
+
+/// Checks that an engine can run on this machine.
+pub fn available() -> Result<(), Missing> {
+    for (program, package) in PROGRAMS {
+        require(program, package)?;
+    }
+    match rustix::process::geteuid().is_root() {
+        true => Ok(()),
+        false => Err(Missing("a Docker engine needs root".into())),
+    }
+}
+
+/// A running engine. Dropping it ends its containers.
+pub struct Docker {
+    trial: Trial,
+    network: Arc<Namespace>,
+    daemon: Process,
+    socket: PathBuf,
+}
+
+impl Docker {
+    /// Starts an engine, and builds the image.
+    pub fn start(trial: &Trial) -> Result<Docker> {
+        available()?;
+        let dir = trial.dir().join("docker");
+        fs::create_dir(&dir)?;
+        let socket = dir.join("socket");
+        let mut command = Command::new(require("dockerd", "docker.io")?);
+        command
+            .arg("--host")
+            .arg(format!("unix://{}", socket.display()));
+        for (option, name) in [
+            ("--data-root", "data"),
+            ("--exec-root", "exec"),
+            ("--pidfile", "pid"),
+        ] {
+            command.arg(option).arg(dir.join(name));
+        }
+        // Its mounts, its bridge and its rules for packets are there alone.
+        let network = Namespace::with_mounts()?.with_network()?;
+        let has_groups = ["devices", "cgroup.controllers"]
+            .iter()
+            .any(|name| Path::new("/sys/fs/cgroup").join(name).exists());
+        if !has_groups {
+            network.command("cgroupfs-mount", &[])?;
+        }
+        let daemon = network.spawn(trial, "dockerd", &command, &dir.join("dockerd.log"))?;
+        let mut docker = Docker {
+            trial: trial.clone(),
+            network,
+            daemon,
+            socket,
+        };
+        until("the Docker engine to answer", START_LIMIT, || {
+            docker.daemon.still_runs()?;
+            Ok(docker.run(&["info"], START_LIMIT).ok())
+        })?;
+        docker.build_image(&dir.join("files"))?;
+        Ok(docker)
+    }
+
+    /// Builds the image by its Dockerfile, from a first stage that has the program already.
+    fn build_image(&self, files: &Path) -> Result<()> {
+        let busybox = require("busybox", "busybox-static")?;
+        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+        let mut collect = Command::new("sh");
+        collect.arg(sources.join("docker/image-files"));
+        collect
+            .arg(program::weir(&self.trial)?)
+            .arg(files.join("image"));
+        self.finish("image-files", collect, BUILD_LIMIT)?;
+        fs::create_dir(files.join("bin"))?;
+        fs::copy(busybox, files.join("bin/busybox"))?;
+        for name in ["sh", "["] {
+            symlink("busybox", files.join("bin").join(name))?;
+        }
+        let archive = files.with_extension("tar");
+        let mut pack = Command::new("tar");
+        pack.arg("-cf").arg(&archive).arg("-C").arg(files).arg(".");
+        self.finish("tar", pack, BUILD_LIMIT)?;
+        let archive = archive.display().to_string();
+        self.run(&["import", &archive, "weir-files"], BUILD_LIMIT)?;
+        let recipe = sources.join("docker/Dockerfile").display().to_string();
+        let words = [
+            "build",
+            "--build-arg",
+            "BUILDER=weir-files",
+            "--tag",
+            "weir",
+        ];
+        let sources = sources.display().to_string();
+        let words = [&words[..], &["--file", &recipe, &sources]].concat();
+        self.run(&words, BUILD_LIMIT).map(drop)
+    }
+
+    /// Runs `docker` to its end and returns what it printed.
+    pub fn run(&self, words: &[&str], limit: Duration) -> Result<String> {
+        let mut command = Command::new("docker");
+        command.args(words).env("DOCKER_HOST", self.host());
+        self.finish("docker", command, limit)
+    }
+
+    /// The value of `DOCKER_HOST` for its clients.
+    pub fn host(&self) -> String {
+        format!("unix://{}", self.socket.display())
+    }
+
+    /// Moves the calling thread into its network, until the guard is dropped.
+    pub fn enter(&self) -> Result<NetworkGuard> {
+        self.network.enter()
+    }
+
+    fn finish(&self, name: &str, command: Command, limit: Duration) -> Result<String> {
+        let log = self.trial.dir().join("docker").join(format!("{name}.log"));
+        let printed = process::run(&self.trial, name, command, &log, limit)?;
+        fs::remove_file(&log).with_context(|| log.display().to_string())?;
+        Ok(printed)
+    }
+}
+
+impl Drop for Docker {
+    fn drop(&mut self) {
+        // Best effort: containers are processes of their own, which nobody else would end.
+        if let Ok(all) = self.run(&["ps", "--all", "--quiet"], STOP_LIMIT) {
+            let all: Vec<_> = all.split_whitespace().collect();
+            if !all.is_empty() {
+                let _ = self.run(
+                    &[&["rm", "--force", "--volumes"], &all[..]].concat(),
+                    STOP_LIMIT,
+                );
+            }
+        }
+        let _ = self.daemon.signal(Signal::TERM);
+        let _ = self.daemon.wait(STOP_LIMIT);
+    }
+}

@@ -1,0 +1,98 @@
+//! The state that nodes agree on by Raft: reading it from one node, and changing all its parts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context, Result, anyhow};
+use futures::TryStreamExt;
+use serde_json::json;
+use tonic::transport::Channel;
+use weir_proto::{
+    asset::{PushBlobRequest, push_client::PushClient},
+    cluster::{
+        GetAccessRequest, GetRetentionRequest, Pin, PinRefsRequest, RefFilter, Rules,
+        SettleRequest, admin_client::AdminClient,
+    },
+};
+
+use super::Fleet;
+use crate::{harness::wait::eventually, workloads::load::content::Digest};
+
+/// Timeout of a few calls to one node.
+const CALLS_LIMIT: Duration = Duration::from_secs(20);
+
+/// Time for retries of a change, during an election.
+const CHANGE_LIMIT: Duration = Duration::from_secs(60);
+
+impl Fleet {
+    /// What a node has applied, one item a line: refs with their revisions and pins, settings,
+    /// access rules and retention rules. The node first catches up with the leader.
+    pub fn applied_state(&self, number: usize) -> Result<BTreeSet<String>> {
+        let mut state = self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+            let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
+            let rows = rows.map_ok(|row| format!("ref {}: {row:?}", row.uri));
+            let mut state: BTreeSet<String> = rows.try_collect().await?;
+            let access = admin.get_access(GetAccessRequest {}).await?;
+            state.insert(format!("access: {:?}", access.get_ref()));
+            let retention = admin.get_retention(GetRetentionRequest {}).await?;
+            state.insert(format!("retention: {:?}", retention.get_ref()));
+            Ok(state)
+        })?;
+        let status = self.status(number)?;
+        let settings = status["settings"].as_array().context("no settings")?;
+        state.extend(settings.iter().map(|one| format!("setting: {one}")));
+        Ok(state)
+    }
+
+    /// Pushes and pins a new ref, changes a setting and replaces the access rules, all through
+    /// one node and without effect on clients. Returns the URI of the ref, which names the empty
+    /// blob and so needs no room on any volume.
+    pub fn change_state(&self, number: usize) -> Result<String> {
+        let serial = self.changes.replace(self.changes.get() + 1);
+        let uri = format!("urn:chaos:change:{serial}");
+        let detail = json!({"node": self.node(number).name, "uri": uri});
+        self.events.enter("state changes", detail);
+        let client = self.endpoint(number)?;
+        let push = PushBlobRequest {
+            uris: vec![uri.clone()],
+            blob_digest: Some(Digest::of(b"").to_wire()),
+            ..PushBlobRequest::default()
+        };
+        let pin = PinRefsRequest {
+            filter: Some(RefFilter {
+                uri: uri.clone(),
+                ..RefFilter::default()
+            }),
+            pin: Some(Pin::default()),
+        };
+        let settings = vec![format!("scrub.every={}d", 100 + serial)];
+        let text = format!("# {uri}\n[[rule]]\nwho = \"anyone\"\nmay = \"admin\"\n");
+        eventually("a change of the state", CHANGE_LIMIT, || {
+            self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+                let mut client = PushClient::new(client.connect().await?);
+                client.push_blob(push.clone()).await?;
+                let pinned = admin.pin_refs(pin.clone()).await?.into_inner();
+                pinned.try_collect::<Vec<_>>().await?;
+                let (settings, text) = (settings.clone(), text.clone());
+                admin.settle(SettleRequest { settings }).await?;
+                let access = admin.get_access(GetAccessRequest {}).await?;
+                let revision = access.get_ref().revision;
+                admin.set_access(Rules { text, revision }).await?;
+                Ok(())
+            })
+        })?;
+        Ok(uri)
+    }
+
+    /// Makes calls to the admin port of a node, from its own namespace.
+    pub fn with_admin<T>(
+        &self,
+        number: usize,
+        limit: Duration,
+        calls: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T>,
+    ) -> Result<T> {
+        let node = self.node(number);
+        let calls = async { calls(AdminClient::connect(node.own_admin.clone()).await?).await };
+        let done = self.call(number, limit, calls)?;
+        done.ok_or_else(|| anyhow!("{} does not respond", node.name))?
+    }
+}

@@ -1,0 +1,59 @@
+//! Clock skew: steps the wall clock of a node with libfaketime, whose offset is in a
+//! file.
+//!
+//! The monotonic clock is left alone, as a step of the real one leaves it.
+
+use std::{fs, path::PathBuf, process::Command};
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::{Fleet, Node};
+use crate::harness::tools::Missing;
+
+/// Path of libfaketime below the folder of libraries of this machine's architecture.
+const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
+
+impl Fleet {
+    /// Sets the wall clock of a node so far off the true time.
+    pub fn step_clock(&self, number: usize, seconds: i64) -> Result<()> {
+        let node = self.node(number);
+        anyhow::ensure!(self.options.clocks, "this fleet was made without clocks");
+        let detail = json!({"node": node.name, "seconds": seconds});
+        self.events.enter("clock", detail);
+        set(node, seconds)
+    }
+}
+
+/// Checks that libfaketime is installed; the error says in one line what to install.
+pub fn available() -> Result<(), String> {
+    library().map(drop).map_err(|error| format!("{error:#}"))
+}
+
+/// Path of libfaketime; where it is missing the error names its package.
+pub(super) fn library() -> Result<PathBuf> {
+    let found = fs::read_dir("/usr/lib")?
+        .flatten()
+        .map(|entry| entry.path().join(LIBRARY))
+        .find(|path| path.is_file());
+    let package = "libfaketime is missing: apt-get install libfaketime";
+    Ok(found.ok_or_else(|| Missing(package.into()))?)
+}
+
+/// Writes the file that tells a node its offset, in one instant.
+pub(super) fn set(node: &Node, seconds: i64) -> Result<()> {
+    let (file, next) = (node.clock(), node.clock().with_extension("next"));
+    fs::write(&next, format!("{seconds:+}"))?;
+    Ok(fs::rename(next, file)?)
+}
+
+/// Preloads libfaketime into a command.
+pub(super) fn under(command: &mut Command, node: &Node) -> Result<()> {
+    command
+        .env("LD_PRELOAD", library()?)
+        .env("FAKETIME_TIMESTAMP_FILE", node.clock())
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        .env("FAKETIME_NO_CACHE", "1")
+        .env("NO_FAKE_STAT", "1");
+    Ok(())
+}

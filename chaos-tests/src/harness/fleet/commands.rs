@@ -1,0 +1,88 @@
+//! Commands of `weir`, run in the namespaces of nodes.
+
+use std::{
+    process::{Command, ExitStatus},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::Fleet;
+use crate::{chaos::mutants, harness::process::Process};
+
+impl Fleet {
+    /// Runs a command of `weir` in the namespace of a node, and returns what it
+    /// printed.
+    pub fn weir(
+        &self,
+        number: usize,
+        words: &[impl AsRef<str>],
+        limit: Duration,
+    ) -> Result<String> {
+        let begun = self.begin_weir(number, words)?;
+        let words = begun.words.clone();
+        let (status, text) = begun.end(limit)?;
+        ensure!(status.success(), "weir {words}: {status}: {text}");
+        Ok(text)
+    }
+
+    /// Runs a command of `weir` that must be refused, and insists on this reason, in any
+    /// case of letters.
+    pub fn weir_refused(
+        &self,
+        number: usize,
+        words: &[impl AsRef<str>],
+        why: &str,
+        limit: Duration,
+    ) -> Result<()> {
+        let (status, text) = self.begin_weir(number, words)?.end(limit)?;
+        ensure!(!status.success(), "it was not refused: {text}");
+        let says = text.to_lowercase().contains(&why.to_lowercase());
+        ensure!(says, "it does not say {why:?}: {text}");
+        Ok(())
+    }
+
+    /// As [`weir`](Self::weir), without waiting for its end.
+    pub fn begin_weir(&self, number: usize, words: &[impl AsRef<str>]) -> Result<Begun> {
+        let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
+        let node = self.node(number);
+        // What every command of this fleet has alike says nothing.
+        let is_own = |word: &&&str| !(word.starts_with("--set") || self.has_setting(word));
+        let said: Vec<_> = words.iter().filter(is_own).collect();
+        self.events
+            .enter("weir", json!({"at": node.name, "words": said}));
+        let mut command = Command::new(self.program(number));
+        command.args(&words);
+        command.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
+        // Bugs are for nodes: what an operator is told has to be true.
+        command.env_remove(mutants::VARIABLE);
+        let count = self.commands.get() + 1;
+        self.commands.set(count);
+        let log = self.dir().join(format!("weir-{count}.log"));
+        Ok(Begun {
+            process: node.namespace.spawn(&self.trial, "weir", &command, &log)?,
+            words: words.join(" "),
+        })
+    }
+
+    fn has_setting(&self, word: &str) -> bool {
+        let options = &self.options;
+        let mut all = options.settings.iter().chain(&options.cluster);
+        all.any(|setting| setting == word)
+    }
+}
+
+/// A running command of `weir`.
+pub struct Begun {
+    process: Process,
+    words: String,
+}
+
+impl Begun {
+    /// Waits for its end, and returns its exit status and what it printed.
+    pub fn end(mut self, limit: Duration) -> Result<(ExitStatus, String)> {
+        let status = self.process.wait(limit)?;
+        Ok((status, self.process.output()))
+    }
+}

@@ -1,0 +1,38 @@
+//! Disk faults of a fleet: errors and slowness of the disks below volumes.
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::Fleet;
+use crate::faults::rig::faultdisk::{Failure, Slow};
+
+impl Fleet {
+    /// Makes accesses to the disk of a running node fail, until
+    /// [`lift_disk`](Self::lift_disk).
+    pub fn fail_disk(&mut self, number: usize, failures: &[Failure]) -> Result<()> {
+        let node = &self.nodes[number];
+        let detail = json!({"node": node.name, "failures": failures});
+        self.events.enter("disk fails", detail);
+        node.volume()?.fail(failures)
+    }
+
+    /// Slows the disk of a running node down, until [`lift_disk`](Self::lift_disk).
+    pub fn slow_disk(&mut self, number: usize, slow: Slow) -> Result<()> {
+        let node = &self.nodes[number];
+        let detail = json!({"node": node.name, "slow": slow});
+        self.events.enter("disk is slow", detail);
+        node.volume()?.slow(slow)
+    }
+
+    /// Ends all disk faults of a node; a volume that has met a failed write is still to
+    /// be [recovered](Self::recover_volume).
+    pub fn lift_disk(&mut self, number: usize) -> Result<()> {
+        let node = &self.nodes[number];
+        let volume = node.volume()?;
+        let told = volume.told()?;
+        volume.lift()?;
+        let detail = json!({"node": node.name, "was_asked": told});
+        self.events.enter("disk is good", detail);
+        Ok(())
+    }
+}

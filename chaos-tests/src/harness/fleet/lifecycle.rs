@@ -1,0 +1,348 @@
+//! Starts and ends of nodes, and faults of their processes, power and volumes.
+
+use std::{
+    fs,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{Cut, Fleet, clock};
+use crate::{faults::rig::faultdisk::Keep, harness::process::Process};
+
+/// From SIGTERM until a node has ended by itself.
+pub(super) const STOP_LIMIT: Duration = Duration::from_secs(45);
+
+/// Limit from the start of a node that may not take part until it has ended: it asks
+/// the others first.
+const REFUSAL_LIMIT: Duration = Duration::from_secs(90);
+
+impl Fleet {
+    /// Starts a node on its data directory. Does not wait until it serves: it may have
+    /// reasons not to.
+    pub fn start_node(&mut self, number: usize) -> Result<()> {
+        let clocks = self.options.clocks;
+        let mut serve = self.serve_command(number);
+        let node = &mut self.nodes[number];
+        ensure!(node.process.is_none(), "{} was started already", node.name);
+        if clocks {
+            clock::under(&mut serve, node)?;
+        }
+        let process = node
+            .namespace
+            .spawn(&self.trial, &node.name, &serve, &node.log())?;
+        self.events
+            .enter("start", json!({"node": node.name, "pid": process.pid()}));
+        let pid = process.pid();
+        node.process = Some(process);
+        node.is_paused = false;
+        let pids = &self.pids;
+        pids.lock().push(pid);
+        Ok(())
+    }
+
+    fn serve_command(&self, number: usize) -> Command {
+        let mut serve = match &self.nodes[number].log_pipe {
+            Some(pipe) => pipe.command(self.program(number)),
+            None => Command::new(self.program(number)),
+        };
+        serve.args(self.with_config("serve", number));
+        serve.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
+        serve
+    }
+
+    /// The `weir` that a node runs, and the commands on its machine.
+    pub(super) fn program(&self, number: usize) -> &Path {
+        self.nodes[number].weir.as_ref().unwrap_or(&self.weir)
+    }
+
+    /// Gives a stopped node another `weir`; none is that of the fleet.
+    pub fn set_program(&mut self, number: usize, weir: Option<&Path>) {
+        self.nodes[number].weir = weir.map(Path::to_owned);
+    }
+
+    /// Starts several nodes, which may need each other, and waits until they serve.
+    pub fn start_all(&mut self, numbers: &[usize]) -> Result<()> {
+        for number in numbers {
+            self.start_node(*number)?;
+        }
+        numbers
+            .iter()
+            .try_for_each(|number| self.wait_serving(*number))
+    }
+
+    /// Starts a node that must refuse to run: insists that it ends by itself with an
+    /// error, and returns what it logged.
+    pub fn start_refused(&mut self, number: usize) -> Result<String> {
+        let log = self.node(number).log();
+        let before = fs::metadata(&log).map_or(0, |log| log.len());
+        self.start_node(number)?;
+        let node = &mut self.nodes[number];
+        let mut process = running(&mut node.process, &node.name)?;
+        let status = process.wait(REFUSAL_LIMIT)?;
+        ensure!(status.code() == Some(1), "{status}\n{}", process.tail());
+        let logged = fs::read(&log)?;
+        let logged = logged.get(before as usize..).unwrap_or_default();
+        Ok(String::from_utf8_lossy(logged).into_owned())
+    }
+
+    /// Starts a node, unless it runs already.
+    pub fn revive(&mut self, number: usize) -> Result<()> {
+        if !self.has_ended(number)? {
+            return Ok(());
+        }
+        self.kill(number);
+        self.start_node(number)
+    }
+
+    /// `kill -9`, whatever the node does; fine for one that has ended.
+    pub fn kill(&mut self, number: usize) {
+        let node = &mut self.nodes[number];
+        if let Some(mut process) = node.process.take() {
+            self.events.enter("kill", json!({"node": node.name}));
+            process.kill();
+        }
+        node.is_paused = false;
+    }
+
+    /// `kill -9` of several nodes in one instant.
+    pub fn kill_all(&mut self, numbers: &[usize]) -> Result<()> {
+        for number in numbers {
+            if let Some(process) = &mut self.nodes[*number].process {
+                process.signal(Signal::KILL)?;
+            }
+        }
+        for number in numbers {
+            self.kill(*number);
+        }
+        Ok(())
+    }
+
+    /// SIGTERM, and waits until the node has ended by itself.
+    pub fn stop(&mut self, number: usize) -> Result<()> {
+        self.stop_all(&[number])
+    }
+
+    /// As [`stop`](Self::stop), of several nodes at once.
+    pub fn stop_all(&mut self, numbers: &[usize]) -> Result<()> {
+        let mut ending = Vec::new();
+        for number in numbers {
+            let node = &mut self.nodes[*number];
+            self.events.enter("stop", json!({"node": node.name}));
+            let mut process = running(&mut node.process, &node.name)?;
+            process.signal(Signal::TERM)?;
+            ending.push((node.name.clone(), process));
+        }
+        for (name, mut process) in ending {
+            let status = process.wait(STOP_LIMIT)?;
+            let tail = process.tail();
+            ensure!(status.success(), "{name} ended with {status}\n{tail}");
+        }
+        Ok(())
+    }
+
+    /// SIGHUP: it reads its certificates again.
+    pub fn reload(&mut self, number: usize) -> Result<()> {
+        self.signal(number, Signal::HUP)
+    }
+
+    /// SIGSTOP: suspends the process of a node, whose connections stay.
+    pub fn pause(&mut self, number: usize) -> Result<()> {
+        self.signal(number, Signal::STOP)?;
+        self.nodes[number].is_paused = true;
+        Ok(())
+    }
+
+    /// SIGCONT; fine for one that does not run.
+    pub fn resume(&mut self, number: usize) -> Result<()> {
+        if self.nodes[number].process.is_none() {
+            return Ok(());
+        }
+        self.signal(number, Signal::CONT)?;
+        self.nodes[number].is_paused = false;
+        Ok(())
+    }
+
+    fn signal(&mut self, number: usize, signal: Signal) -> Result<()> {
+        let node = &mut self.nodes[number];
+        let what = if signal == Signal::STOP {
+            "pause"
+        } else {
+            "resume"
+        };
+        self.events.enter(what, json!({"node": node.name}));
+        let process = node.process.as_mut();
+        process
+            .with_context(|| format!("{} does not run", node.name))?
+            .signal(signal)
+    }
+
+    /// Cuts the power of these nodes in one instant: all that was not synced is lost,
+    /// but for what `keep` and its seed leave of it on disks that can do that. They are
+    /// not started again; their volumes are, and are whole, the file system as well as
+    /// the blobs on it.
+    pub fn power_cut(&mut self, numbers: &[usize], keep: Option<(Keep, u64)>) -> Result<()> {
+        let nodes: Vec<_> = numbers.iter().map(|one| &self.nodes[*one]).collect();
+        let names: Vec<_> = nodes.iter().map(|node| &node.name).collect();
+        let volumes = nodes.iter().map(|node| node.volume());
+        let volumes = volumes.collect::<Result<Vec<_>>>()?;
+        self.events.enter("power cut", json!({"nodes": names}));
+        let mut told = Vec::new();
+        let ordered = Instant::now();
+        for (node, volume) in numbers.iter().zip(volumes) {
+            match keep {
+                None => volume.cut()?,
+                // Each disk by its own odds.
+                Some((keep, seed)) => {
+                    let seed = seed.wrapping_add(*node as u64);
+                    told.push(volume.cut_keeping(keep, seed)?);
+                }
+            }
+        }
+        for number in numbers {
+            self.kill(*number);
+            self.cuts.push(Cut {
+                node: *number,
+                ordered,
+                done: Instant::now(),
+            });
+        }
+        if !told.is_empty() {
+            let detail = json!({"keep": keep, "disks": told});
+            self.events.enter("torn", detail);
+        }
+        for number in numbers {
+            let volume = self.nodes[*number].volume_mut()?;
+            volume.unmount()?;
+            // Replays the journal, without which a check says nothing.
+            volume.mount()?;
+            volume.unmount()?;
+            volume.check()?;
+            volume.mount()?;
+        }
+        self.fsck(numbers)
+    }
+
+    /// Removes all data of a node, which must not run.
+    pub fn erase(&mut self, number: usize) -> Result<()> {
+        let node = &mut self.nodes[number];
+        ensure!(node.process.is_none(), "{} runs", node.name);
+        self.events.enter("erase", json!({"node": node.name}));
+        node.is_rotten = false;
+        let data = node.data();
+        match &mut node.volume {
+            Some(volume) => {
+                volume.unmount()?;
+                volume.format()?;
+                volume.mount()
+            }
+            None if data.exists() => Ok(fs::remove_dir_all(data)?),
+            None => Ok(()),
+        }
+    }
+
+    /// Ends a node and repairs its volume: mounted, consistent, with space. For the end
+    /// of any fault of a disk.
+    pub fn recover_volume(&mut self, number: usize) -> Result<()> {
+        self.kill(number);
+        let volume = self.nodes[number].volume_mut()?;
+        volume.unmount()?;
+        volume.mend()?;
+        volume.mount()?;
+        volume.relieve()
+    }
+
+    /// Ends a node in good order and copies its volume to a file.
+    pub fn copy_volume(&mut self, number: usize, file: &Path) -> Result<()> {
+        self.with_volume_unmounted(number, |volume| volume.copy_to(file))
+    }
+
+    /// Ends a node and puts a copy in the place of its volume.
+    pub fn restore_volume(&mut self, number: usize, file: &Path) -> Result<()> {
+        self.kill(number);
+        let name = &self.nodes[number].name;
+        self.events.enter("volume restored", json!({"node": name}));
+        self.with_volume_unmounted(number, |volume| volume.restore_from(file))
+    }
+
+    fn with_volume_unmounted(
+        &mut self,
+        number: usize,
+        job: impl FnOnce(&crate::faults::rig::Volume) -> Result<()>,
+    ) -> Result<()> {
+        if self.nodes[number].process.is_some() {
+            self.stop(number)?;
+        }
+        let volume = self.nodes[number].volume_mut()?;
+        volume.unmount()?;
+        job(volume)?;
+        volume.mount()
+    }
+
+    /// Takes the volume away under a running node.
+    pub fn vanish(&mut self, number: usize) -> Result<()> {
+        let name = self.nodes[number].name.clone();
+        self.events.enter("volume gone", json!({"node": name}));
+        self.nodes[number].volume_mut()?.vanish()
+    }
+
+    /// Turns the volume of a running node read-only.
+    pub fn read_only(&mut self, number: usize) -> Result<()> {
+        let node = &self.nodes[number];
+        self.events.enter("read-only", json!({"node": node.name}));
+        node.volume()?.read_only()
+    }
+
+    /// Flips bytes of a file on a node's volume, while the node runs or not.
+    pub fn rot(&mut self, number: usize, path: &Path, offset: u64, count: usize) -> Result<()> {
+        let node = &mut self.nodes[number];
+        let detail = json!({"node": node.name, "file": path, "offset": offset, "bytes": count});
+        self.events.enter("rot", detail);
+        node.is_rotten = true;
+        node.volume()?.flip(path, offset, count)
+    }
+
+    /// Takes the space of a node's volume but for `spare` bytes, or else all
+    /// its inodes.
+    pub fn fill(&mut self, number: usize, spare: Option<u64>) -> Result<()> {
+        let node = &self.nodes[number];
+        let detail = json!({"node": node.name, "spare_bytes": spare});
+        self.events.enter("full", detail);
+        match spare {
+            Some(spare) => node.volume()?.fill(spare),
+            None => node.volume()?.fill_inodes(),
+        }
+    }
+
+    /// Gives back what [`fill`](Self::fill) took.
+    pub fn relieve(&mut self, number: usize) -> Result<()> {
+        let node = &self.nodes[number];
+        self.events.enter("relieved", json!({"node": node.name}));
+        node.volume()?.relieve()
+    }
+
+    /// Fails if the process of a node has ended by itself, with the end of its log.
+    pub fn insist_running(&mut self, number: usize) -> Result<()> {
+        let node = &mut self.nodes[number];
+        match &mut node.process {
+            Some(process) => process.still_runs(),
+            None => bail!("{} was not started", node.name),
+        }
+    }
+
+    /// `true` if the process of a node has ended by itself, or none was started.
+    pub fn has_ended(&mut self, number: usize) -> Result<bool> {
+        match &mut self.nodes[number].process {
+            Some(process) => Ok(process.status()?.is_some()),
+            None => Ok(true),
+        }
+    }
+}
+
+fn running(process: &mut Option<Process>, name: &str) -> Result<Process> {
+    process.take().ok_or_else(|| anyhow!("{name} does not run"))
+}

@@ -1,0 +1,221 @@
+//! A node of a fleet: its namespace, volume, configuration and process.
+
+use std::{fs, path::PathBuf, sync::Arc};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    faults::rig::{Namespace, Testbed, Volume, log_pipe::LogPipe, name_server::host_name},
+    harness::{ports, process::Process},
+};
+
+/// Default ports, for a node in a namespace of its own.
+const PORTS: [u16; 3] = [8980, 8981, 8982];
+
+/// One node of a fleet.
+pub struct Node {
+    /// Its name within the cluster.
+    pub name: String,
+    /// The zone it is in.
+    pub zone: String,
+    /// URL of its port for clients, as members and clients know it.
+    pub client: String,
+    /// URL of its admin port, as members and clients know it.
+    pub admin: String,
+    /// URLs of the same two ports from its own namespace, whatever its address is.
+    pub(super) own_client: String,
+    pub(super) own_admin: String,
+    /// Configuration and logs; kept when a trial fails.
+    pub dir: PathBuf,
+    /// Listening addresses: for clients, for peers, for admin.
+    listen: [String; 3],
+    /// Advertised addresses of the same three ports.
+    known: [String; 3],
+    // Dropped in this order: the process before what it uses.
+    pub(super) process: Option<Process>,
+    pub(super) log_pipe: Option<LogPipe>,
+    pub(super) volume: Option<Volume>,
+    pub(super) namespace: Arc<Namespace>,
+    pub(super) namespace_number: Option<usize>,
+    /// Bytes that it may use for blobs, unless its settings say otherwise.
+    pub(super) capacity_bytes: u64,
+    /// Its own `weir`, if it is not that of the fleet.
+    pub(super) weir: Option<PathBuf>,
+    pub(super) is_member: bool,
+    pub(super) is_paused: bool,
+    /// Bytes of its blobs were changed on purpose, since it had an empty disk.
+    pub(super) is_rotten: bool,
+}
+
+impl Node {
+    pub(super) fn in_namespace(
+        name: &str,
+        zone: &str,
+        dir: PathBuf,
+        testbed: &Testbed,
+        number: usize,
+        volume: Volume,
+    ) -> Node {
+        let address = testbed.address(number);
+        // Wherever the namespace is: addresses can change under a running node.
+        let bind = PORTS.map(|port| format!("0.0.0.0:{port}"));
+        let known = PORTS.map(|port| format!("{address}:{port}"));
+        let namespace = testbed.namespace(number).clone();
+        let mut node = Node::new(name, zone, dir, namespace, bind, known);
+        node.namespace_number = Some(number);
+        node.volume = Some(volume);
+        node
+    }
+
+    pub(super) fn on_loopback(
+        name: &str,
+        zone: &str,
+        dir: PathBuf,
+        namespace: Arc<Namespace>,
+    ) -> Result<Node> {
+        let known = ports::free()?.map(|address| address.to_string());
+        Ok(Node::new(name, zone, dir, namespace, known.clone(), known))
+    }
+
+    fn new(
+        name: &str,
+        zone: &str,
+        dir: PathBuf,
+        namespace: Arc<Namespace>,
+        listen: [String; 3],
+        known: [String; 3],
+    ) -> Node {
+        Node {
+            name: name.into(),
+            zone: zone.into(),
+            client: format!("http://{}", known[0]),
+            admin: format!("http://{}", known[2]),
+            own_client: format!("http://{}", listen[0].replace("0.0.0.0", "127.0.0.1")),
+            own_admin: format!("http://{}", listen[2].replace("0.0.0.0", "127.0.0.1")),
+            dir,
+            listen,
+            known,
+            process: None,
+            log_pipe: None,
+            capacity_bytes: 0,
+            namespace,
+            namespace_number: None,
+            volume: None,
+            weir: None,
+            is_member: false,
+            is_paused: false,
+            is_rotten: false,
+        }
+    }
+
+    /// As clients see it that connect by TLS. Operators on its machine go on without.
+    pub(super) fn with_tls(mut self) -> Node {
+        for url in [&mut self.client, &mut self.own_client] {
+            *url = url.replacen("http://", "https://", 1);
+        }
+        self
+    }
+
+    /// Advertises a host name to other nodes instead of an address.
+    pub(super) fn advertise_host_name(&mut self) -> Result<()> {
+        let number = self.namespace_number.context("host names need a testbed")?;
+        self.known[1] = format!("{}:{}", host_name(number), PORTS[1]);
+        Ok(())
+    }
+
+    /// The pipe that is its standard error; see [`Options::piped_logs`](super::Options).
+    pub fn log_pipe(&self) -> Result<&LogPipe> {
+        let pipe = self.log_pipe.as_ref();
+        pipe.with_context(|| format!("{} logs to a file", self.name))
+    }
+
+    /// Address of its port for other nodes, as they know it.
+    pub fn peer(&self) -> &str {
+        &self.known[1]
+    }
+
+    /// Its data directory, as the node sees it.
+    pub fn data(&self) -> PathBuf {
+        match &self.volume {
+            Some(volume) => volume.path().join("data"),
+            None => self.dir.join("data"),
+        }
+    }
+
+    /// Its data directory, as this process sees it while it is mounted.
+    pub fn data_outside(&self) -> PathBuf {
+        match &self.volume {
+            Some(volume) => volume.outside().join("data"),
+            None => self.dir.join("data"),
+        }
+    }
+
+    /// Its configuration file.
+    pub fn config(&self) -> PathBuf {
+        self.dir.join("weir.toml")
+    }
+
+    /// Its log file, to which all its output goes.
+    pub fn log(&self) -> PathBuf {
+        self.dir.join("weir.log")
+    }
+
+    /// Its volume, where it has one of its own.
+    pub fn volume(&self) -> Result<&Volume> {
+        self.volume
+            .as_ref()
+            .with_context(|| format!("{} has no volume of its own", self.name))
+    }
+
+    pub(super) fn volume_mut(&mut self) -> Result<&mut Volume> {
+        let name = &self.name;
+        self.volume
+            .as_mut()
+            .with_context(|| format!("{name} has no volume of its own"))
+    }
+
+    /// The number of its process, while it has one.
+    pub fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::pid)
+    }
+
+    /// `true` if it belongs to the cluster, as far as this fleet knows.
+    pub fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Exchanges all addresses; the configurations are still to be written.
+    pub(super) fn swap_addresses(&mut self, other: &mut Node) {
+        std::mem::swap(&mut self.client, &mut other.client);
+        std::mem::swap(&mut self.admin, &mut other.admin);
+        std::mem::swap(&mut self.own_client, &mut other.own_client);
+        std::mem::swap(&mut self.own_admin, &mut other.own_admin);
+        std::mem::swap(&mut self.listen, &mut other.listen);
+        std::mem::swap(&mut self.known, &mut other.known);
+    }
+
+    pub(super) fn clock(&self) -> PathBuf {
+        self.dir.join("clock")
+    }
+
+    pub(super) fn write_config(&self) -> Result<()> {
+        let (name, capacity_bytes) = (&self.name, self.capacity_bytes);
+        let mut text = format!(
+            "[node]\nname = {name:?}\nzone = {:?}\nhost = {name:?}\ndata = {:?}\n\
+             [store]\ncapacity = {capacity_bytes}\n\
+             [tls]\nallow_insecure_push = true\n",
+            self.zone,
+            self.data(),
+        );
+        for (section, addresses) in [("listen", &self.listen), ("advertise", &self.known)] {
+            let [client, peer, admin] = addresses;
+            text +=
+                &format!("[{section}]\nclient = {client:?}\npeer = {peer:?}\nadmin = {admin:?}\n");
+        }
+        Ok(fs::write(self.config(), text)?)
+    }
+}

@@ -1,0 +1,145 @@
+//! Prepared snapshots: a fleet begins with millions of refs in seconds, where pushing them takes
+//! many minutes.
+//!
+//! The first node makes a snapshot with one ref. That ref is then repeated in the file under
+//! other names, by the layout in docs/formats.md.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{BufWriter, Write},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+
+use super::Fleet;
+use crate::{
+    harness::wait::until,
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+
+/// The blob that all prepared refs name.
+pub const PREPARED_BLOB: Bytes = Bytes::from_static(b"the blob of all prepared refs");
+
+/// Bytes of a snapshot before its first frame, and of a frame before its content.
+const PREFIX_BYTES: usize = 12;
+const FRAME_HEAD_BYTES: usize = 8;
+const REFS_PER_FRAME: usize = 256;
+
+/// MessagePack: an array of one element, and one whose length follows in 16 bits.
+const ARRAY_OF_ONE: u8 = 0x91;
+const ARRAY_16: u8 = 0xdc;
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(1_800);
+
+/// URI of a prepared ref. All have the same length, and ascend with their numbers.
+#[must_use]
+pub fn prepared_uri(number: usize) -> String {
+    let key = (number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+    format!("urn:fdc:example:artifact:project/element-{number:09}/{key:032x}{key:032x}")
+}
+
+impl Fleet {
+    /// Gives the first node, which is alone and has no refs, those of the options. Takes
+    /// three times `raft.snapshot_entries` pushes at most.
+    pub(super) fn prepare_refs(&mut self) -> Result<()> {
+        let data = self.node(0).data_outside();
+        let inside = self.enter()?;
+        let client = BlockingClient::of(self.node(0))?;
+        let digest = client.upload(PREPARED_BLOB)?;
+        // By the second snapshot the log is cut, so that no node joins by the log alone.
+        let mut seen = BTreeSet::new();
+        while seen.len() < 2 {
+            client.push(&prepared_uri(0), digest)?;
+            seen.extend(newest_snapshot(&data)?);
+        }
+        drop((client, inside));
+        self.stop(0)?;
+        let snapshot = newest_snapshot(&data)?.context("the snapshot is gone")?;
+        repeat_ref(&snapshot, self.options.refs)?;
+        fs::remove_dir_all(data.join("state"))?;
+        self.start_node(0)?;
+        self.wait_prepared_refs(0)
+    }
+
+    /// Makes the earlier pushes of the options, one after the other and all to one ref.
+    pub(super) fn push_earlier(&self) -> Result<()> {
+        let pushes = self.options.earlier_pushes;
+        self.trial().step(format!("{pushes} earlier pushes"));
+        let _inside = self.enter()?;
+        let client = BlockingClient::of(self.node(0))?;
+        let digest = client.upload(PREPARED_BLOB)?;
+        Ok((0..pushes).try_for_each(|_| client.push(&prepared_uri(0), digest))?)
+    }
+
+    /// Waits until a node answers for refs, and insists on a hundred of the prepared ones.
+    pub fn wait_prepared_refs(&self, number: usize) -> Result<()> {
+        let _inside = self.enter()?;
+        let client = BlockingClient::of(self.node(number))?;
+        let refs = self.options.refs;
+        for uri in (0..refs).rev().step_by(refs / 100 + 1).map(prepared_uri) {
+            let found = until(&uri, LIMIT, || match client.fetch(&uri) {
+                Err(refusal) if refusal.is_absence() => Err(refusal.into()),
+                answer => Ok(answer.ok()),
+            })?;
+            ensure!(found == Digest::of(&PREPARED_BLOB), "{uri} names {found}");
+        }
+        Ok(())
+    }
+}
+
+fn newest_snapshot(data: &Path) -> Result<Option<PathBuf>> {
+    let paths = fs::read_dir(data.join("raft/snapshots"))?
+        .flatten()
+        .map(|file| file.path());
+    Ok(paths
+        .filter(|path| path.extension().is_some_and(|end| end == "snapshot"))
+        .max())
+}
+
+/// Writes a snapshot of one ref anew, with so many.
+fn repeat_ref(snapshot: &Path, count: usize) -> Result<()> {
+    let old = fs::read(snapshot)?;
+    let refs_at = PREFIX_BYTES + FRAME_HEAD_BYTES + frame(&old[PREFIX_BYTES..])?.len();
+    let [version, ARRAY_OF_ONE, row @ ..] = frame(&old[refs_at..])? else {
+        anyhow::bail!("the snapshot has not exactly one ref");
+    };
+    let uri = prepared_uri(0);
+    let uri_at = row
+        .windows(uri.len())
+        .position(|text| text == uri.as_bytes());
+    let uri_at = uri_at.context("the snapshot has another ref")?;
+
+    let mut file = BufWriter::new(File::create(snapshot)?);
+    file.write_all(&old[..refs_at])?;
+    for first in (0..count).step_by(REFS_PER_FRAME) {
+        let numbers = first..count.min(first + REFS_PER_FRAME);
+        let mut content = [[*version, ARRAY_16], (numbers.len() as u16).to_be_bytes()].concat();
+        for number in numbers {
+            content.extend_from_slice(&row[..uri_at]);
+            content.extend_from_slice(prepared_uri(number).as_bytes());
+            content.extend_from_slice(&row[uri_at + uri.len()..]);
+        }
+        write_frame(&mut file, &content)?;
+    }
+    write_frame(&mut file, &[])?;
+    Ok(file.into_inner()?.sync_all()?)
+}
+
+/// Content of the frame that these bytes begin with.
+fn frame(bytes: &[u8]) -> Result<&[u8]> {
+    let len = u32::from_le_bytes(*bytes.first_chunk().context("no frame")?) as usize;
+    bytes
+        .get(FRAME_HEAD_BYTES..FRAME_HEAD_BYTES + len)
+        .context("half a frame")
+}
+
+fn write_frame(file: &mut impl Write, content: &[u8]) -> Result<()> {
+    file.write_all(&(content.len() as u32).to_le_bytes())?;
+    file.write_all(&crc32c::crc32c(content).to_le_bytes())?;
+    Ok(file.write_all(content)?)
+}

@@ -1,0 +1,362 @@
+//! Status, readiness and metrics of nodes, and waiting for a wanted state.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use serde_json::Value;
+use tonic::{Code, transport::Endpoint};
+use weir_proto::{
+    asset::{PushBlobRequest, push_client::PushClient},
+    cluster::{StatusRequest, admin_client::AdminClient},
+    reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
+};
+
+use super::Fleet;
+use crate::{
+    checkers::invariants::bounds::{self, Sample},
+    faults::rig::namespace::NetworkGuard,
+    harness::{runtime::single_threaded, wait::until},
+};
+
+/// Timeout of a health check.
+const PROBE_LIMIT: Duration = Duration::from_secs(2);
+
+/// Timeout of a call to an admin port. A node waits two seconds for those that are
+/// silent.
+const ANSWER_LIMIT: Duration = Duration::from_secs(8);
+
+/// Limit from a start or the end of a fault until a node serves or a leader is known,
+/// with an unoptimised program on a busy machine.
+const SERVE_LIMIT: Duration = Duration::from_secs(90);
+
+/// Limit until every blob is on its owners and nowhere else.
+const SETTLE_LIMIT: Duration = Duration::from_secs(240);
+
+impl Fleet {
+    /// The cluster as a node sees it, asked from its own namespace.
+    pub fn status(&self, number: usize) -> Result<Value> {
+        let admin = self.node(number).own_admin.clone();
+        let ask = async {
+            let mut client = AdminClient::connect(admin).await?;
+            let answer = client.status(StatusRequest {}).await?;
+            Ok::<_, anyhow::Error>(answer.into_inner().json)
+        };
+        let json = self
+            .call(number, ANSWER_LIMIT, ask)?
+            .with_context(|| format!("{} is silent", self.node(number).name))??;
+        Ok(serde_json::from_str(&json)?)
+    }
+
+    /// Memory, open files and threads of a running node.
+    pub fn usage(&self, number: usize) -> Result<Sample> {
+        let node = self.node(number);
+        let sample = node.pid().and_then(bounds::sample);
+        sample.with_context(|| format!("{} does not run", node.name))
+    }
+
+    /// The status code and the body of a page of a node's admin port, asked from
+    /// its own namespace.
+    pub fn get(&self, number: usize, path: &str) -> Result<(u16, String)> {
+        let _inside = self.beside(number)?;
+        let admin = &self.node(number).own_admin;
+        let address = admin.strip_prefix("http://").context("a URL of HTTP")?;
+        let mut stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        // Of 1.0: the answer ends with the connection, in one piece.
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        let parted = answer.split_once("\r\n\r\n");
+        let (head, body) = parted.with_context(|| format!("no answer to {path}: {answer:?}"))?;
+        let code = head
+            .split_whitespace()
+            .nth(1)
+            .and_then(|code| code.parse().ok());
+        Ok((code.context("no status code")?, body.to_owned()))
+    }
+
+    /// The port for clients of a node, as its own namespace sees it.
+    pub fn endpoint(&self, number: usize) -> Result<Endpoint> {
+        let endpoint = Endpoint::from_shared(self.node(number).own_client.clone())?;
+        Ok(match self.options.tls {
+            true => endpoint.tls_config(self.client_tls()?)?,
+            false => endpoint,
+        })
+    }
+
+    /// `true` if a node serves clients; asked from its own namespace.
+    pub fn serves(&self, number: usize) -> Result<bool> {
+        let endpoint = self.endpoint(number)?;
+        let probe = async {
+            let channel = endpoint.connect().await.ok()?;
+            let mut client = CapabilitiesClient::new(channel);
+            let request = GetCapabilitiesRequest::default();
+            client.get_capabilities(request).await.ok()
+        };
+        Ok(self.call(number, PROBE_LIMIT, probe)?.flatten().is_some())
+    }
+
+    /// `true` if BuildStream would push through a node: it sends a push without URIs at its
+    /// start, and expects INVALID_ARGUMENT.
+    pub fn passes_push_probe(&self, number: usize) -> Result<bool> {
+        let endpoint = self.endpoint(number)?;
+        let probe = async {
+            let mut client = PushClient::new(endpoint.connect().await?);
+            anyhow::Ok(client.push_blob(PushBlobRequest::default()).await)
+        };
+        let response = self.call(number, ANSWER_LIMIT, probe)?;
+        let response = response.context("no response to the push probe")??;
+        Ok(response.is_err_and(|status| status.code() == Code::InvalidArgument))
+    }
+
+    /// The number of the node that leads, as the first healthy member that
+    /// knows one sees it.
+    pub fn leader(&self) -> Result<Option<usize>> {
+        for number in self.healthy() {
+            let Ok(status) = self.status(number) else {
+                continue;
+            };
+            let leads = |name: &str| self.nodes.iter().position(|node| node.name == name);
+            if let Some(leader) = status["leader"].as_str().and_then(leads) {
+                return Ok(Some(leader));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The members that vote, by the status of the leader.
+    pub fn voters(&self) -> Result<Vec<usize>> {
+        let status = self.status(self.wait_leader()?)?;
+        let mut voters = self.members();
+        voters.retain(|number| votes(row(&status, &self.node(*number).name)));
+        Ok(voters)
+    }
+
+    /// Waits until a node serves clients.
+    pub fn wait_serving(&mut self, number: usize) -> Result<()> {
+        let name = self.node(number).name.clone();
+        until(format!("{name} to serve"), SERVE_LIMIT, || {
+            self.insist_running(number)?;
+            Ok(self.serves(number)?.then_some(()))
+        })
+    }
+
+    /// Waits until all members serve: those that do not run were forgotten.
+    pub fn wait_all_serving(&mut self) -> Result<()> {
+        for number in self.members() {
+            self.wait_serving(number)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until some member knows a leader, and returns its number.
+    pub fn wait_leader(&self) -> Result<usize> {
+        until("a leader", SERVE_LIMIT, || self.leader())
+    }
+
+    /// As [`wait_leader`](Self::wait_leader), for one that is not this node.
+    pub fn wait_other_leader(&self, not: usize) -> Result<usize> {
+        until("another leader", SERVE_LIMIT, || {
+            Ok(self.leader()?.filter(|leader| *leader != not))
+        })
+    }
+
+    /// See [`Options::may_fill`](super::Options::may_fill).
+    #[must_use]
+    pub fn may_fill(&self) -> bool {
+        self.options.may_fill
+    }
+
+    /// Waits until the status that a node reports fits, and returns it.
+    pub fn wait_status(
+        &self,
+        number: usize,
+        what: &str,
+        fits: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
+        let mut last = String::new();
+        let what = format!("{} to see {what}", self.node(number).name);
+        let waited = until(what, SERVE_LIMIT, || {
+            match self.status(number) {
+                Ok(status) if fits(&status) => return Ok(Some(status)),
+                Ok(status) => last = status.to_string(),
+                Err(error) => last = format!("{error:#}"),
+            }
+            Ok(None)
+        });
+        waited.map_err(|error| anyhow!("{error:#}; at last: {last}"))
+    }
+
+    /// Waits until every member sees exactly the members, all of them active,
+    /// and a leader with all the voters that it wants.
+    pub fn wait_members(&mut self) -> Result<()> {
+        let may_fill = self.may_fill();
+        self.wait_seen("all members", |status, members| {
+            unready(status, members, may_fill)
+        })
+    }
+
+    /// Waits until moreover every blob is on its owners and nowhere else, as
+    /// each member says.
+    pub fn wait_settled(&mut self) -> Result<()> {
+        let may_fill = self.may_fill();
+        self.wait_seen("everything settled", |status, members| {
+            unready(status, members, may_fill).or_else(|| unsettled(status))
+        })
+    }
+
+    fn wait_seen(
+        &mut self,
+        what: &str,
+        lacks: impl Fn(&Value, &[&str]) -> Option<String>,
+    ) -> Result<()> {
+        let members = self.members();
+        let names = members.iter().map(|number| self.node(*number).name.clone());
+        let mut names: Vec<String> = names.collect();
+        names.sort_unstable();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        for number in members {
+            let mut last = String::new();
+            let what = format!("{} to see {what}", self.node(number).name);
+            until(what, SETTLE_LIMIT, || {
+                self.insist_running(number)?;
+                match self.status(number) {
+                    Err(error) => last = format!("{error:#}"),
+                    Ok(status) => match lacks(&status, &names) {
+                        None => return Ok(Some(())),
+                        Some(why) => last = why,
+                    },
+                }
+                Ok(None)
+            })
+            .map_err(|error| anyhow!("{error:#}; at last: {last}"))?;
+        }
+        Ok(())
+    }
+
+    /// Moves the calling thread into the namespace of a node, for calls to it.
+    fn beside(&self, number: usize) -> Result<Option<NetworkGuard>> {
+        let node = self.node(number);
+        let is_apart = node.namespace_number.is_some();
+        is_apart.then(|| node.namespace.enter()).transpose()
+    }
+
+    pub(super) fn call<F: Future>(
+        &self,
+        number: usize,
+        limit: Duration,
+        call: F,
+    ) -> Result<Option<F::Output>> {
+        let _inside = self.beside(number)?;
+        // Of one thread, this one: its sockets are made in the node's namespace.
+        let runtime = single_threaded()?;
+        let timed = async { tokio::time::timeout(limit, call).await };
+        Ok(runtime.block_on(timed).ok())
+    }
+}
+
+fn rows(status: &Value) -> &[Value] {
+    status["nodes"].as_array().map_or(&[][..], Vec::as_slice)
+}
+
+fn votes(row: &Value) -> bool {
+    row["role"] == "leader" || row["role"] == "voter"
+}
+
+/// The row of a node in a status document; null where there is none.
+#[must_use]
+pub fn row<'a>(status: &'a Value, name: &str) -> &'a Value {
+    let found = rows(status).iter().find(|row| row["name"] == name);
+    found.unwrap_or(&Value::Null)
+}
+
+/// The first reason why a cluster is not ready, apart from its blobs, if there is one.
+fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
+    let rows = rows(status);
+    let mut found: Vec<&str> = rows.iter().filter_map(|row| row["name"].as_str()).collect();
+    found.sort_unstable();
+    if found != members {
+        return Some(format!("the members are {found:?}, not {members:?}"));
+    }
+    if status["leader"].is_null() {
+        return Some("there is no leader".into());
+    }
+    let is_well = |volume: &Value| volume == "ok" || (may_fill && volume == "refusing");
+    if let Some(row) = rows
+        .iter()
+        .find(|row| row["state"] != "active" || !is_well(&row["volume"]))
+    {
+        let (name, state, volume) = (&row["name"], &row["state"], &row["volume"]);
+        return Some(format!("{name} is {state}, its volume {volume}"));
+    }
+    let voters = rows.iter().filter(|row| votes(row)).count();
+    // An odd number, five at most.
+    let wanted = rows.len().min(5).div_ceil(2) * 2 - 1;
+    (voters < wanted).then(|| format!("{voters} nodes vote, not {wanted}"))
+}
+
+/// The first sign that blobs are not where they belong, if there is one.
+fn unsettled(status: &Value) -> Option<String> {
+    for key in ["under_replicated", "older_epochs"] {
+        if status[key] != 0 {
+            return Some(format!("{key} is {}", status[key]));
+        }
+    }
+    rows(status).iter().find_map(|row| {
+        let repair = &row["repair"];
+        let is_settled = repair["settled"] == true
+            && repair["settled_epoch"] == status["epoch"]
+            && repair["lacking_blobs"] == 0
+            && repair["surplus_blobs"] == 0;
+        (!is_settled).then(|| format!("the repair of {} is {repair}", row["name"]))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn whatever_is_missing_or_under_way_is_not_settled() {
+        let node = |name: &str, role: &str| {
+            json!({"name": name, "state": "active", "volume": "ok", "role": role, "repair": {
+                "settled": true, "settled_epoch": 3, "lacking_blobs": 0, "surplus_blobs": 0}})
+        };
+        let nodes = [
+            node("n1", "voter"),
+            node("n3", "leader"),
+            node("n2", "voter"),
+        ];
+        let whole = json!({"leader": "n3", "epoch": 3, "under_replicated": 0,
+            "older_epochs": 0, "nodes": nodes});
+        let members = ["n1", "n2", "n3"];
+        let lacks = |status: &Value| unready(status, &members, false).or_else(|| unsettled(status));
+        assert_eq!(lacks(&whole), None);
+        assert_eq!(row(&whole, "n1")["state"], "active");
+        assert!(row(&whole, "n4").is_null());
+        assert!(unready(&whole, &["n1", "n2"], false).is_some());
+        for (place, value) in [
+            ("/leader", Value::Null),
+            ("/under_replicated", json!(7)),
+            ("/older_epochs", json!(1)),
+            ("/nodes/0/state", json!("draining")),
+            ("/nodes/0/volume", json!("full")),
+            ("/nodes/0/role", json!("learner")),
+            ("/nodes/1/repair", Value::Null),
+            ("/nodes/1/repair/settled", json!(false)),
+            ("/nodes/1/repair/settled_epoch", json!(2)),
+            ("/nodes/1/repair/lacking_blobs", json!(1)),
+            ("/nodes/1/repair/surplus_blobs", json!(1)),
+        ] {
+            let mut other = whole.clone();
+            *other.pointer_mut(place).unwrap() = value;
+            assert!(lacks(&other).is_some(), "{place}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Clients from package registries, installed into `<target>/clients` once for all tests.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::Result;
+use rustix::fs::{FlockOperation, flock};
+
+use crate::{
+    Trial,
+    harness::{
+        process::run,
+        program::target_dir,
+        tools::{Missing, require},
+    },
+};
+
+/// Downloading and unpacking up to 400 MB.
+pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
+
+/// Has a folder with these packages, and returns its path. `make` gets the path and installs them
+/// where they are not installed yet.
+///
+/// When the machine lacks something, the error is [`Missing`] and says in one line what. Two test
+/// processes may call this at once: the second waits for the first. An installation that was
+/// interrupted is made again from nothing.
+pub fn folder(
+    trial: &Trial,
+    name: &str,
+    packages: &[&str],
+    make: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
+    let clients = target_dir()?.join("clients");
+    fs::create_dir_all(&clients)?;
+    // Released when the file is closed, also by a process that dies. The wait for it is bounded by
+    // the other process's own limits.
+    let lock = File::create(clients.join(format!("{name}.lock")))?;
+    flock(&lock, FlockOperation::LockExclusive)?;
+    let dir = clients.join(name);
+    // A virtual environment holds its own path and can be neither made aside and renamed nor
+    // moved: this file, written last, says that it is whole, and where.
+    let complete = dir.join("complete");
+    let wanted = format!("{}\n{}", dir.display(), packages.join("\n"));
+    if !fs::read_to_string(&complete).is_ok_and(|has| has == wanted) {
+        trial.step(format!("installing {}", packages.join(" ")));
+        if dir.exists() {
+            fs::remove_dir_all(&dir)?;
+        }
+        make(&dir)?;
+        fs::write(&complete, wanted)?;
+    }
+    Ok(dir)
+}
+
+/// Installs packages from npm, and returns the folder of their programs.
+pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let npm = require("npm", "npm")?;
+    let dir = folder(trial, name, packages, |dir| {
+        fs::create_dir(dir)?;
+        let mut install = Command::new(npm);
+        install
+            .args(["install", "--no-audit", "--no-fund", "--prefix"])
+            .arg(dir)
+            .args(packages);
+        let log = trial.dir().join(format!("{name}-install.log"));
+        let installed = run(trial, "npm install", install, &log, DOWNLOAD_LIMIT);
+        installed
+            .map(drop)
+            .map_err(|error| refused(packages, &error).into())
+    })?;
+    Ok(dir.join("node_modules/.bin"))
+}
+
+/// Installs moon, and returns the directory of its program.
+pub fn moon(trial: &Trial) -> Result<PathBuf> {
+    from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])
+}
+
+/// The reason why an installer installed nothing, in one line: no network, or a machine for which
+/// there are no packages.
+pub(crate) fn refused(packages: &[&str], error: &anyhow::Error) -> Missing {
+    let text = format!("{error:#}");
+    let is_reason = |line: &&str| {
+        let line = line.trim().to_lowercase();
+        line.starts_with("error") || line.starts_with("npm error")
+    };
+    let reason = text.lines().rfind(is_reason).unwrap_or(&text);
+    let first = packages.first().unwrap_or(&"nothing");
+    Missing(format!("{first} cannot be installed: {}", reason.trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_told_in_one_line() {
+        let error = anyhow!(
+            "pip install failed: exit status: 1\nERROR: No matching distribution found\n\
+             [notice] A new release of pip is available"
+        );
+        let said = refused(&["a==1", "b"], &error).to_string();
+        assert_eq!(
+            said,
+            "a==1 cannot be installed: ERROR: No matching distribution found"
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Runs tests and clusters of real processes.
+//!
+//! ```text
+//!  trial ── one test: a watchdog, a directory, progress lines, its process groups
+//!    ├── slots ── the limit on concurrent trials
+//!    ├── fleet ── a cluster of nodes, on loopback or in a testbed of the fault rig
+//!    ├── dev ── the cluster that `weir dev` starts
+//!    ├── docker, balancer, oidc_issuer ── other servers, each started for one test
+//!    ├── program, last_release, next_version, sources ── builds of `weir`
+//!    ├── installed, pypi, conda ── clients from npm, PyPI and conda-forge
+//!    ├── tools, skip ── missing programs, and the tests that are skipped without them
+//!    ├── support, archives, chaos_program ── helpers that tests of several tiers share
+//!    └── process, ports, wait, runtime, random ── utilities
+//! ```
+
+pub mod archives;
+pub mod balancer;
+pub mod chaos_program;
+pub mod conda;
+pub mod dev;
+pub mod docker;
+pub mod fleet;
+pub mod installed;
+pub mod last_release;
+pub mod next_version;
+pub mod oidc_issuer;
+pub mod ports;
+pub mod process;
+pub mod program;
+pub mod pypi;
+pub mod random;
+pub mod runtime;
+pub mod skip;
+mod slots;
+pub mod sources;
+pub mod support;
+pub mod tools;
+pub mod trial;
+pub mod wait;

@@ -1,0 +1,89 @@
+//! The next version of `weir`: today's sources with the edits of `next-version.toml`, among them
+//! one change of the formats.
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use crate::{
+    Trial,
+    harness::{
+        process::run,
+        program,
+        sources::{
+            self, Files,
+            edit::{self, Edit},
+        },
+    },
+};
+
+/// The edits, from the root of the repository.
+const TABLE: &str = "chaos-tests/next-version.toml";
+
+/// A program of no use. Cargo gives dependencies the features that tests need only where it
+/// builds a test or an example; with any others it would compile them again.
+const EXAMPLE: &str = "proto/examples/features.rs";
+
+/// Limit of the build on two slow cores, with all dependencies.
+const BUILD_LIMIT: Duration = Duration::from_secs(900);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Table {
+    #[serde(rename = "edit")]
+    edits: Vec<Edit>,
+}
+
+/// Builds it, and returns its path.
+pub fn build(trial: &Trial) -> Result<PathBuf> {
+    trial.step("building the next version of weir");
+    let target = program::target_dir()?;
+    let copy = target.join("next-version");
+    sources::write(&copy, edited()?)?;
+    let mut cargo = program::cargo();
+    cargo
+        .args([
+            "build",
+            "--workspace",
+            "--bin",
+            "weir-next",
+            "--example",
+            "features",
+        ])
+        .args(["--profile", &program::profile()?])
+        .arg("--manifest-path")
+        .arg(copy.join("Cargo.toml"))
+        .arg("--target-dir")
+        .arg(&target);
+    let log = trial.dir().join("cargo-next.log");
+    run(trial, "cargo build", cargo, &log, BUILD_LIMIT)?;
+    let weir = program::profile_dir()?.join("weir-next");
+    ensure!(weir.is_file(), "cargo built no {}", weir.display());
+    Ok(weir)
+}
+
+fn edited() -> Result<Files> {
+    let mut files = sources::read(program::workspace())?;
+    let table = files
+        .get(TABLE)
+        .with_context(|| format!("there is no {TABLE}"))?;
+    let Table { edits } = toml::from_slice(table)?;
+    let fit = edit::apply_all(&mut files, edits.iter());
+    fit.with_context(|| {
+        format!("{TABLE} does not fit the sources; `find` is a text that occurs once in `file`")
+    })?;
+    files.insert(EXAMPLE.into(), b"fn main() {}\n".into());
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_edits_fit_the_sources() {
+        let files = edited().unwrap_or_else(|error| panic!("{error:#}"));
+        assert!(files.contains_key(EXAMPLE));
+    }
+}

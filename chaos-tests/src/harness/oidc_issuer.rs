@@ -1,0 +1,159 @@
+//! A mock OIDC issuer on loopback. It publishes its key, and hands out tokens as the runner of
+//! GitHub Actions does. Signs with `openssl`.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream},
+    path::PathBuf,
+    process::Command,
+    sync::{Arc, Weak},
+    thread,
+    time::SystemTime,
+};
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
+use serde_json::json;
+
+use crate::Trial;
+
+/// The credential with which a job asks for tokens.
+const RUNNER_SECRET: &str = "secret-of-the-runner";
+
+pub struct Issuer {
+    url: String,
+    pub state: Arc<Mutex<State>>,
+}
+
+pub struct State {
+    dir: PathBuf,
+    /// Id of the key. A new one is created when it is first used.
+    pub key: u32,
+    /// `iss` and `sub` of tokens.
+    name: String,
+    pub subject: String,
+    /// Seconds that the next tokens last, the last for all further ones.
+    pub lifetimes: Vec<i64>,
+    pub is_down: bool,
+}
+
+impl Issuer {
+    pub fn start(trial: &Trial, name: &str, subject: &str) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let state = Arc::new(Mutex::new(State {
+            dir: trial.dir().to_owned(),
+            key: 1,
+            name: name.into(),
+            subject: subject.into(),
+            lifetimes: vec![300],
+            is_down: false,
+        }));
+        state.lock().key_set()?;
+        let weak = Arc::downgrade(&state);
+        thread::spawn(move || serve(&listener, &weak));
+        Ok(Self { url, state })
+    }
+
+    pub fn keys_url(&self) -> String {
+        format!("{}/keys", self.url)
+    }
+
+    /// The variables of a job with `id-token: write` that follows the recipe.
+    pub fn job_variables(&self) -> [(&'static str, String); 3] {
+        [
+            (
+                "ACTIONS_ID_TOKEN_REQUEST_URL",
+                format!("{}/token?api-version=2.0", self.url),
+            ),
+            ("ACTIONS_ID_TOKEN_REQUEST_TOKEN", RUNNER_SECRET.into()),
+            ("WEIR_GITHUB_AUDIENCE", "weir".into()),
+        ]
+    }
+}
+
+/// Ends the thread.
+impl Drop for Issuer {
+    fn drop(&mut self) {
+        self.state.lock().dir = PathBuf::new();
+        drop(TcpStream::connect(self.url.trim_start_matches("http://")));
+    }
+}
+
+fn serve(listener: &TcpListener, state: &Weak<Mutex<State>>) {
+    for mut stream in listener.incoming().flatten() {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        let Some(state) = state.upgrade().filter(|state| state.lock().dir.is_dir()) else {
+            return;
+        };
+        let (status, body) = match state.lock().respond(&head) {
+            Ok(body) => ("200 OK", body),
+            Err(error) => ("503 Service Unavailable", error.to_string()),
+        };
+        let length = body.len();
+        drop(write!(
+            stream,
+            "HTTP/1.1 {status}\r\ncontent-length: {length}\r\n\r\n{body}"
+        ));
+    }
+}
+
+impl State {
+    fn respond(&mut self, head: &[String]) -> Result<String> {
+        ensure!(!self.is_down, "down");
+        let target = head.first().and_then(|line| line.split(' ').nth(1));
+        let target = target.context("no request")?;
+        if target == "/keys" {
+            return self.key_set();
+        }
+        let audience = target.strip_prefix("/token?api-version=2.0&audience=");
+        let authorization = format!("authorization: Bearer {RUNNER_SECRET}");
+        ensure!(head.contains(&authorization), "not authorized");
+        Ok(json!({"count": 1, "value": self.token(audience.context("no audience")?)?}).to_string())
+    }
+
+    fn key_set(&self) -> Result<String> {
+        let modulus = "openssl rsa -in $KEY -noout -modulus | cut -d= -f2 | basenc -d --base16";
+        let (n, id) = (self.encoded(modulus, "")?, self.key.to_string());
+        let key =
+            json!({"kty": "RSA", "alg": "RS256", "use": "sig", "kid": id, "e": "AQAB", "n": n});
+        Ok(json!({"keys": [key]}).to_string())
+    }
+
+    pub fn token(&mut self, audience: &str) -> Result<String> {
+        let lifetime = match self.lifetimes[..] {
+            [last] => last,
+            _ => self.lifetimes.remove(0),
+        };
+        let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
+        let header = json!({"alg": "RS256", "typ": "JWT", "kid": self.key.to_string()});
+        let claims = json!({
+            "iss": self.name, "aud": audience, "sub": self.subject, "iat": now, "exp": now + lifetime,
+        });
+        let print = "printf %s \"$1\"";
+        let header = self.encoded(print, &header.to_string())?;
+        let message = format!("{header}.{}", self.encoded(print, &claims.to_string())?);
+        let signature = self.encoded(
+            &format!("{print} | openssl dgst -sha256 -sign $KEY"),
+            &message,
+        )?;
+        Ok(format!("{message}.{signature}"))
+    }
+
+    /// The output of a script in base64url. `$KEY` is the file of the current key.
+    fn encoded(&self, script: &str, argument: &str) -> Result<String> {
+        let script = format!(
+            "[ -e $KEY ] || openssl genrsa -out $KEY 2048; {script} | basenc -w0 --base64url | tr -d ="
+        );
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", &script, "sh", argument])
+            .current_dir(&self.dir);
+        let output = shell
+            .env("KEY", format!("issuer-{}.key", self.key))
+            .output()?;
+        ensure!(!output.stdout.is_empty(), "{script}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+}

@@ -1,0 +1,110 @@
+//! Free ports on loopback, for nodes that are plain processes.
+//!
+//! Checking that a port is free is not enough: it is unbound until its node starts, and again while
+//! the node is down, so a concurrent test could choose it too. Ports are therefore reserved, in
+//! blocks, by binding the UDP port with the number of the block's first port. The kernel makes that
+//! exclusive among all processes of a network namespace, and releases it when the process dies.
+
+use std::{
+    array,
+    cell::RefCell,
+    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    ops::Range,
+};
+
+use anyhow::{Result, bail, ensure};
+
+/// Below the ephemeral ports of Linux, which any outgoing connection may take.
+const PORTS: Range<u16> = 10_000..32_768;
+
+/// Ports of one reservation, and so the longest range.
+const BLOCK: u16 = 100;
+
+/// Number of ranges that are tried.
+const TRIES: usize = 1_000;
+
+thread_local! {
+    // Per thread, since each trial has a thread, which may be in a network namespace of its own.
+    static RESERVED: RefCell<Reservations> = RefCell::default();
+}
+
+#[derive(Default)]
+struct Reservations {
+    guards: Vec<UdpSocket>,
+    /// The ports of the latest block that were not handed out yet.
+    unused: Range<u16>,
+}
+
+/// Distinct free ports, reserved until the calling thread ends.
+pub fn free<const N: usize>() -> Result<[SocketAddr; N]> {
+    let first = free_range(u16::try_from(N)?)?;
+    Ok(array::from_fn(|index| address(first + index as u16)))
+}
+
+/// The first of `count` consecutive free ports, reserved until the calling thread ends.
+pub fn free_range(count: u16) -> Result<u16> {
+    ensure!(count <= BLOCK, "a range has at most {BLOCK} ports");
+    let is_free = |port| TcpListener::bind(address(port)).is_ok();
+    for _ in 0..TRIES {
+        let reserved = RESERVED.with_borrow_mut(|reserved| reserved.take(count));
+        // Other programs know nothing of reservations.
+        if let Some(first) = reserved.filter(|first| (*first..first + count).all(is_free)) {
+            return Ok(first);
+        }
+    }
+    bail!("no {count} consecutive free ports in {PORTS:?}")
+}
+
+impl Reservations {
+    /// The first of the next `count` ports; `None` if the block that was tried is reserved already.
+    fn take(&mut self, count: u16) -> Option<u16> {
+        if self.unused.len() < usize::from(count) {
+            let blocks = (PORTS.end - PORTS.start) / BLOCK;
+            let start = PORTS.start + BLOCK * rand::random_range(0..blocks);
+            self.guards.push(UdpSocket::bind(address(start)).ok()?);
+            self.unused = start..start + BLOCK;
+        }
+        let first = self.unused.start;
+        self.unused.start += count;
+        Some(first)
+    }
+}
+
+fn address(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, sync::Barrier, thread};
+
+    use super::*;
+
+    /// Without reservations, two of 50 threads would almost always choose the same block.
+    #[test]
+    fn concurrent_threads_get_distinct_ports_below_the_ephemeral_range() {
+        const THREADS: usize = 50;
+        let all_have_ports = Barrier::new(THREADS);
+        let ports: BTreeSet<u16> = thread::scope(|scope| {
+            let threads = [(); THREADS].map(|()| {
+                scope.spawn(|| {
+                    let addresses = [free::<3>(), free::<3>()];
+                    all_have_ports.wait();
+                    addresses.map(Result::unwrap).concat()
+                })
+            });
+            let addresses = threads.into_iter().flat_map(|it| it.join().unwrap());
+            addresses.map(|address| address.port()).collect()
+        });
+        assert_eq!(ports.len(), THREADS * 6);
+        assert!(ports.iter().all(|port| PORTS.contains(port)));
+    }
+
+    #[test]
+    fn a_port_that_another_program_listens_on_is_skipped() {
+        let next = free_range(1).unwrap() + 1;
+        // If this fails, another program really has the port.
+        let _listener = TcpListener::bind(address(next));
+        assert_ne!(free_range(1).unwrap(), next);
+    }
+}

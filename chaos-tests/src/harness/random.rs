@@ -1,0 +1,29 @@
+//! Seeded random contents, so that a failed run can be repeated.
+//!
+//! This crate uses `SmallRng` throughout, because `StdRng` is too slow for megabytes of test data
+//! without optimisation. Its sequences may change with the version of `rand`, so no stored file may
+//! depend on them.
+
+use rand::{RngCore, SeedableRng, rngs::SmallRng};
+
+/// Incompressible bytes that depend only on the seed.
+pub fn bytes(seed: u64, count: usize) -> Vec<u8> {
+    let mut bytes = vec![0; count];
+    SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_seed_gives_the_same_bytes_and_others_share_none() {
+        assert_eq!(bytes(7, 1001), bytes(7, 1001));
+        assert_eq!(bytes(7, 1001).len(), 1001);
+        let (one, two) = (bytes(7, 4096), bytes(8, 4096));
+        for part in one.chunks(64) {
+            assert!(!two.windows(64).any(|other| other == part));
+        }
+    }
+}

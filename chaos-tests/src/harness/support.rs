@@ -1,0 +1,158 @@
+//! Helpers that tests of several tiers share.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
+    path::Path,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use serde_json::Value;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use weir_proto::bytestream::byte_stream_client::ByteStreamClient;
+
+use crate::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        random,
+    },
+    workloads::buildstream::{Auth, Credentials, Remote, Remotes},
+};
+
+/// A bound for a hang.
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// Runs a test with a fleet in a testbed. It is skipped where there can be none.
+pub fn in_a_testbed(
+    name: &'static str,
+    limit: Duration,
+    options: Options,
+    body: impl FnOnce(&mut Fleet) -> Result<()> + Send + 'static,
+) {
+    Trial::run(name, limit, move |trial| {
+        body(&mut Fleet::in_testbed(trial, options)?)
+    });
+}
+
+/// Runs a command of `weir` that asks the admin port of a node; returns what it printed.
+pub fn ask(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
+    let words = [words, &["--node", &fleet.node(node).admin]].concat();
+    fleet.weir(node, &words, COMMAND_LIMIT)
+}
+
+/// Incompressible bytes that follow from a seed.
+pub fn sample(seed: u64, len: usize) -> Bytes {
+    random::bytes(seed, len).into()
+}
+
+/// Like [`ask`], for a command that must fail with this reason.
+pub fn refused(fleet: &Fleet, node: usize, words: &[&str], why: &str) -> Result<()> {
+    let words = [words, &["--node", &fleet.node(node).admin]].concat();
+    fleet.weir_refused(node, &words, why, COMMAND_LIMIT)
+}
+
+/// The JSON documents that a command prints, one a line.
+pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
+    let printed = ask(fleet, 0, &[words, &["--json"]].concat())?;
+    let lines = printed.lines().filter(|line| line.starts_with('{'));
+    Ok(lines.map(serde_json::from_str).collect::<Result<_, _>>()?)
+}
+
+/// Gives the cluster these access rules beside its tokens.
+pub fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
+    let admin = ["--node", &fleet.node(0).admin];
+    let printed = fleet.weir(0, &[&["access"], &admin[..]].concat(), COMMAND_LIMIT)?;
+    let document = printed.find("# revision").map(|start| &printed[start..]);
+    let document = document.context("a document has its revision")?;
+    let tokens = document.split("[[rule]]").next().unwrap_or_default();
+    let file = fleet.node(0).dir.join("access.toml");
+    fs::write(&file, format!("{tokens}\n{rules}"))?;
+    let file = file.display().to_string();
+    let words = [&["access", "set", &file], &admin[..]].concat();
+    fleet.weir(0, &words, COMMAND_LIMIT).map(drop)
+}
+
+/// The HTTP statuses of writing and then reading one value with a token.
+pub fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
+    let status = |method: &str| -> Result<u16> {
+        let mut stream = TcpStream::connect(fleet.node(0).client.trim_start_matches("http://"))?;
+        stream.set_read_timeout(Some(COMMAND_LIMIT))?;
+        let body = if method == "PUT" { "value" } else { "" };
+        let request = format!(
+            "{method} /kv/test/key HTTP/1.1\r\nhost: weir\r\nauthorization: Bearer {token}\r\n\
+             content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(request.as_bytes())?;
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line)?;
+        match line.split(' ').nth(1).context("no status")?.parse()? {
+            200..300 => Ok(200),
+            other => Ok(other),
+        }
+    };
+    Ok([status("PUT")?, status("GET")?])
+}
+
+/// A cluster of one node, with or without TLS for clients.
+pub fn one_node(tls: bool) -> Options {
+    Options {
+        nodes: 1,
+        tls,
+        ..Options::plain()
+    }
+}
+
+/// The node's server for BuildStream, with the credentials of a client.
+pub fn tls_remotes(fleet: &Fleet, own: Option<Credentials>) -> Remotes {
+    let auth = Auth {
+        server_ca: fleet.certificate("ca.pem"),
+        own,
+    };
+    Remotes {
+        artifacts: vec![Remote {
+            auth: Some(auth),
+            ..Remote::all(&fleet.node(0).client)
+        }],
+        sources: Vec::new(),
+    }
+}
+
+/// Connects by TLS, trusting this CA alone.
+pub async fn tls_client(url: &str, ca: &Path) -> Result<ByteStreamClient<Channel>> {
+    let ca = Certificate::from_pem(fs::read(ca)?);
+    let tls = ClientTlsConfig::new().ca_certificate(ca);
+    let endpoint = Endpoint::from_shared(url.to_owned())?.tls_config(tls)?;
+    Ok(ByteStreamClient::new(endpoint.connect().await?))
+}
+
+/// Writes a file in the directory of the trial, and returns its path.
+pub fn write_file(trial: &Trial, name: &str, text: &str) -> Result<String> {
+    let file = trial.dir().join(name);
+    fs::write(&file, text)?;
+    Ok(file.display().to_string())
+}
+
+/// Copies a directory recursively.
+pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let to = to.join(entry.file_name());
+        match entry.file_type()?.is_dir() {
+            true => copy_dir(&entry.path(), &to)?,
+            false => fs::copy(entry.path(), &to).map(drop)?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless `text` contains `what`.
+pub fn says(text: &str, what: &str) -> Result<()> {
+    ensure!(text.contains(what), "{what:?} is not in: {text}");
+    Ok(())
+}

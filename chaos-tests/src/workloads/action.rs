@@ -1,0 +1,71 @@
+//! Runner of commands with an action cache, which calls the cache as `recc` does for a compiler.
+//!
+//! It stands in for recc, which has no package. Like recc it uploads the Action, the Command and
+//! the output, but not the input.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use prost::Message;
+use weir_proto::reapi;
+
+use crate::workloads::{client::BlockingClient, load::content::Digest};
+
+/// Path of the output in a result.
+const OUTPUT: &str = "output";
+
+/// Has what `command` prints for the file `input`: from the cache, or else by running it, after
+/// which the cache has it. `true` if it came from the cache.
+pub fn run(
+    cache: &BlockingClient,
+    command: &[String],
+    input: &Path,
+    output: &Path,
+) -> Result<bool> {
+    let (program, words) = command.split_first().context("a command has a program")?;
+    let described = reapi::Command {
+        arguments: command.to_vec(),
+        output_paths: vec![OUTPUT.into()],
+        ..Default::default()
+    };
+    let described = Bytes::from(described.encode_to_vec());
+    let root = reapi::Directory {
+        files: vec![reapi::FileNode {
+            name: "input".into(),
+            digest: Some(Digest::of(&fs::read(input)?).to_wire()),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let action = reapi::Action {
+        command_digest: Some(Digest::of(&described).to_wire()),
+        input_root_digest: Some(Digest::of(&root.encode_to_vec()).to_wire()),
+        ..Default::default()
+    };
+    let action = Bytes::from(action.encode_to_vec());
+
+    if let Some(found) = cache.result(Digest::of(&action))? {
+        let file = found.output_files.iter().find(|file| file.path == OUTPUT);
+        let digest = file.and_then(|file| Digest::from_wire(file.digest.as_ref()?));
+        let digest = digest.context("the result has an output")?;
+        fs::write(output, cache.read(digest)?)?;
+        return Ok(true);
+    }
+    let ran = Command::new(program).args(words).arg(input).output()?;
+    ensure!(ran.status.success(), "{command:?}: {ran:?}");
+    fs::write(output, &ran.stdout)?;
+    let digest = cache.upload(ran.stdout.into())?;
+    cache.upload(described)?;
+    let action = cache.upload(action)?;
+    let result = reapi::ActionResult {
+        output_files: vec![reapi::OutputFile {
+            path: OUTPUT.into(),
+            digest: Some(digest.to_wire()),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    cache.store_result(action, result)?;
+    Ok(false)
+}

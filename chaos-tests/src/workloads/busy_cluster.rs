@@ -1,0 +1,183 @@
+//! A cluster under real builds and a light load, for tests that add, remove or upgrade nodes.
+//!
+//! No build may fail, and at the end every node has everything that was ever acknowledged.
+//!
+//! The seed decides what is drawn; `WEIR_SEED=n` runs one again.
+
+use std::{env, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use crate::{
+    Trial,
+    checkers::{invariants::promises, tree},
+    harness::fleet::{self, Fleet},
+    workloads::{
+        builds::{BuildResults, Builds},
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+        load::{self, Artifacts, Load},
+        node_gate::Gate,
+    },
+};
+
+/// A build pushed, and pulled again: some seconds when nothing is in the way.
+pub const BUILD_LIMIT: Duration = Duration::from_secs(120);
+
+/// The light load beside the builds: number of artifacts, and of pushes and pulls in a
+/// second.
+const ARTIFACTS: u32 = 20;
+const PER_SECOND: f64 = 2.0;
+
+/// A cluster with clients at work.
+pub struct BusyCluster {
+    trial: Trial,
+    bst: BuildStream,
+    pub fleet: Fleet,
+    pub gate: Arc<Gate>,
+    pub builds: Builds,
+    load: Load,
+    rng: SmallRng,
+}
+
+impl BusyCluster {
+    /// Three nodes, a loop of builds and a light load, all of them under way.
+    pub fn start(trial: &Trial) -> Result<BusyCluster> {
+        BusyCluster::start_with(trial, fleet::Options::plain())
+    }
+
+    /// As [`Self::start`], with another fleet.
+    pub fn start_with(trial: &Trial, options: fleet::Options) -> Result<BusyCluster> {
+        let seed = seed();
+        trial.step(format!("WEIR_SEED={seed}"));
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, seed)?;
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let gate = Gate::new(fleet.urls());
+        let artifacts = Artifacts {
+            keys: ARTIFACTS,
+            pulls: 50,
+        };
+        let light = load::Options {
+            clients: 1,
+            per_second: PER_SECOND,
+            ..load::Options::new(fleet.clients(), seed)
+        };
+        let cluster = BusyCluster {
+            trial: trial.clone(),
+            builds: Builds::start(trial, &bst, project, gate.clone())?,
+            load: Load::start(artifacts, light)?,
+            bst,
+            fleet,
+            gate,
+            rng: SmallRng::seed_from_u64(seed),
+        };
+        cluster.builds.more(1, BUILD_LIMIT)?;
+        cluster.load.reach_pushes(5, BUILD_LIMIT)?;
+        Ok(cluster)
+    }
+
+    /// One of these nodes, as the seed has it.
+    pub fn pick(&mut self, among: &[usize]) -> usize {
+        among[self.rng.random_range(0..among.len())]
+    }
+
+    /// The URL of a node's client port.
+    #[must_use]
+    pub fn client(&self, number: usize) -> String {
+        self.fleet.node(number).client.clone()
+    }
+
+    /// A node goes from one instant to the next, and its volume with it.
+    pub fn lose(&mut self, number: usize) -> Result<()> {
+        self.gate.close(&self.client(number), BUILD_LIMIT)?;
+        self.fleet.kill(number);
+        self.fleet.erase(number)
+    }
+
+    /// Removes a lost node; the others go on without it.
+    pub fn heal_without(&mut self, number: usize) -> Result<()> {
+        self.fleet.remove_dead(number)?;
+        self.fleet.wait_settled()
+    }
+
+    /// Adds a node, and lets builds use it.
+    pub fn add(&mut self, zone: &str) -> Result<()> {
+        let number = self.fleet.add(zone)?;
+        self.gate.open(&self.client(number));
+        Ok(())
+    }
+
+    /// Drains and removes a node.
+    pub fn leave(&mut self, number: usize) -> Result<()> {
+        self.fleet.drain(number)?;
+        self.gate.close(&self.client(number), BUILD_LIMIT)?;
+        self.fleet.remove(number)?;
+        self.fleet.kill(number);
+        Ok(())
+    }
+
+    /// Stops the clients; then every node has to have everything.
+    pub fn finish(self) -> Result<()> {
+        let BusyCluster {
+            trial,
+            bst,
+            mut fleet,
+            builds,
+            load,
+            ..
+        } = self;
+        // Quick machines are through before the load is.
+        load.reach_pushes(10, BUILD_LIMIT)?;
+        trial.step("stopping builds and load");
+        let (project, built) = builds.finish()?;
+        let pushed = load.finish()?;
+        let pushes = pushed.ledger.refs();
+        trial.step(format!(
+            "{} builds and {pushes} pushes acknowledged, {} pulls found nothing; every node is asked for all",
+            built.trees.len(),
+            built.missed
+        ));
+        fleet.wait_settled()?;
+        for number in fleet.members() {
+            let node = fleet.node(number);
+            promises::check(&pushed, &node.client)?;
+            pull_all(&trial, &bst, &project, &built, &node.name, &node.client)?;
+        }
+        Ok(())
+    }
+}
+
+/// Pulls what was built, each variant of it, and compares it byte for byte.
+fn pull_all(
+    trial: &Trial,
+    bst: &BuildStream,
+    project: &Project,
+    done: &BuildResults,
+    name: &str,
+    url: &str,
+) -> Result<()> {
+    let name = format!("last-{name}");
+    let machine = Machine::new(trial, bst, &name, &Remotes::artifacts(url))?;
+    for (variant, expected) in done.trees.iter().enumerate() {
+        project.change_to(variant as u64)?;
+        machine.pull(project, "app.bst", Deps::None)?;
+        let last = variant + 1 == done.trees.len();
+        if variant == 0 || last {
+            tree::same(expected, &machine.checkout(project, "app.bst")?)?;
+        }
+    }
+    Ok(())
+}
+
+fn seed() -> u64 {
+    let given = env::var("WEIR_SEED")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    given.unwrap_or_else(|| {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        // Short enough to type.
+        u64::from(now.subsec_nanos()) ^ u64::from(std::process::id())
+    })
+}

@@ -1,0 +1,149 @@
+//! Blocking client of one node, for tests and benchmarks that make one call after the other.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use tokio::runtime::Runtime;
+use tonic::Code;
+use weir_proto::{
+    asset::PushBlobRequest,
+    reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest},
+};
+
+use crate::{
+    harness::{fleet::Node, random, runtime::single_threaded},
+    workloads::load::{
+        connection::{Answer, Connection},
+        content::Digest,
+    },
+};
+
+/// Longest call: a push or a fetch may wait for an election.
+const CALL_LIMIT: Duration = Duration::from_secs(20);
+
+/// Timeout of one upload of [`fill`].
+const FILL_LIMIT: Duration = Duration::from_secs(60);
+
+/// Blobs that fill a node which a test has made small.
+const MOST_BLOBS: u64 = 10_000;
+
+/// A client of one node, with a connection of its own. The calling thread has to be in the
+/// clients' network: see [`Fleet::enter`](crate::harness::fleet::Fleet::enter).
+pub struct BlockingClient {
+    runtime: Runtime,
+    node: Connection,
+}
+
+impl BlockingClient {
+    pub fn of(node: &Node) -> Result<BlockingClient> {
+        BlockingClient::at(&node.client)
+    }
+
+    /// A client of the port with this URL.
+    pub fn at(url: &str) -> Result<BlockingClient> {
+        let runtime = single_threaded()?;
+        let node = {
+            let _inside = runtime.enter();
+            Connection::at(0, url, CALL_LIMIT)?
+        };
+        Ok(BlockingClient { runtime, node })
+    }
+
+    /// Uploads one blob of at most 3 MiB.
+    pub fn upload(&self, data: Bytes) -> Answer<Digest> {
+        let name = Digest::of(&data);
+        let blobs = [(name, data)];
+        let told = self.runtime.block_on(self.node.batch_update(&blobs))?;
+        told.into_iter().try_for_each(|told| told)?;
+        Ok(name)
+    }
+
+    /// Reads one blob, and insists on its bytes.
+    pub fn read(&self, name: Digest) -> Result<Bytes> {
+        let told = self.runtime.block_on(self.node.batch_read(&[name]))?;
+        let [data] = <[_; 1]>::try_from(told).expect("one answer for one name");
+        let data = data?;
+        ensure!(Digest::of(&data) == name, "wrong bytes for {name}");
+        Ok(data)
+    }
+
+    /// Reads all of these blobs.
+    pub fn read_all(&self, names: &[Digest]) -> Result<()> {
+        names.iter().try_for_each(|name| self.read(*name).map(drop))
+    }
+
+    /// Points a ref at a blob.
+    pub fn push(&self, uri: &str, name: Digest) -> Answer<()> {
+        let request = PushBlobRequest {
+            uris: vec![uri.to_owned()],
+            blob_digest: Some(name.to_wire()),
+            ..Default::default()
+        };
+        self.runtime.block_on(self.node.push_blob(request))
+    }
+
+    /// The blob that a ref names.
+    pub fn fetch(&self, uri: &str) -> Answer<Digest> {
+        let uris = [uri.to_owned()];
+        let told = self.runtime.block_on(self.node.fetch_blob(&uris))?;
+        Ok(told.1)
+    }
+
+    /// The result of an action; `None` if there is none.
+    pub fn result(&self, action: Digest) -> Answer<Option<ActionResult>> {
+        let request = GetActionResultRequest {
+            action_digest: Some(action.to_wire()),
+            ..Default::default()
+        };
+        match self.runtime.block_on(self.node.get_result(request)) {
+            Ok(result) => Ok(Some(result)),
+            Err(refusal) if refusal.is_absence() => Ok(None),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// The value of a key in the key-value cache. A miss is NOT_FOUND.
+    pub fn get_value(&self, key: &str) -> Answer<Bytes> {
+        self.runtime.block_on(self.node.get_value(key))
+    }
+
+    /// Writes the value of a key in the key-value cache.
+    pub fn put_value(&self, key: &str, value: Bytes) -> Answer<()> {
+        self.runtime.block_on(self.node.put_value(key, value))
+    }
+
+    /// Stores the result of an action.
+    pub fn store_result(&self, action: Digest, result: ActionResult) -> Answer<()> {
+        let request = UpdateActionResultRequest {
+            action_digest: Some(action.to_wire()),
+            action_result: Some(result),
+            ..Default::default()
+        };
+        self.runtime.block_on(self.node.update_result(request))
+    }
+}
+
+/// Uploads blobs until not even a small one is accepted. Returns how many were.
+pub fn fill(url: &str, seed: u64) -> Result<u64> {
+    single_threaded()?.block_on(async {
+        let node = Connection::at(0, url, FILL_LIMIT)?;
+        let mut stored = 0;
+        for size in [1 << 20, 32 << 10, 1 << 10, 64] {
+            loop {
+                ensure!(
+                    stored < MOST_BLOBS,
+                    "{url} takes {stored} blobs and is not full"
+                );
+                let data = Bytes::from(random::bytes(seed + stored, size));
+                let answers = node.batch_update(&[(Digest::of(&data), data)]).await?;
+                match answers.into_iter().collect::<Result<(), _>>() {
+                    Ok(()) => stored += 1,
+                    Err(refusal) if refusal.code == Code::ResourceExhausted => break,
+                    Err(refusal) => return Err(refusal.into()),
+                }
+            }
+        }
+        Ok(stored)
+    })
+}

@@ -1,0 +1,213 @@
+//! Shared state of the clients of a load: connections, history, ledger and meter.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use tonic::transport::Channel;
+
+use super::{
+    Options,
+    connection::{self, Connection},
+    ledger::{Acknowledged, Entry, Ledger},
+    meter::Meter,
+};
+use crate::checkers::history::{Clock, Kind, Operation, Outcome, Recorder};
+
+/// Greatest number of breaches that are kept; more would only hide the first.
+const KEPT: usize = 1_000;
+
+/// List of the nodes that clients ask, by number. Clones are handles of the same list,
+/// so that nodes can come, move and go while loads run.
+#[derive(Clone, Default)]
+pub struct Nodes(Arc<Mutex<Vec<Option<String>>>>);
+
+impl Nodes {
+    /// Nodes 0, 1, … at these URLs.
+    pub fn new(urls: impl IntoIterator<Item = String>) -> Nodes {
+        Nodes(Arc::new(Mutex::new(urls.into_iter().map(Some).collect())))
+    }
+
+    /// Adds a node; returns its number.
+    pub fn add(&self, url: String) -> u16 {
+        let mut urls = self.0.lock();
+        urls.push(Some(url));
+        (urls.len() - 1) as u16
+    }
+
+    /// Changes the URL of a node, or removes it.
+    pub fn set(&self, number: u16, url: Option<String>) {
+        if let Some(place) = self.0.lock().get_mut(usize::from(number)) {
+            *place = url;
+        }
+    }
+
+    /// Numbers and URLs of the present nodes.
+    #[must_use]
+    pub fn present(&self) -> Vec<(u16, String)> {
+        let urls = self.0.lock();
+        let present = urls.iter().enumerate();
+        present
+            .filter_map(|(number, url)| Some((number as u16, url.clone()?)))
+            .collect()
+    }
+}
+
+/// An operation without its end.
+#[derive(Clone, Copy)]
+pub(super) struct PendingOperation {
+    pub(super) process: u32,
+    pub(super) node: u16,
+    pub(super) key: u32,
+    pub(super) uri: u8,
+    pub(super) kind: Kind,
+    pub(super) outcome: Outcome,
+    pub(super) start: u64,
+    pub(super) value: u64,
+}
+
+/// Shared state of the clients of a load.
+pub struct LoadContext {
+    pub seed: u64,
+    pub clock: Clock,
+    pub history: Recorder,
+    pub ledger: Ledger,
+    pub meter: Meter,
+    nodes: Nodes,
+    call_limit: Duration,
+    /// Connections of this load, made on its own thread, with their URLs.
+    channels: Mutex<HashMap<u16, (String, Channel)>>,
+    breaches: Mutex<Vec<String>>,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+impl LoadContext {
+    /// With connections and a history of its own.
+    #[must_use]
+    pub fn new(options: Options) -> LoadContext {
+        LoadContext {
+            seed: options.seed,
+            clock: options.clock,
+            history: Recorder::default(),
+            ledger: options.ledger,
+            meter: options.meter,
+            nodes: options.nodes,
+            call_limit: options.call_limit,
+            channels: Mutex::default(),
+            breaches: Mutex::default(),
+            counts: Mutex::default(),
+        }
+    }
+
+    /// A random node; `None` while there are none. On the load's thread.
+    pub fn any_node(&self, rng: &mut SmallRng) -> Option<Connection> {
+        let present = self.nodes.present();
+        if present.is_empty() {
+            return None;
+        }
+        let (number, url) = &present[rng.random_range(0..present.len())];
+        self.node(*number, url)
+    }
+
+    /// A random node other than this one, unless there is only that.
+    pub fn other_node(&self, but: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
+        let mut present = self.nodes.present();
+        if present.len() > 1 {
+            present.retain(|(number, _)| Some(*number) != but);
+        }
+        let (number, url) = present.get(rng.random_range(0..present.len().max(1)))?;
+        self.node(*number, url)
+    }
+
+    fn node(&self, number: u16, url: &str) -> Option<Connection> {
+        let mut channels = self.channels.lock();
+        let known = channels.get(&number).filter(|(known, _)| known == url);
+        let channel = match known {
+            Some((_, channel)) => channel.clone(),
+            None => match connection::channel(url, self.call_limit) {
+                Ok(channel) => {
+                    channels.insert(number, (url.to_owned(), channel.clone()));
+                    channel
+                }
+                Err(error) => {
+                    drop(channels);
+                    self.breach(format!("node {number} has no usable URL {url}: {error}"));
+                    return None;
+                }
+            },
+        };
+        Some(Connection {
+            number,
+            channel,
+            clock: self.clock,
+            meter: self.meter.clone(),
+        })
+    }
+
+    /// Notes a breach: an answer that contradicts a promise by itself.
+    pub fn breach(&self, what: String) {
+        let mut breaches = self.breaches.lock();
+        if breaches.len() < KEPT {
+            breaches.push(what);
+        }
+    }
+
+    /// All breaches so far.
+    #[must_use]
+    pub fn breaches(&self) -> Vec<String> {
+        self.breaches.lock().clone()
+    }
+
+    /// Counts a rarer step of the workload, without which a run shows little.
+    pub fn count(&self, what: &'static str) {
+        *self.counts.lock().entry(what).or_default() += 1;
+    }
+
+    /// Counts so far, by name.
+    #[must_use]
+    pub fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.counts.lock().clone()
+    }
+
+    /// Records an operation that ends now.
+    pub(super) fn record(&self, told: PendingOperation) {
+        let end = self.clock.now();
+        self.record_at(told, end);
+    }
+
+    /// Records an operation that ended a moment ago.
+    pub(super) fn record_at(&self, told: PendingOperation, end: u64) {
+        self.history.record(Operation {
+            process: told.process,
+            key: told.key,
+            kind: told.kind,
+            outcome: told.outcome,
+            node: told.node,
+            uri: told.uri,
+            start: told.start,
+            end,
+            value: told.value,
+            // Answers to clients tell none.
+        });
+    }
+
+    /// Enters an acknowledged push into the ledger.
+    pub fn acknowledge(&self, node: u16, what: Acknowledged) {
+        let at = self.clock.now();
+        self.ledger.push(Entry { at, node, what });
+    }
+}
+
+/// A unique value of a write: the client, and the number of its write.
+pub(super) fn unique(process: u32, number: u32) -> u64 {
+    (u64::from(process) + 1) << 32 | u64::from(number)
+}
+
+/// Random numbers of one client, which no other has.
+pub(super) fn rng(seed: u64, process: u32) -> SmallRng {
+    SmallRng::seed_from_u64(seed ^ u64::from(process).rotate_left(32))
+}

@@ -1,0 +1,221 @@
+//! Workload of refs: keys that are pushed over and over, each under several URIs, and
+//! fetched by any of them.
+
+use std::{collections::HashMap, sync::Arc};
+
+use parking_lot::Mutex;
+use rand::{Rng, rngs::SmallRng};
+use weir_proto::asset::PushBlobRequest;
+
+use super::{
+    Client, LoadContext, Workload,
+    connection::Connection,
+    content::{Content, Digest, HEADER_BYTES},
+    context::{PendingOperation, rng, unique},
+    ledger::Acknowledged,
+    verify,
+};
+use crate::checkers::history::{ABSENT, Kind, Outcome, UNCONFIRMED};
+
+/// Frequency of extra checks: of so many hits one has its blob read, although it is
+/// known already.
+const VERIFIED_EVERY: usize = 8;
+
+/// Largest blob of a ref.
+const BLOB_BYTES: usize = 2_000;
+
+/// Workload of refs.
+#[derive(Clone, Debug)]
+pub struct Refs {
+    /// Number of refs that are pushed and fetched.
+    pub keys: u32,
+    /// Share of fetches.
+    pub fetches: f64,
+    /// Values by blob, for all that this load pushed.
+    known: Arc<Mutex<HashMap<Digest, u64>>>,
+}
+
+impl Refs {
+    #[must_use]
+    pub fn new(keys: u32, fetches: f64) -> Refs {
+        Refs {
+            keys: keys.max(1),
+            fetches,
+            known: Arc::default(),
+        }
+    }
+
+    /// The URIs of a ref, two or three.
+    #[must_use]
+    pub fn uris(seed: u64, key: u32) -> Vec<String> {
+        (0..2 + key % 2)
+            .map(|uri| format!("urn:fdc:buildstream.build:2020:artifact:refs/{seed:x}/{key}-{uri}"))
+            .collect()
+    }
+}
+
+impl Workload for Refs {
+    const NAME: &'static str = "refs";
+    type Client = RefsClient;
+
+    fn client(&self, process: u32, context: Arc<LoadContext>) -> RefsClient {
+        RefsClient {
+            rng: rng(context.seed, process),
+            workload: self.clone(),
+            context,
+            process,
+            pushes: 0,
+        }
+    }
+}
+
+/// Client of the ref workload.
+pub struct RefsClient {
+    workload: Refs,
+    context: Arc<LoadContext>,
+    process: u32,
+    pushes: u32,
+    rng: SmallRng,
+}
+
+impl Client for RefsClient {
+    async fn round(&mut self) {
+        let Some(node) = self.context.any_node(&mut self.rng) else {
+            return;
+        };
+        let key = self.rng.random_range(0..self.workload.keys);
+        if self.rng.random::<f64>() < self.workload.fetches {
+            self.fetch(&node, key).await;
+        } else {
+            self.push(&node, key).await;
+        }
+    }
+}
+
+impl RefsClient {
+    async fn push(&mut self, node: &Connection, key: u32) {
+        self.pushes += 1;
+        let value = unique(self.process, self.pushes);
+        let content = Content {
+            seed: self.context.seed,
+            key,
+            value,
+            length: (HEADER_BYTES + self.rng.random_range(0..BLOB_BYTES)) as u64,
+        };
+        let bytes = content.bytes();
+        let name = Digest::of(&bytes);
+        let stored = node.batch_update(&[(name, bytes.into())]).await;
+        if !stored.is_ok_and(|blobs| blobs.iter().all(Result::is_ok)) {
+            return;
+        }
+        self.context
+            .ledger
+            .blob(self.context.clock.now(), node.number, name);
+        self.workload.known.lock().insert(name, value);
+        let uris = Refs::uris(self.context.seed, key);
+        let request = PushBlobRequest {
+            uris: uris.clone(),
+            blob_digest: Some(name.to_wire()),
+            ..Default::default()
+        };
+        let start = self.context.clock.now();
+        let answer = node.push_blob(request).await;
+        let outcome = answer.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);
+        self.context.record(PendingOperation {
+            process: self.process,
+            node: node.number,
+            key,
+            uri: 0,
+            kind: Kind::Write,
+            outcome,
+            start,
+            value,
+        });
+        match answer {
+            Ok(()) => self.context.acknowledge(
+                node.number,
+                Acknowledged::Ref {
+                    key,
+                    value,
+                    uris,
+                    blob: name,
+                },
+            ),
+            Err(refusal) if refusal.is_absence() => self.context.breach(format!(
+                "node {} says that a blob is absent that it acknowledged: {refusal}",
+                node.number
+            )),
+            Err(_) => {}
+        }
+    }
+
+    async fn fetch(&mut self, node: &Connection, key: u32) {
+        let uris = Refs::uris(self.context.seed, key);
+        // Mostly one, as a pull does; or all, as before a push.
+        let first = self.rng.random_range(0..=uris.len());
+        let asked = match uris.get(first) {
+            Some(uri) => vec![uri.clone()],
+            None => uris.clone(),
+        };
+        let mut told = PendingOperation {
+            process: self.process,
+            node: node.number,
+            key,
+            uri: first.min(uris.len() - 1) as u8,
+            kind: Kind::Read,
+            outcome: Outcome::Ok,
+            start: self.context.clock.now(),
+            value: ABSENT,
+        };
+        match node.fetch_blob(&asked).await {
+            Ok((uri, name)) => {
+                let end = self.context.clock.now();
+                let Some(index) = uris.iter().position(|known| *known == uri) else {
+                    self.context
+                        .breach(format!("{uri} was found, which was not asked for"));
+                    return;
+                };
+                if let Some(value) = self.value_of(node, key, name).await {
+                    told.uri = index as u8;
+                    told.value = value;
+                    self.context.record_at(told, end);
+                }
+            }
+            Err(refusal) => {
+                if refusal.is_unconfirmed_miss() {
+                    told.value = UNCONFIRMED;
+                } else if !refusal.is_absence() {
+                    told.outcome = refusal.outcome;
+                }
+                self.context.record(told);
+            }
+        }
+    }
+
+    /// The write that a fetch found; `None` if that cannot be told now.
+    async fn value_of(&mut self, node: &Connection, key: u32, name: Digest) -> Option<u64> {
+        let known = self.workload.known.lock().get(&name).copied();
+        if known.is_some() && self.rng.random_range(0..VERIFIED_EVERY) > 0 {
+            return known;
+        }
+        let bytes = match verify::whole(node, name).await {
+            Ok(bytes) => bytes,
+            Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
+                self.context
+                    .breach(format!("key {key} was found, but not its blob: {refusal}"));
+                return known;
+            }
+            Err(_) => return known,
+        };
+        match Content::read_header(&bytes) {
+            Some(content) if (content.seed, content.key) == (self.context.seed, key) => {
+                Some(content.value)
+            }
+            other => {
+                self.context
+                    .breach(format!("key {key} names the blob {name}: {other:?}"));
+                None
+            }
+        }
+    }
+}

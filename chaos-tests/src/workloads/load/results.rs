@@ -1,0 +1,143 @@
+//! Workload of the action cache and the key-value cache: results and values that are replaced over
+//! and over, and asked for.
+//!
+//! Nothing but the order of the answers matters, so a result has its value inside and names no
+//! blob.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rand::{Rng, rngs::SmallRng};
+use weir_proto::reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest};
+
+use super::{
+    Client, LoadContext, Workload,
+    connection::{Answer, Connection},
+    content::Digest,
+    context::{PendingOperation, rng, unique},
+};
+use crate::checkers::history::{ABSENT, Kind, Outcome};
+
+/// Percentage of lookups.
+const LOOKUPS: usize = 70;
+
+/// Workload of the action cache and the key-value cache.
+#[derive(Clone, Copy, Debug)]
+pub struct Results {
+    /// Number of actions whose results are replaced.
+    pub actions: u32,
+    /// Number of keys whose values are replaced.
+    pub values: u32,
+}
+
+impl Workload for Results {
+    const NAME: &'static str = "results";
+    type Client = ResultsClient;
+
+    fn client(&self, process: u32, context: Arc<LoadContext>) -> ResultsClient {
+        ResultsClient {
+            rng: rng(context.seed, process),
+            workload: *self,
+            context,
+            process,
+            updates: 0,
+        }
+    }
+}
+
+/// Client of both caches.
+pub struct ResultsClient {
+    workload: Results,
+    context: Arc<LoadContext>,
+    process: u32,
+    updates: u32,
+    rng: SmallRng,
+}
+
+impl Client for ResultsClient {
+    async fn round(&mut self) {
+        let Some(node) = self.context.any_node(&mut self.rng) else {
+            return;
+        };
+        let keys = self.workload.actions + self.workload.values;
+        let key = self.rng.random_range(0..keys.max(1));
+        let mut told = PendingOperation {
+            process: self.process,
+            node: node.number,
+            key,
+            uri: 0,
+            kind: Kind::Read,
+            outcome: Outcome::Ok,
+            start: self.context.clock.now(),
+            value: ABSENT,
+        };
+        if self.rng.random_range(0..100) < LOOKUPS {
+            match self.look_up(&node, key).await {
+                Some(value) => told.value = value,
+                // A cache may miss whenever it is in doubt.
+                None => told.outcome = Outcome::Failed,
+            }
+        } else {
+            self.updates += 1;
+            told.kind = Kind::Write;
+            told.value = unique(self.process, self.updates);
+            told.outcome = self.update(&node, key, told.value).await;
+        }
+        self.context.record(told);
+    }
+}
+
+impl ResultsClient {
+    fn action(&self, key: u32) -> Digest {
+        Digest::of(format!("action {key} of {:x}", self.context.seed).as_bytes())
+    }
+
+    /// The key of the key-value cache; none if it is that of an action.
+    fn value_key(&self, key: u32) -> Option<String> {
+        let is_value = key >= self.workload.actions;
+        is_value.then(|| format!("{:x}/{key}", self.context.seed))
+    }
+
+    async fn look_up(&self, node: &Connection, key: u32) -> Option<u64> {
+        let stored = match self.value_key(key) {
+            Some(key) => node.get_value(&key).await.ok()?,
+            None => self.look_up_result(node, key).await?,
+        };
+        let value = stored.get(..8).and_then(|it| it.try_into().ok());
+        if value.is_none() {
+            let text = format!("the answer for key {key} is not what was stored");
+            self.context.breach(text);
+        }
+        value.map(u64::from_be_bytes)
+    }
+
+    async fn look_up_result(&self, node: &Connection, key: u32) -> Option<Bytes> {
+        let request = GetActionResultRequest {
+            action_digest: Some(self.action(key).to_wire()),
+            ..Default::default()
+        };
+        let result = node.get_result(request).await.ok()?;
+        Some(result.stdout_raw)
+    }
+
+    async fn update(&self, node: &Connection, key: u32, value: u64) -> Outcome {
+        let value = Bytes::copy_from_slice(&value.to_be_bytes());
+        let answer = match self.value_key(key) {
+            Some(key) => node.put_value(&key, value).await,
+            None => self.update_result(node, key, value).await,
+        };
+        answer.err().map_or(Outcome::Ok, |refusal| refusal.outcome)
+    }
+
+    async fn update_result(&self, node: &Connection, key: u32, value: Bytes) -> Answer<()> {
+        let request = UpdateActionResultRequest {
+            action_digest: Some(self.action(key).to_wire()),
+            action_result: Some(ActionResult {
+                stdout_raw: value,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        node.update_result(request).await
+    }
+}

@@ -1,0 +1,22 @@
+//! Clients of a cluster under test.
+//!
+//! ```text
+//!  load ── a seeded load generator, which records a history of its operations
+//!  client ── a blocking client, for one call at a time
+//!  buildstream, bazel, printed_config ── real build tools
+//!  action ── a command runner with an action cache, like recc
+//!  builds ── a loop of BuildStream builds; node_gate keeps it off nodes that will stop
+//!  pinned_release ── a pinned BuildStream artifact that must survive what a test does
+//!  busy_cluster ── a fleet under builds and load, whose membership a test changes
+//! ```
+
+pub mod action;
+pub mod bazel;
+pub mod builds;
+pub mod buildstream;
+pub mod busy_cluster;
+pub mod client;
+pub mod load;
+pub mod node_gate;
+pub mod pinned_release;
+pub mod printed_config;

@@ -1,0 +1,60 @@
+//! A release that real BuildStream has built, pushed and pinned, for tests that then harm the
+//! cluster.
+
+use std::{cell::Cell, fs};
+
+use anyhow::{Result, ensure};
+
+use crate::{
+    checkers::tree::{self, Tree},
+    harness::{fleet::Fleet, support::ask},
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+};
+
+const ELEMENT: &str = "app.bst";
+
+pub struct PinnedRelease {
+    bst: BuildStream,
+    project: Project,
+    files: Tree,
+    pulls: Cell<usize>,
+}
+
+impl PinnedRelease {
+    /// Builds three elements, and pushes and pins them through the first node.
+    pub fn push(fleet: &Fleet) -> Result<Self> {
+        let trial = fleet.trial();
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 4_300)?;
+        let remotes = Remotes::artifacts(&fleet.node(0).client);
+        let builder = Machine::new(trial, &bst, "builder", &remotes)?;
+        builder.build(&project, ELEMENT)?.insist("Push", 3, 0)?;
+        let keys = trial.dir().join("keys");
+        fs::write(&keys, builder.keys(&project, ELEMENT)?.join("\n"))?;
+        let said = ask(
+            fleet,
+            0,
+            &["ref", "pin", "--keys", &keys.display().to_string()],
+        )?;
+        ensure!(said.contains("3 refs are pinned"), "{said}");
+        Ok(Self {
+            files: builder.checkout(&project, ELEMENT)?,
+            bst,
+            project,
+            pulls: Cell::new(0),
+        })
+    }
+
+    /// Insists that it is still pinned, and that a machine with an empty cache pulls it whole.
+    pub fn pull(&self, fleet: &Fleet, node: usize) -> Result<()> {
+        let name = format!("reader-{}", self.pulls.replace(self.pulls.get() + 1));
+        let remotes = Remotes::artifacts(&fleet.node(node).client);
+        let reader = Machine::new(fleet.trial(), &self.bst, &name, &remotes)?;
+        reader.pull(&self.project, ELEMENT, Deps::All)?;
+        tree::same(&self.files, &reader.checkout(&self.project, ELEMENT)?)?;
+        let pinned = ask(fleet, node, &["ref", "list", "--pinned", "--project", "*"])?;
+        ensure!(pinned.lines().any(|line| line == "3 refs"), "{pinned}");
+        Ok(())
+    }
+}

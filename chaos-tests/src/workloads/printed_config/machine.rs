@@ -1,0 +1,184 @@
+//! A client machine, set up by following the instructions that `weir client-config` prints.
+
+use std::{
+    cell::Cell,
+    env, fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::Deserialize;
+
+use super::{Cache, Tool};
+use crate::{
+    Trial,
+    harness::{process::run, program},
+};
+
+/// A bound for a hang. Gradle compiles its scripts for about a minute.
+const BUILD_LIMIT: Duration = Duration::from_secs(400);
+
+/// The output of `weir client-config --json`.
+#[derive(Deserialize)]
+pub(super) struct Printed {
+    destination: String,
+    needs: Vec<Need>,
+    pub(super) config: String,
+}
+
+#[derive(Deserialize)]
+struct Need {
+    kind: String,
+    name: String,
+}
+
+/// A home directory with a workspace. All machines have the same path, because some tools hash
+/// it, so only one can exist at a time.
+pub(super) struct Machine<'a> {
+    trial: Trial,
+    tool: &'a Tool,
+    name: String,
+    home: PathBuf,
+    variables: Vec<(String, String)>,
+    /// The configuration, if it is for a shell.
+    profile: String,
+    runs: Cell<u32>,
+}
+
+impl<'a> Machine<'a> {
+    pub(super) fn new(
+        cache: &Cache,
+        tool: &'a Tool,
+        name: &str,
+        printed: &Printed,
+    ) -> Result<Machine<'a>> {
+        let trial = cache.fleet.trial();
+        let home = trial.dir().join("machines/home");
+        ensure!(!home.exists(), "the previous machine is still in use");
+        let mut machine = Machine {
+            trial: trial.clone(),
+            tool,
+            name: name.to_owned(),
+            home,
+            variables: Vec::new(),
+            profile: String::new(),
+            runs: Cell::new(0),
+        };
+        for (path, text) in &tool.files {
+            append(&machine.path(path), text.as_bytes())?;
+        }
+        match printed.destination.contains("shell") {
+            true => machine.profile = printed.config.clone(),
+            false => append(
+                &machine.path(&printed.destination),
+                printed.config.as_bytes(),
+            )?,
+        }
+        for need in &printed.needs {
+            machine.provide(cache, need)?;
+        }
+        Ok(machine)
+    }
+
+    /// Builds the project from this input, and returns its output. A warning is an error.
+    pub(super) fn build(&self, input: &str) -> Result<Vec<u8>> {
+        self.trial.step(format!("{}: build {input}", self.name));
+        fs::write(self.path(self.tool.input), format!("int {input};\n"))?;
+        let setup = match self.runs.get() {
+            0 => self.tool.setup.as_str(),
+            _ => "",
+        };
+        let log = self.run(&format!("{setup}\n{}", self.tool.build))?;
+        let is_warning = |line: &&str| {
+            let lower = line.to_lowercase();
+            let words = ["warn", "error", "could not", "failed to", "unable to"];
+            words.iter().any(|word| lower.contains(word))
+        };
+        let warning = log.lines().find(is_warning);
+        ensure!(warning.is_none(), "{}: {warning:?} in\n{log}", self.name);
+        let output = fs::read(self.path(self.tool.output)).context(self.tool.output)?;
+        ensure!(!output.is_empty(), "the output is empty");
+        Ok(output)
+    }
+
+    /// Runs a shell script in the workspace, and returns what it printed.
+    pub(super) fn run(&self, script: &str) -> Result<String> {
+        let dirs = [self.home.join("bin")].into_iter();
+        let dirs = dirs.chain(self.tool.path.iter().cloned());
+        let system = ["/usr/bin", "/bin", "/usr/sbin", "/sbin"].map(PathBuf::from);
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", &format!("{}{script}", self.profile)])
+            .current_dir(self.path(""))
+            .env_clear()
+            .env("PATH", env::join_paths(dirs.chain(system))?)
+            .env("HOME", &self.home)
+            .envs([
+                ("USER", "builder"),
+                ("LC_ALL", "C.UTF-8"),
+                ("NO_COLOR", "1"),
+            ])
+            .envs(self.tool.variables.iter().cloned())
+            .envs(self.variables.iter().cloned());
+        self.runs.set(self.runs.get() + 1);
+        let log = format!("{}-{}.log", self.name, self.runs.get());
+        let log = self.trial.dir().join(log);
+        run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
+    }
+
+    fn provide(&mut self, cache: &Cache, need: &Need) -> Result<()> {
+        let issued = |name| fs::read(cache.fleet.certificate(name));
+        let path = self.path(&need.name);
+        let file_name = need.name.rsplit('/').next().unwrap_or_default();
+        match (need.kind.as_str(), file_name) {
+            ("variable", "WEIR_TOKEN") => {
+                let variable = (need.name.clone(), cache.token.clone());
+                self.variables.push(variable);
+            }
+            ("program", "weir") => {
+                fs::create_dir_all(self.home.join("bin"))?;
+                symlink(program::weir(&self.trial)?, self.home.join("bin/weir"))?;
+            }
+            ("file", "token") => append(&path, format!("{}\n", cache.token).as_bytes())?,
+            ("file", "ca.pem") => append(&path, &issued("ca.pem")?)?,
+            ("file", "client.crt") => append(&path, &issued("ci.crt")?)?,
+            ("file", "client.key") => append(&path, &issued("ci.key")?)?,
+            // A printed command makes it from these two.
+            ("file", "client.p12") => {
+                append(&self.path("client.crt"), &issued("ci.crt")?)?;
+                append(&self.path("client.key"), &issued("ci.key")?)?;
+            }
+            (kind, _) => bail!("no {kind} {} can be provided", need.name),
+        }
+        Ok(())
+    }
+
+    /// A path that is relative to the workspace, or starts with `~/`.
+    fn path(&self, path: &str) -> PathBuf {
+        match path.strip_prefix("~/") {
+            Some(below) => self.home.join(below),
+            None => self.home.join("workspace").join(path),
+        }
+    }
+}
+
+impl Drop for Machine<'_> {
+    /// Stops the tool's server, and moves the home directory out of the way. If either fails, the
+    /// next machine does.
+    fn drop(&mut self) {
+        if !self.tool.stop.is_empty() {
+            self.profile.clear();
+            let _ = self.run(self.tool.stop);
+        }
+        let _ = fs::rename(&self.home, self.home.with_file_name(&self.name));
+    }
+}
+
+fn append(file: &Path, bytes: &[u8]) -> Result<()> {
+    fs::create_dir_all(file.parent().context("a file is in a directory")?)?;
+    let before = fs::read(file).unwrap_or_default();
+    Ok(fs::write(file, [&before, bytes].concat())?)
+}

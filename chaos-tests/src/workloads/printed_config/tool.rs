@@ -1,0 +1,296 @@
+//! The build tools: how each is installed, and a project for it.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+use crate::{
+    Trial,
+    harness::{conda, installed, pypi, tools::require},
+    workloads::{
+        bazel::{self, Version},
+        buildstream::{BuildStream, Release},
+    },
+};
+
+/// A command that prints something else each time.
+const RANDOM: &str = "cat /proc/sys/kernel/random/uuid";
+
+const GIT_COMMIT: &str = "git init -q -b main && git add . && \
+                          git -c user.name=weir -c user.email=weir@example commit -q -m all";
+
+/// An installed build tool with a project of one task. Paths are relative to the workspace.
+pub struct Tool {
+    /// Its name for `weir client-config`.
+    pub(super) name: &'static str,
+    /// Directories for the `PATH`.
+    pub(super) path: Vec<PathBuf>,
+    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) files: Vec<(&'static str, String)>,
+    pub(super) input: &'static str,
+    pub(super) output: &'static str,
+    /// Shell commands: before a machine's first build, for each build, and after the last.
+    pub(super) setup: String,
+    pub(super) build: &'static str,
+    pub(super) stop: &'static str,
+    /// Options of `weir client-config` for a developer; none if the default will do.
+    pub(super) developer_options: &'static [&'static str],
+    pub(super) supports_tls: bool,
+    pub(super) supports_certificates: bool,
+    pub(super) has_read_only_setting: bool,
+    /// `true` if it cannot verify a certificate for an IP address.
+    pub(super) needs_host_name: bool,
+}
+
+impl Tool {
+    pub fn buildstream(trial: &Trial) -> Result<Tool> {
+        let bst = BuildStream::install(trial, Release::Two)?.bst;
+        let import = |path| format!("kind: import\nsources:\n- kind: local\n  path: {path}\n");
+        let app = format!(
+            "kind: manual\nbuild-depends: [base.bst]\nsources:\n- kind: local\n  path: input\n\
+             variables:\n  strip-binaries: ''\n\
+             config:\n  install-commands:\n  - busybox {RANDOM} > '%{{install-root}}/id'\n"
+        );
+        Ok(Tool {
+            files: vec![
+                ("project.conf", "name: app\nmin-version: 2.0\n".into()),
+                ("base.bst", import("base")),
+                ("app.bst", app),
+            ],
+            setup: "mkdir -p base/bin; cp \"$(command -v busybox)\" base/bin; \
+                    ln -s busybox base/bin/sh"
+                .into(),
+            build: "rm -rf out; bst build app.bst; \
+                    bst artifact checkout --deps none --directory out app.bst",
+            supports_certificates: true,
+            ..Tool::new("bst", [directory_of(bst)?])
+        })
+    }
+
+    /// The output depends on an intermediate file, and on the file `suffix`.
+    pub fn bazel(trial: &Trial, version: Version) -> Result<Tool> {
+        let build = format!(
+            "genrule(name = 'a', srcs = ['input'], outs = ['random'], cmd = '{RANDOM} > $@')\n\
+             genrule(name = 'b', srcs = ['random', 'suffix'], outs = ['id'], cmd = 'cat $(SRCS) > $@')\n"
+        );
+        let name = match version {
+            Version::Seven => "bazel7",
+            Version::Eight | Version::Nine => "bazel",
+        };
+        Ok(Tool {
+            files: vec![
+                ("MODULE.bazel", String::new()),
+                ("BUILD", build),
+                ("suffix", String::new()),
+            ],
+            output: "bazel-bin/id",
+            build: "bazel build //:b",
+            stop: "bazel shutdown",
+            supports_certificates: true,
+            ..Tool::new(name, [bazel::install(trial, version)?])
+        })
+    }
+
+    pub fn moon(trial: &Trial) -> Result<Tool> {
+        let task = format!(
+            "tasks:\n  make:\n    script: 'mkdir -p out && {RANDOM} > out/id'\n    \
+             inputs: ['input']\n    outputs: ['out']\n"
+        );
+        require("git", "git")?;
+        Ok(Tool {
+            variables: vec![("MOON_TELEMETRY", "false".into())],
+            files: vec![
+                (".moon/workspace.yml", "projects: ['app']\n".into()),
+                (".gitignore", ".moon/cache\nout\n".into()),
+                ("app/moon.yml", task),
+            ],
+            input: "app/input",
+            output: "app/out/id",
+            setup: GIT_COMMIT.into(),
+            build: "moon run app:make",
+            // The default changes workspace.yml, which CI would have to share.
+            developer_options: &["--read-only"],
+            supports_certificates: true,
+            ..Tool::new("moon", [installed::moon(trial)?, node()?])
+        })
+    }
+
+    /// 2.17.1 is the last release on PyPI. It has no options for a client certificate.
+    pub fn pants(trial: &Trial) -> Result<Tool> {
+        let prefix = conda::environment(trial, "pants-2.17.1", &["python=3.9", "pip"], |conda| {
+            conda.add_from_pypi("pantsbuild.pants==2.17.1")
+        })?;
+        let config = "[GLOBAL]\nbackend_packages = ['pants.backend.shell']\npantsd = false\n\
+                      watch_filesystem = false\n[anonymous-telemetry]\nenabled = false\n";
+        // Pants runs the command while it asks the cache, and takes the first result.
+        let build = format!(
+            "file(name = 'in', source = 'input')\n\
+             shell_command(name = 'make', execution_dependencies = [':in'], tools = ['cat', 'sleep'],\n    \
+             command = 'sleep 10; {RANDOM} > id', output_files = ['id'])\n"
+        );
+        Ok(Tool {
+            variables: vec![("NO_SCIE_WARNING", "1".into())],
+            files: vec![
+                ("BUILDROOT", String::new()),
+                ("pants.toml", config.into()),
+                ("BUILD", build),
+            ],
+            output: "dist/codegen/id",
+            build: "pants export-codegen //:make",
+            needs_host_name: true,
+            ..Tool::new("pants", [prefix.join("bin")])
+        })
+    }
+
+    pub fn gradle(trial: &Trial) -> Result<Tool> {
+        let packages = ["gradle=9.3.1", "openjdk=21"];
+        let prefix = conda::environment(trial, "gradle-9.3.1", &packages, |_| Ok(()))?;
+        require("openssl", "openssl")?;
+        let build = format!(
+            "tasks.register('make', Exec) {{\n  inputs.file('input')\n  outputs.file('out/id')\n  \
+             outputs.cacheIf {{ true }}\n  commandLine('sh', '-c', '{RANDOM} > out/id')\n}}\n"
+        );
+        // Runs the commands in the printed comments. Each machine has its own trust store in
+        // place of that of the shared JDK.
+        let setup = "sed -n 's|^//   ||p' settings.gradle.kts | \
+                     sed 's|-cacerts|-keystore ~/cacerts|' | sh -e\n\
+                     printf '%s\\n' systemProp.javax.net.ssl.trustStore=\"$HOME/cacerts\" \
+                     systemProp.javax.net.ssl.trustStorePassword=changeit > gradle.properties";
+        Ok(Tool {
+            variables: vec![
+                ("JAVA_HOME", prefix.join("lib/jvm").display().to_string()),
+                ("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1".into()),
+                // All machines share it, because filling it takes most of a minute.
+                (
+                    "GRADLE_USER_HOME",
+                    trial.dir().join("machines/gradle").display().to_string(),
+                ),
+            ],
+            files: vec![("build.gradle", build)],
+            setup: setup.into(),
+            build: "rm -rf \"$GRADLE_USER_HOME\"/caches/build-cache-*; \
+                    gradle --no-daemon --console=plain -Dorg.gradle.welcome=never --build-cache make",
+            supports_certificates: true,
+            ..Tool::new("gradle", [prefix.join("bin")])
+        })
+    }
+
+    pub fn ccache() -> Result<Tool> {
+        let ccache = directory_of(require("ccache", "ccache")?)?;
+        Ok(Tool {
+            build: "ccache cc -c input.c -o id.o",
+            supports_tls: false,
+            ..Tool::compiler_cache("ccache", ccache)?
+        })
+    }
+
+    pub fn sccache(trial: &Trial) -> Result<Tool> {
+        Ok(Tool {
+            // Stopping the server waits for its uploads.
+            build: "sccache cc -c input.c -o id.o; sccache --stop-server > /dev/null",
+            stop: "sccache --stop-server",
+            ..Tool::compiler_cache("sccache", pypi::sccache(trial)?)?
+        })
+    }
+
+    /// With signed artifacts.
+    pub fn turborepo(trial: &Trial) -> Result<Tool> {
+        let programs = installed::from_npm(trial, "turbo-2.11.14", &["turbo@2.11.14"])?;
+        let mut tool = Tool::npm_workspace("turbo", programs)?;
+        let config =
+            r#"{"tasks": {"build": {"outputs": ["out/**"]}}, "remoteCache": {"signature": true}}"#;
+        tool.files.push(("turbo.json", config.into()));
+        tool.variables.extend([
+            ("TURBO_TELEMETRY_DISABLED", "1".into()),
+            ("TURBO_NO_UPDATE_NOTIFIER", "1".into()),
+            ("TURBO_REMOTE_CACHE_SIGNATURE_KEY", "k".repeat(32)),
+        ]);
+        tool.build = "turbo run build";
+        Ok(tool)
+    }
+
+    pub fn nx(trial: &Trial) -> Result<Tool> {
+        let programs = installed::from_npm(trial, "nx-24.1.1", &["nx@24.1.1"])?;
+        let mut tool = Tool::npm_workspace("nx", programs)?;
+        let config = r#"{"analytics": false, "targetDefaults": {"build": {"cache": true, "outputs": ["{projectRoot}/out"]}}}"#;
+        tool.files.push(("nx.json", config.into()));
+        tool.variables.extend([
+            ("NX_DAEMON", "false".into()),
+            ("NX_NO_CLOUD", "true".into()),
+            ("NX_TUI", "false".into()),
+        ]);
+        tool.build = "nx run app:build";
+        tool.has_read_only_setting = false;
+        Ok(tool)
+    }
+
+    fn new(name: &'static str, path: impl Into<Vec<PathBuf>>) -> Tool {
+        Tool {
+            name,
+            path: path.into(),
+            variables: Vec::new(),
+            files: Vec::new(),
+            input: "input",
+            output: "out/id",
+            setup: String::new(),
+            build: "",
+            stop: "",
+            developer_options: &[],
+            supports_tls: true,
+            supports_certificates: false,
+            has_read_only_setting: true,
+            needs_host_name: false,
+        }
+    }
+
+    /// Compilers are deterministic, so a wrapper of the assembler adds a random symbol.
+    fn compiler_cache(name: &'static str, programs: PathBuf) -> Result<Tool> {
+        require("cc", "gcc libc6-dev")?;
+        let assembler = format!(
+            "#!/bin/sh\nexec '{}' --defsym \"id_$({RANDOM} | tr - _)=1\" \"$@\"\n",
+            require("as", "binutils")?.display()
+        );
+        Ok(Tool {
+            files: vec![("~/bin/as", assembler), ("input.c", String::new())],
+            input: "input.c",
+            output: "id.o",
+            setup: "chmod +x ~/bin/as".into(),
+            ..Tool::new(name, [programs])
+        })
+    }
+
+    fn npm_workspace(name: &'static str, programs: PathBuf) -> Result<Tool> {
+        require("git", "git")?;
+        let modules = directory_of(programs.clone())?;
+        let root = r#"{"name": "root", "packageManager": "npm@10.0.0", "workspaces": ["app"]}"#;
+        let lock = r#"{"name": "root", "lockfileVersion": 3, "packages": {"": {"workspaces": ["app"]},
+            "app": {}, "node_modules/app": {"resolved": "app", "link": true}}}"#;
+        let app = format!(
+            r#"{{"name": "app", "scripts": {{"build": "mkdir -p out && {RANDOM} > out/id"}}}}"#
+        );
+        Ok(Tool {
+            variables: vec![
+                ("DO_NOT_TRACK", "1".into()),
+                ("npm_config_update_notifier", "false".into()),
+            ],
+            files: vec![
+                ("package.json", root.into()),
+                ("package-lock.json", lock.into()),
+                ("app/package.json", app),
+                (".gitignore", "out\n.turbo\n.nx\nnode_modules\n".into()),
+            ],
+            input: "app/input",
+            output: "app/out/id",
+            setup: format!("{GIT_COMMIT}; ln -s '{}' node_modules", modules.display()),
+            ..Tool::new(name, [programs, node()?])
+        })
+    }
+}
+
+fn node() -> Result<PathBuf> {
+    directory_of(require("node", "nodejs")?)
+}
+
+fn directory_of(path: PathBuf) -> Result<PathBuf> {
+    Ok(path.parent().context("a path has a parent")?.to_owned())
+}

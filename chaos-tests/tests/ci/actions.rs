@@ -1,0 +1,90 @@
+//! The action cache of a cluster for tools that reach it through BuildStream.
+//!
+//! Protects: what a command made through one node is found through the others, with that node
+//! killed.
+
+use std::{fs, path::PathBuf, process::Command, time::Duration};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        ports,
+        process::Process,
+        wait::until,
+    },
+    workloads::{
+        action,
+        buildstream::{BuildStream, Release},
+        client::BlockingClient,
+    },
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+const STEP_LIMIT: Duration = Duration::from_secs(30);
+
+/// A machine with a `buildbox-casd` of its own before one node.
+struct Machine {
+    name: &'static str,
+    dir: PathBuf,
+    client: BlockingClient,
+    _casd: Process,
+}
+
+impl Machine {
+    fn new(trial: &Trial, bst: &BuildStream, name: &'static str, node: &str) -> Result<Machine> {
+        let dir = trial.dir().join(name);
+        fs::create_dir(&dir)?;
+        let [address] = ports::free()?;
+        let mut casd = Command::new(bst.casd()?);
+        casd.arg(format!("--cas-remote={node}"))
+            .arg(format!("--ac-remote={node}"))
+            .arg(format!("--bind={address}"))
+            .arg(dir.join("casd"));
+        let mut casd = Process::spawn(trial, "casd", casd, &dir.join("casd.log"))?;
+        until("casd to listen", STEP_LIMIT, || {
+            casd.still_runs()?;
+            Ok(std::net::TcpStream::connect(address).ok())
+        })?;
+        Ok(Machine {
+            name,
+            dir,
+            client: BlockingClient::at(&format!("http://{address}"))?,
+            _casd: casd,
+        })
+    }
+
+    /// Runs a command that prints something else each time. Returns what it printed, here or
+    /// where its result comes from.
+    fn run(&self, input: &str, from_cache: bool) -> Result<String> {
+        let [file, output] = ["input", "output"].map(|name| self.dir.join(name));
+        fs::write(&file, input)?;
+        let command = ["cat", "/proc/sys/kernel/random/uuid"].map(String::from);
+        let found = action::run(&self.client, &command, &file, &output)?;
+        ensure!(found == from_cache, "{}: {input}: {found}", self.name);
+        Ok(fs::read_to_string(output)?)
+    }
+}
+
+#[test]
+fn a_result_that_casd_stored_is_found_by_another_one() {
+    Trial::run("actions-casd", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let nodes = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+
+        let first = Machine::new(trial, &bst, "first", &nodes[0])?;
+        let made = first.run("one", false)?;
+        fleet.kill(0);
+        let second = Machine::new(trial, &bst, "second", &nodes[1])?;
+        ensure!(second.run("one", true)? == made);
+        let made = second.run("two", false)?;
+
+        fleet.start_all(&[0])?;
+        fleet.kill(1);
+        ensure!(first.run("two", true)? == made);
+        Ok(())
+    });
+}

@@ -1,0 +1,185 @@
+//! BuildStream 2 against a cluster of three real nodes in three zones.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use tonic::Code;
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::{Fleet, Options},
+        random,
+        runtime::single_threaded,
+    },
+    workloads::{
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+        client::{BlockingClient, fill},
+        load::{connection::Connection, content::Digest},
+    },
+};
+
+/// A trial starts a cluster and runs `bst` some ten times.
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// One command of `weir`, or one call.
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Artifacts that were pushed to one node are pulled from every other, while a node is
+/// killed, while it is away and after it came back.
+#[test]
+fn artifacts_survive_a_node_that_is_killed() {
+    Trial::run("bst2-kill", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = Project::for_trial(trial, SourceKind::Local, 2001)?;
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
+        builder.build(&project, "app.bst")?;
+        builder.point_at(&Remotes::artifacts(&one))?;
+        builder.push(&project, "app.bst", Deps::All)?;
+        let built = builder.checkout(&project, "app.bst")?;
+
+        let check = |name: &str, node: &str, expected: &tree::Tree| {
+            let machine = Machine::new(trial, &bst, name, &Remotes::artifacts(node))?;
+            machine.pull(&project, "app.bst", Deps::All)?;
+            tree::same(expected, &machine.checkout(&project, "app.bst")?)
+        };
+        check("reader-at-three", &three, &built)?;
+
+        fleet.kill(0);
+        check("reader-at-two-one-is-dead", &two, &built)?;
+
+        project.change()?;
+        builder.point_at(&Remotes::artifacts(&two))?;
+        // The unchanged base is there already, pushed to the node that is dead.
+        builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
+        let changed = builder.checkout(&project, "app.bst")?;
+        assert!(
+            tree::same(&built, &changed).is_err(),
+            "the change changed nothing"
+        );
+        check("reader-at-three-one-is-dead", &three, &changed)?;
+
+        fleet.start_all(&[0])?;
+        check("reader-at-one-again", &one, &changed)
+    });
+}
+
+/// A cache that has nothing to evict refuses what is pushed to it, and no build
+/// fails for that: not before a crash of the cache, nor after it.
+#[test]
+fn a_full_cache_ends_no_build() {
+    Trial::run("bst2-full", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = Project::for_trial(trial, SourceKind::Local, 2005)?;
+        let setting = |key: &str, bytes: u64| format!("{key}={bytes}");
+        let options = Options {
+            nodes: 1,
+            settings: vec![
+                setting("store.segment_bytes", 4 << 20),
+                setting("store.capacity", 32 << 20),
+            ],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let url = fleet.node(0).client.clone();
+        let taken = fill(&url, 2005)?;
+        trial.step(format!("full with {taken} blobs"));
+
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&url))?;
+        builder
+            .build(&project, "app.bst")?
+            .insist_none_failed("Push")?;
+        let told = fleet.status(0)?;
+        let row = &told["nodes"][0];
+        ensure!(row["volume"] == "refusing", "{row}");
+        let weaker = told["weaker"].to_string();
+        ensure!(weaker.contains("acknowledged but dropped"), "{weaker}");
+
+        fleet.kill(0);
+        fleet.start_all(&[0])?;
+        project.change()?;
+        let again = builder.build(&project, "app.bst")?;
+        again.insist_none_failed("Push")
+    });
+}
+
+/// A large blob is refused half-way, while the small one that BuildStream then pushes would fit.
+/// One of the pushes goes through a node that has refused nothing.
+#[test]
+fn a_push_is_answered_after_a_large_blob_was_refused() {
+    Trial::run("nearly-full", LIMIT, |trial| {
+        let options = Options {
+            nodes: 2,
+            settings: vec![
+                "store.segment_bytes=1048576".into(),
+                "store.capacity=67108864".into(),
+            ],
+            cluster: vec!["replicas=1".into(), "write_quorum=1".into()],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let [one, two] = [0, 1].map(|node| BlockingClient::of(fleet.node(node)));
+        let clients = [one?, two?];
+        let skipped = Digest::of(b"never uploaded");
+        let code = clients[0].push("urn:a", skipped).map_err(|it| it.code);
+        ensure!(code == Err(Code::NotFound), "with room: {code:?}");
+        // Each node has room for one.
+        let code = single_threaded()?.block_on(async {
+            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+            for seed in 0..3 {
+                let data = Bytes::from(random::bytes(seed, 40 << 20));
+                let name = format!("uploads/u/blobs/{}/{}", Digest::of(&data).hex(), data.len());
+                if let Err(refusal) = node.write(&name, data, 0).await {
+                    return anyhow::Ok(Some(refusal.code));
+                }
+            }
+            Ok(None)
+        })?;
+        ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
+        for client in &clients {
+            // This client reports an OK with `weir-not-kept` as a refusal.
+            let told = client.push("urn:a", skipped).map_err(|it| it.message);
+            ensure!(
+                told.as_ref().is_err_and(|it| it.starts_with("not kept")),
+                "{told:?}"
+            );
+        }
+        Ok(())
+    });
+}
+
+/// Sources and artifacts live on the same server, and sources come back from
+/// it when upstream is gone and the machine's own cache is empty.
+#[test]
+fn sources_come_from_the_cluster_when_upstream_is_gone() {
+    Trial::run("bst2-sources", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = Project::for_trial(trial, SourceKind::Archive, 2002)?;
+        let fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::everything(&one))?;
+        builder.source_track(&project, "src.bst")?;
+        builder.source_fetch(&project, "app.bst")?;
+        builder.source_push(&project, "app.bst")?;
+        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        let sources = builder.source_checkout(&project, "src.bst")?;
+        let built = builder.checkout(&project, "app.bst")?;
+
+        project.unpublish()?;
+        builder.forget()?;
+        builder.point_at(&Remotes::everything(&three))?;
+        builder.source_fetch(&project, "app.bst")?;
+        tree::same(&sources, &builder.source_checkout(&project, "src.bst")?)?;
+
+        let reader = Machine::new(trial, &bst, "reader", &Remotes::everything(&two))?;
+        reader.pull(&project, "app.bst", Deps::All)?;
+        tree::same(&built, &reader.checkout(&project, "app.bst")?)
+    });
+}

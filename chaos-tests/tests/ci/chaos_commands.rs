@@ -1,0 +1,46 @@
+//! The command line of `chaos`, and the view of applied state that its checks rely on.
+
+use std::time::Duration;
+
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        chaos_program,
+        fleet::{Fleet, Options},
+    },
+};
+
+/// The comparison of nodes would pass whatever they hold if it did not see all of their state.
+#[test]
+fn the_applied_state_of_a_node_shows_refs_pins_settings_and_access_rules() {
+    Trial::run("applied-state", Duration::from_secs(300), |trial| {
+        let options = Options {
+            nodes: 1,
+            ..Options::default()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let before = fleet.applied_state(0)?;
+        let uri = fleet.change_state(0)?;
+        let after = fleet.applied_state(0)?;
+        let changed: Vec<_> = after.difference(&before).collect();
+        let [access, pushed, setting] = changed[..] else {
+            panic!("{changed:#?}");
+        };
+        assert!(access.starts_with("access") && access.contains(&uri));
+        assert!(pushed.contains("pin: Some") && pushed.contains("revision: "));
+        assert!(setting.contains("scrub.every"), "{setting}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_mistake_is_told_from_a_failed_run() {
+    let (passed, said) = chaos_program::run(&["run", "--scenario", "happiness"]);
+    assert!(!passed && said.contains("chaos list"), "{said}");
+    let (passed, said) = chaos_program::run(&["drill", "--only", "happiness"]);
+    assert!(!passed && said.contains("slow-dns"), "{said}");
+    let (passed, said) = chaos_program::run(&["list"]);
+    assert!(passed && said.contains("kill-leader"), "{said}");
+    let (passed, said) = chaos_program::run(&["replay", "/nowhere"]);
+    assert!(!passed && said.contains("cannot read"), "{said}");
+}

@@ -1,0 +1,70 @@
+//! The applied state of a node whose volume runs full. The test races with a timer of sled.
+
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{fleet::Fleet, support::sample},
+    workloads::client::BlockingClient,
+};
+
+use crate::volumes::{in_the_end, nodes};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(400);
+
+/// Interval at which sled writes to disk.
+const SLED_FLUSHES: Duration = Duration::from_secs(1);
+
+/// sled writes what it was given last behind its callers' back, up to a second later: when
+/// the volume is full by then, it has no room any more. It is lost to sled, and the node
+/// goes on.
+#[test]
+fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
+    Trial::run_exclusive("volume-full-rows", LIMIT, |trial| {
+        let mut fleet = Fleet::in_testbed(trial, nodes(1))?;
+        let _network = fleet.enter()?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let digest = client.upload(sample(1, 5_000))?;
+        let log = fleet.node(0).log();
+        let failed = || -> Result<bool> {
+            Ok(fs::read_to_string(&log)?.contains("hit error while writing iobuf"))
+        };
+        let mut pushed = Vec::new();
+        // A row that hardly fits into what is left of sled's last block.
+        let long = "x".repeat(4000);
+        // The write and the filler race; either may be first.
+        for round in 0.. {
+            ensure!(round < 20, "sled's writes find room on a full volume");
+            for what in ["short", &long] {
+                let uri = format!("urn:test:{round}:{what}");
+                client.push(&uri, digest)?;
+                pushed.push(uri);
+            }
+            fleet.fill(0, Some(0))?;
+            let began = Instant::now();
+            while !failed()? && began.elapsed() < 3 * SLED_FLUSHES {
+                thread::sleep(Duration::from_millis(20));
+            }
+            fleet.relieve(0)?;
+            if failed()? {
+                break;
+            }
+        }
+        in_the_end("pushes to work again by themselves", || {
+            client.push("urn:test:again", digest)
+        })?;
+        pushed.push("urn:test:again".to_owned());
+        for uri in &pushed {
+            ensure!(client.fetch(uri)? == digest, "{uri}");
+        }
+        let log = fs::read_to_string(&log)?;
+        ensure!(log.contains("applied state is rebuilt"), "{log}");
+        fleet.insist_running(0)?;
+        fleet.wait_members()
+    });
+}

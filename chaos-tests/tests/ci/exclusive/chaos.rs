@@ -1,0 +1,18 @@
+//! A short selection of chaos scenarios and drills. `long::exclusive::chaos` has the full ones.
+
+use weir_chaos_tests::harness::chaos_program::{assert_drills_pass, assert_smoke_passes};
+
+/// One fault each of processes, disks and the network, on three nodes under all workloads.
+const SCENARIOS: [&str; 3] = ["kill-leader-available", "power-cut-all", "isolate"];
+
+#[test]
+fn guarantees_hold_through_a_killed_leader_a_power_cut_and_a_partition() {
+    // One at a time: three unoptimised nodes under load need about a core.
+    let options = ["--only", &SCENARIOS.join(","), "--at-once", "1"];
+    assert_smoke_passes(&options, SCENARIOS.len());
+}
+
+#[test]
+fn builds_survive_a_frozen_disk() {
+    assert_drills_pass(&["--only", "frozen-disk"], 1);
+}

@@ -1,0 +1,257 @@
+//! Power cuts of a store on a real file system: an ext4 volume is shut down without a flush
+//! while the store writes to it.
+//!
+//! As often as `WEIR_CUTS` says; the default is for every change of the code. How long a
+//! store writes before each cut, and whether it was closed in good order before, follows
+//! from `WEIR_SEED`.
+
+use std::{
+    fmt,
+    io::{self, BufRead, BufReader, Write},
+    path::Path,
+    process::{Command, Stdio},
+    str::FromStr,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use tokio::{runtime::Runtime, sync::mpsc};
+use weir_chaos_tests::{
+    Trial,
+    faults::rig::{self, Namespace, Volume, VolumeSpec},
+    harness::skip::skip,
+};
+use weir_cluster::{
+    Digest,
+    blob::{BlobStore, Lease, put_bytes},
+    disk::RealDisk,
+    testing::sample,
+};
+use weir_node::store::{Capacity, LocalStore, StoreConfig, fsck};
+
+/// A bound for a hang; a cut takes a second at most.
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// Name of the test that is the writing process.
+const CHILD: &str = "exclusive::power_cuts::child_that_writes";
+
+/// Folder of the store on its volume.
+const STORE: &str = "store";
+
+/// Tells the child process where to write.
+const CHILD_DIR: &str = "WEIR_POWER_CUT_DIR";
+const CHILD_ROUND: &str = "WEIR_POWER_CUT_ROUND";
+
+const DEFAULT_CUTS: u64 = 60;
+const DEFAULT_SEED: u64 = 1;
+
+/// Acknowledgements before a cut, at most; the child is some ahead of them.
+const ENOUGH_MAX: u64 = 60;
+
+/// Cuts that one store lives through; then the next begins with nothing. No
+/// blob can be evicted so soon, and the volume has room for so many.
+const CUTS_OF_A_STORE: u64 = 15;
+
+const WRITERS: u64 = 8;
+
+fn config() -> StoreConfig {
+    StoreConfig {
+        capacity: Capacity::Bytes(384 << 20),
+        segment_bytes: 1 << 20,
+        ..StoreConfig::default()
+    }
+}
+
+fn open(dir: &Path) -> Result<Arc<LocalStore>> {
+    Ok(LocalStore::open(config(), Arc::new(RealDisk::new(dir)))?)
+}
+
+/// One of each ten is a file or has several checksums.
+fn blob(round: u64, writer: u64, count: u64) -> bytes::Bytes {
+    let seed = round << 40 | writer << 32 | count;
+    let len = match count % 20 {
+        13 => (1 << 20) + 1 + (seed % 1000) as usize,
+        7 => 100_000,
+        _ => 1_000 + (seed % 3000) as usize,
+    };
+    sample(seed, len)
+}
+
+/// The number in a variable of the environment.
+fn number<T: FromStr>(name: &str, default: T) -> T
+where
+    T::Err: fmt::Debug,
+{
+    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
+/// Runs as a process of its own: stores blobs until it is killed, and prints each that was
+/// acknowledged.
+#[test]
+fn child_that_writes() {
+    let Ok(dir) = std::env::var(CHILD_DIR) else {
+        return;
+    };
+    let round: u64 = number(CHILD_ROUND, 0);
+    let runtime = Runtime::new().unwrap();
+    let store = open(Path::new(&dir)).unwrap();
+    let (acknowledged, mut received) = mpsc::channel(1);
+    runtime.spawn(async move {
+        for writer in 0..WRITERS {
+            let (store, acknowledged) = (store.clone(), acknowledged.clone());
+            tokio::spawn(async move {
+                for count in 0.. {
+                    if put_bytes(&*store, blob(round, writer, count))
+                        .await
+                        .is_err()
+                        || acknowledged.send((writer, count)).await.is_err()
+                    {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    let mut out = io::stdout();
+    while let Some((writer, count)) = received.blocking_recv() {
+        // The parent may be gone; then there is nobody to write for.
+        if writeln!(out, "stored {writer} {count}")
+            .and_then(|()| out.flush())
+            .is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Lets a child write to the volume, cuts the power after `enough` blobs were acknowledged,
+/// and returns those.
+fn write_and_cut(
+    namespace: &Namespace,
+    volume: &Volume,
+    round: u64,
+    enough: usize,
+) -> Result<Vec<Digest>> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .args(["--exact", CHILD, "--nocapture"])
+        .env(CHILD_DIR, volume.path().join(STORE))
+        .env(CHILD_ROUND, round.to_string())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    // There the volume is mounted.
+    let mut child = namespace.run(move || command.spawn())??;
+    let lines = BufReader::new(child.stdout.take().context("it has an output")?).lines();
+    let mut acknowledged = Vec::new();
+    for line in lines.map_while(io::Result::ok) {
+        // The test harness prints lines of its own, also before ours.
+        if let Some((_, numbers)) = line.split_once("stored ") {
+            let (writer, count) = numbers.split_once(' ').context("two numbers")?;
+            acknowledged.push(Digest::of(&blob(round, writer.parse()?, count.parse()?)));
+        }
+        if acknowledged.len() == enough {
+            break;
+        }
+    }
+    // What was acknowledged after the cut was ordered is unknown: a sync that is under way
+    // when a file system is shut down may still report success.
+    let cut = volume.cut();
+    child.kill()?;
+    child.wait()?;
+    cut?;
+    ensure!(acknowledged.len() == enough, "the child ended early");
+    Ok(acknowledged)
+}
+
+/// Totals over all cuts.
+#[derive(Default)]
+struct Totals {
+    cuts: u64,
+    acknowledged: usize,
+    read: usize,
+}
+
+impl fmt::Display for Totals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Totals {
+            cuts,
+            acknowledged,
+            read,
+        } = self;
+        write!(
+            f,
+            "{cuts} power cuts, {acknowledged} blobs acknowledged, {read} read back, 0 lost"
+        )
+    }
+}
+
+/// Everything acknowledged is there and is read back, byte for byte.
+async fn insist_whole(store: &LocalStore, all: &[Digest]) -> Result<usize> {
+    let missing = store.find_missing(all, Lease::SHORT).await?;
+    let (lost, of) = (missing.len(), all.len());
+    ensure!(lost == 0, "lost {lost} of {of}");
+    for (digest, answer) in all.iter().zip(store.get_batch(all).await) {
+        ensure!(Digest::of(&answer?) == *digest, "wrong bytes for {digest}");
+    }
+    Ok(of)
+}
+
+#[test]
+fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
+    if let Err(why) = rig::available() {
+        return skip(&why);
+    }
+    Trial::run_exclusive("power-cuts", LIMIT, |trial| {
+        let namespace = Namespace::with_mounts()?;
+        let spec = VolumeSpec::default();
+        let mut volume = Volume::create(namespace.clone(), trial.dir(), "volume", spec)?;
+        let seed = number("WEIR_SEED", DEFAULT_SEED);
+        let mut totals = Totals::default();
+        let mut all = Vec::new();
+        for round in 0..number("WEIR_CUTS", DEFAULT_CUTS) {
+            if round % CUTS_OF_A_STORE == 0 {
+                all.clear();
+                begin_anew(&volume)?;
+            }
+            let drawn = Digest::of(&sample(seed << 32 | round, 16)).hash;
+            let enough = 1 + u64::from(drawn[0]) % ENOUGH_MAX;
+            let new = write_and_cut(&namespace, &volume, round, enough as usize)?;
+            totals.cuts += 1;
+            totals.acknowledged += new.len();
+            all.extend(new);
+            volume.unmount()?;
+            // Replays the journal, as a machine does that starts.
+            volume.mount()?;
+            let closes = drawn[1].is_multiple_of(2);
+            totals.read += check(&volume, &all, closes)
+                .with_context(|| format!("WEIR_SEED={seed}, cut {round}"))?;
+        }
+        trial.step(format!("WEIR_SEED={seed}: {totals}"));
+        Ok(())
+    });
+}
+
+/// Begins a store with nothing, as `weir init` leaves it: only the store is cut short.
+fn begin_anew(volume: &Volume) -> Result<()> {
+    let dir = volume.outside().join(STORE);
+    if dir.exists() {
+        std::fs::remove_dir_all(&dir)?;
+    }
+    std::fs::create_dir(dir)?;
+    Ok(std::fs::File::open(volume.outside())?.sync_all()?)
+}
+
+/// Opens the store after a cut, and returns how many blobs were read back. It is closed in
+/// good order, or left as if its process had been killed.
+fn check(volume: &Volume, all: &[Digest], closes: bool) -> Result<usize> {
+    let dir = volume.outside().join(STORE);
+    let report = fsck::check(&RealDisk::new(&dir))?;
+    ensure!(report.is_clean(), "{report}");
+    let store = open(&dir)?;
+    let read = Runtime::new()?.block_on(insist_whole(&store, all))?;
+    if closes {
+        store.close();
+    }
+    Ok(read)
+}

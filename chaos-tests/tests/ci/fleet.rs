@@ -1,0 +1,91 @@
+//! Fleets in a testbed: nodes are killed, paused, cut off and partitioned, and come
+//! back.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    faults::rig::{self, Link},
+    harness::{
+        fleet::{Fleet, Options},
+        support::in_a_testbed,
+        wait::until,
+    },
+};
+
+const LIMIT: Duration = Duration::from_secs(300);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+fn three() -> Options {
+    Options {
+        nodes: 3,
+        ..Options::default()
+    }
+}
+
+#[test]
+fn a_fleet_survives_kill_pause_cut_and_partition() {
+    in_a_testbed("fleet", LIMIT, three(), |fleet| {
+        let usage = fleet.usage(0)?;
+        ensure!(usage.rss_bytes > 1 << 20 && usage.files > 5, "{usage:?}");
+        let leader = fleet.wait_leader()?;
+        fleet.kill(leader);
+        let next = fleet.wait_other_leader(leader)?;
+        fleet.start_node(leader)?;
+        fleet.wait_serving(leader)?;
+
+        fleet.pause(next)?;
+        let third = fleet.wait_other_leader(next)?;
+        fleet.resume(next)?;
+
+        // The leader alone, while clients still reach it.
+        let alone = fleet.namespace_number(third)?;
+        let others = (1..=3).filter(|namespace| *namespace != alone);
+        let cuts = others.flat_map(|namespace| rig::testbed::both(alone, namespace));
+        let layer = fleet
+            .testbed()?
+            .switch()
+            .lay("alone", cuts.map(|pair| (pair, Link::CUT)));
+        until("a leader on the other side", STEP_LIMIT, || {
+            let other = (third + 1) % 3;
+            let status = fleet.status(other)?;
+            let leader = status["leader"].as_str().unwrap_or("none").to_owned();
+            Ok((leader != "none" && leader != fleet.node(third).name).then_some(()))
+        })?;
+        fleet.testbed()?.switch().lift(layer);
+
+        fleet.power_cut(&[0, 1, 2], None)?;
+        for number in 0..3 {
+            fleet.start_node(number)?;
+        }
+        fleet.wait_all_serving()?;
+        fleet.wait_members()?;
+        fleet.stop(1)
+    });
+}
+
+/// A node whose clock is days off serves on, and its log tells the time.
+#[test]
+fn clocks_step_under_a_running_node() {
+    let options = Options {
+        nodes: 1,
+        clocks: true,
+        ..Options::default()
+    };
+    in_a_testbed("fleet-clock", LIMIT, options, |fleet| {
+        let day = 24 * 3600;
+        fleet.step_clock(0, 400 * day)?;
+        // Its own words: every line of its log begins with the date.
+        let year = |fleet: &Fleet| -> Result<String> {
+            let log = std::fs::read_to_string(fleet.node(0).log())?;
+            let last = log.lines().last().unwrap_or_default();
+            Ok(last.chars().filter(char::is_ascii_digit).take(4).collect())
+        };
+        let before = year(fleet)?;
+        fleet.stop(0)?;
+        let after = year(fleet)?;
+        ensure!(after > before, "a log of {before} ends in {after}");
+        fleet.start_node(0)?;
+        fleet.wait_serving(0)
+    });
+}

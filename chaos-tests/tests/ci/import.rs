@@ -1,0 +1,129 @@
+//! `weir import`.
+//!
+//! Protects: whoever moves from another cache server finds everything here that was there,
+//! and the command can be run again.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use prost::Message;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        runtime::single_threaded,
+        support::{one_node, sample},
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+use weir_proto::{
+    buildstream::v2::{GetReferenceRequest, reference_storage_client::ReferenceStorageClient},
+    reapi::{Directory, FileNode},
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(120);
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// The file of a blob, as buildbox-casd has it.
+fn object(dir: &Path, digest: Digest) -> PathBuf {
+    let hash = digest.hex();
+    let (two, rest) = hash.split_at(2);
+    dir.join("cas/objects").join(two).join(rest)
+}
+
+fn write(file: &Path, data: &[u8]) -> Result<()> {
+    fs::create_dir_all(file.parent().context("a file is in a folder")?)?;
+    Ok(fs::write(file, data)?)
+}
+
+fn put(dir: &Path, data: &[u8]) -> Result<Digest> {
+    let digest = Digest::of(data);
+    write(&object(dir, digest), data)?;
+    Ok(digest)
+}
+
+#[test]
+fn everything_of_another_server_is_taken_over() {
+    Trial::run("import", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let dir = trial.dir().join("other");
+        let sizes = (1..600)
+            .map(|number| number * 100)
+            .chain([5 << 20, 1 << 20]);
+        let blobs: Vec<Bytes> = (0..)
+            .zip(sizes)
+            .map(|(seed, len)| sample(seed, len))
+            .collect();
+        let mut names = Vec::new();
+        for data in &blobs {
+            names.push(put(&dir, data)?);
+        }
+        // As bazel-remote has one.
+        let data = Bytes::from(vec![7; 3 << 20]);
+        let digest = Digest::of(&data);
+        let hash = digest.hex();
+        let file = format!("cas.v2/{}/{hash}-{}-x7Y", &hash[..2], data.len());
+        write(&dir.join(file), &zstd::encode_all(&*data, 1)?)?;
+        names.push(digest);
+        // As BuildStream 1 has an artifact.
+        let tree = Directory {
+            files: vec![FileNode {
+                name: "a".into(),
+                digest: Some(names[0].to_wire()),
+                ..FileNode::default()
+            }],
+            ..Directory::default()
+        };
+        let tree = put(&dir, &tree.encode_to_vec())?;
+        let head = dir.join("cas/refs/heads/project/app/0a1b");
+        write(&head, &tree.to_wire().encode_to_vec())?;
+        // And one that is damaged.
+        let damaged = put(&dir, b"damaged")?;
+        write(&object(&dir, damaged), b"DAMAGED")?;
+        // And two that cannot be decompressed.
+        for len in [100, 2 << 20] {
+            let hash = Digest::of(&vec![8; len]).hex();
+            let file = format!("cas.v2/{}/{hash}-{len}-x7Y", &hash[..2]);
+            write(&dir.join(file), b"DAMAGED")?;
+        }
+
+        let url = &fleet.node(0).client;
+        let words = ["import", &dir.display().to_string(), url];
+        let count = names.len() + 4;
+        let said = fleet.weir(0, &words, COMMAND_LIMIT)?;
+        for expected in [
+            format!("{count} blobs"),
+            format!(" {} (", count - 3),
+            "3 are damaged".to_owned(),
+            "1 of 1 refs".to_owned(),
+        ] {
+            ensure!(said.contains(&expected), "no {expected:?} in {said}");
+        }
+        let again = fleet.weir(0, &words, COMMAND_LIMIT)?;
+        ensure!(again.contains(", 0 (0 B) uploaded"), "{again}");
+
+        let client = BlockingClient::of(fleet.node(0))?;
+        for name in names {
+            // What is too large for an answer in one message is there if it is not missing.
+            if name.size < 3 << 20 {
+                client.read(name)?;
+            }
+        }
+        let found = single_threaded()?.block_on(async {
+            let mut refs = ReferenceStorageClient::connect(url.clone()).await?;
+            let request = GetReferenceRequest {
+                key: "project/app/0a1b".into(),
+                ..GetReferenceRequest::default()
+            };
+            anyhow::Ok(refs.get_reference(request).await?.into_inner().digest)
+        })?;
+        ensure!(found == Some(tree.to_wire()), "the ref names {found:?}");
+        Ok(())
+    });
+}

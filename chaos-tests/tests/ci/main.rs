@@ -1,0 +1,33 @@
+//! Second tier, run by `.ci/run`: slower clusters on loopback, the main real clients, the fault rig
+//! and a short chaos selection.
+//!
+//! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing belongs
+//! in `exclusive`. List one that takes more than about 20 seconds in `.ci/slow-tests`.
+
+mod access;
+mod actions;
+mod backup;
+mod buildstream2;
+mod ca_rotation;
+mod chaos_commands;
+mod clock_skew;
+mod daily_use;
+mod degraded;
+mod dev;
+mod diagnostics;
+mod divergence;
+mod exclusive;
+mod fleet;
+mod format1;
+mod identity;
+mod import;
+mod oidc;
+mod printed_config;
+mod process;
+mod purge;
+mod recovery;
+mod rot;
+mod status;
+mod tls;
+mod traces;
+mod volumes;

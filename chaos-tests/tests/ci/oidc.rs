@@ -1,0 +1,158 @@
+//! The recipes for GitHub Actions and GitLab in the manual, against a mock issuer.
+//!
+//! Protects: a job pushes without a stored secret, through a rotation of the issuer's key, an outage
+//! and a restart; its token is renewed while it runs; an expired token still pulls.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        oidc_issuer::Issuer,
+        process::{self, Process},
+        program,
+        support::{ask, one_node, put_and_get, set_rules},
+        wait::until,
+    },
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+const GUIDE: &str = "docs/operations/access.md";
+
+/// Sets the rules that the guide has for a service, with the mock as the source of its keys.
+fn follow_recipe(trial: &Trial, fleet: &Fleet, service: &str, subject: &str) -> Result<Issuer> {
+    let guide = fs::read_to_string(program::workspace().join(GUIDE))?;
+    let mut blocks = guide
+        .split("```toml\n")
+        .filter_map(|rest| rest.split("```").next());
+    let rules = blocks.find(|block| block.starts_with(&format!("[[jwt]]\nname = \"{service}\"")));
+    let rules = rules.context("the guide has no such recipe")?;
+    let entry = &rules.parse::<toml::Table>()?["jwt"][0];
+    let value = |key: &str| entry[key].as_str().context("the recipe lacks a key");
+    let issuer = Issuer::start(trial, value("issuer")?, subject)?;
+    set_rules(
+        fleet,
+        &rules.replace(value("keys_url")?, &issuer.keys_url()),
+    )?;
+    Ok(issuer)
+}
+
+fn job(trial: &Trial, variables: &[(&str, String)], words: &[&str]) -> Result<Command> {
+    let mut command = Command::new(program::weir(trial)?);
+    command
+        .args(words)
+        .env_clear()
+        .envs(variables.iter().cloned());
+    command
+        .env("PATH", "/usr/bin:/bin")
+        .current_dir(trial.dir());
+    Ok(command)
+}
+
+#[test]
+fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
+    Trial::run("rights-gitlab", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let main = "project_path:infra/os:ref_type:branch:ref:main";
+        let issuer = follow_recipe(trial, &fleet, "gitlab", main)?;
+        let token = || issuer.state.lock().token("weir");
+        ensure!(put_and_get(&fleet, &token()?)? == [200, 200]);
+
+        issuer.state.lock().key = 2;
+        let rotated = token()?;
+        // At once, unless the first request has come before the first fetch.
+        until("the new key", STEP_LIMIT, || {
+            Ok((put_and_get(&fleet, &rotated)? == [200, 200]).then_some(()))
+        })?;
+        issuer.state.lock().is_down = true;
+        fleet.stop(0)?;
+        fleet.start_all(&[0])?;
+        ensure!(put_and_get(&fleet, &rotated)? == [200, 200]);
+
+        // Other branches pull, whatever their names.
+        for branch in ["fix-größe", "a b", &"long/".repeat(100)] {
+            issuer.state.lock().subject = main.replace("main", branch);
+            ensure!(put_and_get(&fleet, &token()?)? == [403, 200], "{branch}");
+        }
+        issuer.state.lock().subject = "größe".into();
+        let words = ["whoami", &fleet.node(0).client, "--token", &token()?];
+        let said = fleet.weir(0, &words, STEP_LIMIT)?;
+        ensure!(said.contains("token:gitlab:gr\\u00f6\\u00dfe"), "{said}");
+        issuer.state.lock().subject = main.into();
+        issuer.state.lock().lifetimes = vec![-120];
+        ensure!(put_and_get(&fleet, &token()?)? == [401, 200]);
+
+        let (rules, file) = (ask(&fleet, 0, &["access"])?, trial.dir().join("typo.toml"));
+        fs::write(&file, rules.replace("/keys", "/kyes"))?;
+        let said = ask(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
+        ensure!(
+            said.contains("warning: jwt \"gitlab\": cannot fetch keys from"),
+            "{said}"
+        );
+        fleet.check_logs(&rotated)
+    });
+}
+
+#[test]
+fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
+    Trial::run("rights-github", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let issuer = follow_recipe(trial, &fleet, "github", "repo:acme/os:ref:refs/heads/main")?;
+        let (variables, log) = (issuer.job_variables(), trial.dir().join("job.log"));
+        let get = |variables: &[(&str, String)]| -> Result<Value> {
+            let said = process::run(
+                trial,
+                "get",
+                job(trial, variables, &["get"])?,
+                &log,
+                STEP_LIMIT,
+            )?;
+            Ok(serde_json::from_str(
+                said.lines().last().unwrap_or_default(),
+            )?)
+        };
+        let response = get(&variables)?;
+        let header = response["headers"]["authorization"][0]
+            .as_str()
+            .context("no header")?;
+        ensure!(put_and_get(&fleet, header.trim_start_matches("Bearer "))? == [200, 200]);
+        // A pull request from a fork, and a job that has not asked for tokens.
+        for variables in [&variables[2..], &variables[..2]] {
+            let response = get(variables)?;
+            ensure!(
+                response["headers"] == serde_json::json!({}) && response["expires"].is_string()
+            );
+        }
+        let saved = trial.dir().join("saved.token");
+        fs::write(&saved, "\u{feff}Bearer secret\r\n")?;
+        let response = get(&[("WEIR_TOKEN_FILE", saved.display().to_string())])?;
+        ensure!(
+            response["headers"]["authorization"][0] == "Bearer secret",
+            "{response}"
+        );
+
+        // The build ends when the file has a token other than the first.
+        issuer.state.lock().lifetimes = vec![3];
+        let build = "cp new/token first; while cmp -s first new/token; do sleep 0.1; done; exit 7";
+        let words = ["token", "--write", "new/token", "--", "sh", "-c", build];
+        let mut build = Process::spawn(trial, "job", job(trial, &variables, &words)?, &log)?;
+        ensure!(
+            build.wait(STEP_LIMIT)?.code() == Some(7),
+            "{}",
+            build.tail()
+        );
+        let renewed = fs::read_to_string(trial.dir().join("new/token"))?;
+        ensure!(put_and_get(&fleet, &renewed)? == [200, 200]);
+
+        let log = trial.dir().join("fork.log");
+        let mut fork = Process::spawn(trial, "job", job(trial, &variables[2..], &words)?, &log)?;
+        ensure!(!fork.wait(STEP_LIMIT)?.success() && fork.output().contains("id-token: write"));
+        Ok(())
+    });
+}

@@ -1,0 +1,53 @@
+//! Purges of blobs.
+//!
+//! Protects: a purge holds after a restart without a quorum, until it is lifted.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, sample},
+        wait::until,
+    },
+    workloads::client::BlockingClient,
+};
+
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+#[test]
+fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
+    Trial::run("purge-restart", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let secret = sample(1, 500);
+        let digest = BlockingClient::of(fleet.node(0))?.upload(secret.clone())?;
+        let said = ask(&fleet, 1, &["blob", "purge", &digest.hex(), "--yes"])?;
+        ensure!(said.matches(": erased").count() == 3, "{said}");
+
+        fleet.kill_all(&[0, 1, 2])?;
+        fleet.start_node(0)?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        // Any other upload fails without a write quorum.
+        until("an upload that is discarded", STEP_LIMIT, || {
+            Ok(client.upload(secret.clone()).ok())
+        })?;
+        ensure!(client.read(digest).is_err());
+        let said = ask(&fleet, 0, &["blob", "purges"])?;
+        ensure!(
+            said.contains(&digest.hex()) && said.contains("no majority"),
+            "{said}"
+        );
+
+        fleet.start_all(&[1, 2])?;
+        fleet.wait_leader()?;
+        ask(&fleet, 0, &["blob", "unpurge", &digest.to_string()])?;
+        until("an upload that is stored", STEP_LIMIT, || {
+            let stored = client.upload(secret.clone()).ok();
+            Ok(stored.and_then(|digest| client.read(digest).ok()))
+        })?;
+        Ok(())
+    });
+}

@@ -1,0 +1,288 @@
+//! `weir recover`.
+//!
+//! Protects: any surviving volume gives a working cluster with its refs, pins and rules; a
+//! cluster that works is not recovered by mistake; and members of the old one that come back stop.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, copy_dir, sample, says},
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest, pinned_release::PinnedRelease},
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(400);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+const RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
+
+fn words(fleet: &Fleet, node: usize, options: &[&str]) -> Vec<String> {
+    let mut words = fleet.with_config("recover", node);
+    words.extend(options.iter().copied().map(String::from));
+    words
+}
+
+fn recover(fleet: &Fleet, node: usize, options: &[&str]) -> Result<String> {
+    fleet.weir(node, &words(fleet, node, options), STEP_LIMIT)
+}
+
+fn refused(fleet: &Fleet, node: usize, options: &[&str], why: &str) -> Result<()> {
+    fleet.weir_refused(node, &words(fleet, node, options), why, STEP_LIMIT)
+}
+
+fn rejoin(fleet: &mut Fleet, node: usize, through: usize) -> Result<()> {
+    let admin = fleet.node(through).admin.clone();
+    fleet.join_with(node, &["--keep-blobs", "--node", &admin])?;
+    fleet.start_node(node)
+}
+
+fn uri(number: u64) -> String {
+    format!("urn:recovery:{number}")
+}
+
+/// Pushes refs, and waits for a leader if it has to.
+fn push(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()> {
+    let client = BlockingClient::of(fleet.node(node))?;
+    numbers.into_iter().try_for_each(|number| {
+        until("a push", STEP_LIMIT, || {
+            let digest = client.upload(sample(number, 500));
+            Ok(digest.and_then(|it| client.push(&uri(number), it)).ok())
+        })
+    })
+}
+
+/// Waits until a node serves these refs and their blobs.
+fn wait_served(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()> {
+    let client = BlockingClient::of(fleet.node(node))?;
+    for number in numbers {
+        let found = until(uri(number), STEP_LIMIT, || {
+            Ok(client.fetch(&uri(number)).ok())
+        })?;
+        ensure!(client.read(found)? == sample(number, 500));
+    }
+    Ok(())
+}
+
+/// Names and hashes of all files in a directory.
+fn contents(dir: &Path) -> Result<BTreeMap<String, Digest>> {
+    let mut all = BTreeMap::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        match path.is_dir() {
+            true => all.extend(contents(&path)?),
+            false => drop(all.insert(path.display().to_string(), Digest::of(&fs::read(&path)?))),
+        }
+    }
+    Ok(all)
+}
+
+#[test]
+fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejoin() {
+    Trial::run("recovery-majority", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let rules = trial.dir().join("rules.toml");
+        fs::write(&rules, RULES)?;
+        ask(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
+        fleet.set("lease=7h")?;
+        let release = PinnedRelease::push(&fleet)?;
+        fleet.wait_settled()?;
+        refused(&fleet, 2, &[], "in use by another process")?;
+        fleet.stop(2)?;
+        refused(&fleet, 2, &["--yes"], "needs no recovery")?;
+        fleet.kill_all(&[0, 1])?;
+
+        let data = fleet.node(2).data();
+        let before = contents(&data)?;
+        let plan = recover(&fleet, 2, &[])?;
+        says(&plan, "(3 pinned), settings, access rules")?;
+        ensure!(contents(&data)? == before, "a dry run changed files");
+        let kept = || {
+            Ok::<_, anyhow::Error>((
+                contents(&data.join("blobs"))?,
+                fs::read(data.join("ca.pem"))?,
+            ))
+        };
+        let before = kept()?;
+        says(
+            &recover(&fleet, 2, &["--yes"])?,
+            "is the first node of cluster",
+        )?;
+        says(&recover(&fleet, 2, &["--yes"])?, "is recovered already")?;
+        ensure!(kept()? == before, "blobs or the CA have changed");
+        fleet.start_all(&[2])?;
+        release.pull(&fleet, 2)?;
+        push(&fleet, 2, 0..1)?;
+        says(&ask(&fleet, 2, &["access"])?, "may = \"push\"")?;
+        says(&ask(&fleet, 2, &["settings", "--json"])?, "\"7h\"")?;
+
+        // Together they are a majority of the old cluster.
+        fleet.start_node(0)?;
+        says(&fleet.start_refused(1)?, "weir join --keep-blobs")?;
+        until("the other to stop", STEP_LIMIT, || {
+            Ok(fleet.has_ended(0)?.then_some(()))
+        })?;
+        fleet.kill(0);
+        refused(&fleet, 0, &["--yes"], "has recovered the cluster already")?;
+        fleet.stop(2)?;
+        says(&fleet.start_refused(0)?, "was recovered on another node")?;
+        fleet.start_all(&[2])?;
+
+        rejoin(&mut fleet, 0, 2)?;
+        fleet.erase(1)?;
+        fleet.join(1)?;
+        fleet.start_node(1)?;
+        fleet.wait_settled()?;
+        fleet.kill(2);
+        push(&fleet, 0, 1..2)?;
+        wait_served(&fleet, 1, 0..2)?;
+        release.pull(&fleet, 1)
+    });
+}
+
+#[test]
+fn the_smaller_zone_recovers_from_its_newest_node_and_loses_no_ref_while_the_other_is_away() {
+    Trial::run("recovery-zone", LIMIT, |trial| {
+        let options = Options {
+            nodes: 5,
+            zones: ["large", "small"].map(String::from).to_vec(),
+            ..Options::plain()
+        };
+        let (large, older, newer) = ([0, 2, 4], 1, 3);
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        fleet.wait_settled()?;
+        push(&fleet, 0, 0..40)?;
+        fleet.stop(older)?;
+        until("a pin", STEP_LIMIT, || {
+            Ok(ask(&fleet, newer, &["ref", "pin", "*"]).ok())
+        })?;
+        fleet.kill_all(&large)?;
+        until("the leader to be forgotten", STEP_LIMIT, || {
+            Ok(says(&ask(&fleet, newer, &["status"])?, "weir recover").ok())
+        })?;
+
+        says(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
+        refused(&fleet, older, &["--yes"], "add --force-lose")?;
+        fleet.stop(newer)?;
+        refused(&fleet, newer, &["--yes"], "name it with --survivor")?;
+        refused(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
+        says(
+            &recover(&fleet, newer, &["--survivor", "n2", "--yes"])?,
+            "(40 pinned)",
+        )?;
+        fleet.start_node(newer)?;
+        fleet.wait_status(newer, "a leader", |status| status["leader"].is_string())?;
+
+        // A failed fetch has its ref withdrawn if the blob is on no node.
+        let client = BlockingClient::of(fleet.node(newer))?;
+        let misses = (0..40).filter(|number| client.fetch(&uri(*number)).is_err());
+        ensure!(
+            misses.count() > 0,
+            "the other survivor has nothing of its own"
+        );
+        rejoin(&mut fleet, older, newer)?;
+        wait_served(&fleet, newer, 0..40)?;
+        push(&fleet, older, 40..41)?;
+        says(
+            &ask(&fleet, older, &["ref", "list", "--pinned"])?,
+            "40 refs",
+        )
+    });
+}
+
+#[test]
+fn the_second_of_two_nodes_recovers_wherever_the_command_is_killed() {
+    Trial::run("recovery-founder", LIMIT, |trial| {
+        let options = Options {
+            nodes: 2,
+            ..Options::plain()
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        push(&fleet, 1, 0..30)?;
+        fleet.wait_settled()?;
+        fleet.kill_all(&[0, 1])?;
+        let (data, intact) = (fleet.node(1).data(), trial.dir().join("intact"));
+        copy_dir(&data, &intact)?;
+        for stage in [
+            "recovering.new",
+            "recovering.new/raft/agreed",
+            "recovering",
+            "left",
+        ] {
+            fs::remove_dir_all(&data)?;
+            copy_dir(&intact, &data)?;
+            let running = fleet.begin_weir(1, &words(&fleet, 1, &["--yes"]))?;
+            // No pause, since each stage lasts for a few milliseconds. The last one stays.
+            let began = Instant::now();
+            while !data.join(stage).exists() && !data.join("left").exists() {
+                ensure!(began.elapsed() < STEP_LIMIT, "it never reached {stage}");
+                thread::yield_now();
+            }
+            drop(running);
+            says(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
+            let backup = ["backup", "-", "--data", &data.display().to_string()];
+            says(&fleet.weir(1, &backup, STEP_LIMIT)?, "30 refs were written")?;
+        }
+        fleet.start_all(&[1])?;
+        wait_served(&fleet, 1, 0..30)?;
+        push(&fleet, 1, 30..31)
+    });
+}
+
+#[test]
+fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
+    Trial::run("recovery-journal", LIMIT, |trial| {
+        let options = Options {
+            nodes: 1,
+            ..Options::plain()
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        push(&fleet, 0, 0..20)?;
+        fleet.stop(0)?;
+        let (data, intact) = (fleet.node(0).data(), trial.dir().join("intact"));
+        copy_dir(&data, &intact)?;
+        let damage = || -> Result<()> {
+            let segment = data.join("raft/log/0000000000000001.segment");
+            let mut bytes = fs::read(&segment)?;
+            let tenth = uri(10);
+            let at = bytes
+                .windows(tenth.len())
+                .position(|it| it == tenth.as_bytes());
+            bytes[at.context("the journal lacks the push")?] ^= 1;
+            Ok(fs::write(segment, bytes)?)
+        };
+        let remove = |name| Ok::<_, anyhow::Error>(fs::remove_dir_all(data.join(name))?);
+        let cases: [(&dyn Fn() -> Result<()>, u64); 3] = [
+            (&|| damage().and_then(|()| remove("state")), 10),
+            // The applied state has what the journal has lost.
+            (&damage, 20),
+            (&|| remove("raft"), 20),
+        ];
+        for (harm, kept) in cases {
+            fs::remove_dir_all(&data)?;
+            copy_dir(&intact, &data)?;
+            harm()?;
+            says(&fleet.start_refused(0)?, "weir recover")?;
+            says(
+                &recover(&fleet, 0, &["--yes"])?,
+                &format!("Keeps: {kept} refs"),
+            )?;
+            fleet.start_all(&[0])?;
+            wait_served(&fleet, 0, 0..kept)?;
+            push(&fleet, 0, 20..21)?;
+            fleet.stop(0)?;
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,326 @@
+//! Bit rot at rest: in blobs, and in the files of Raft. Bytes are changed in a node's
+//! files while it is stopped.
+//!
+//! Protects: no wrong byte is sent, and damaged copies are replaced by those of others. The
+//! journal holds promises that nobody else can repeat for this node: it stops, and says how
+//! to go on. The applied state is a copy: it is built anew.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Node, Options, row},
+        support::sample,
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+
+/// A bound for a hang, for trials as for single steps.
+const LIMIT: Duration = Duration::from_secs(400);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Offset of the first journal record, and kinds of records (`weir_cluster::journal`).
+const FIRST_RECORD: usize = 40;
+const RECORD_HEADER: usize = 16;
+const ENTRY: u8 = 1;
+const VOTE: u8 = 0x80;
+
+/// Three nodes that make snapshots early.
+fn three(trial: &Trial) -> Result<Fleet> {
+    let mut options = Options::plain();
+    let settings = ["store.segment_bytes=1048576", "raft.snapshot_entries=20"];
+    options.settings.extend(settings.map(String::from));
+    Fleet::on_loopback(trial, options)
+}
+
+/// The files of a folder and of all below it.
+fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        match path.is_dir() {
+            true => found.extend(files_below(&path)?),
+            false => found.push(path),
+        }
+    }
+    Ok(found)
+}
+
+/// The file of a node that has the bytes of a blob, and where.
+fn place(node: &Node, blob: &Bytes) -> Result<Option<(PathBuf, usize)>> {
+    let head = &blob[..1_000];
+    for file in files_below(&node.data().join("blobs"))? {
+        // It may have been removed meanwhile.
+        let bytes = fs::read(&file).unwrap_or_default();
+        let at = bytes.windows(head.len()).position(|part| part == head);
+        if let Some(at) = at
+            && bytes.get(at..at + blob.len()) == Some(blob)
+        {
+            return Ok(Some((file, at)));
+        }
+    }
+    Ok(None)
+}
+
+/// Flips a bit of a file.
+fn flip(file: &Path, at: usize) -> Result<()> {
+    let mut bytes = fs::read(file)?;
+    bytes[at] ^= 0x04;
+    Ok(fs::write(file, bytes)?)
+}
+
+/// Starts the first node, and waits until it takes part again.
+fn bring_back(fleet: &mut Fleet) -> Result<()> {
+    fleet.start_node(0)?;
+    is_back(fleet)
+}
+
+fn is_back(fleet: &Fleet) -> Result<()> {
+    let status = fleet.wait_status(0, "itself back", |status| {
+        row(status, "n1")["state"] == "active" && !status["leader"].is_null()
+    });
+    status.map(drop)
+}
+
+/// Copies that are read heal at once, the others when they are scrubbed.
+#[test]
+fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
+    Trial::run("rot-blobs", LIMIT, |trial| {
+        let mut fleet = three(trial)?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        // One small and one large that will be read, one of each that will not.
+        let blobs = [(1, 50_000), (2, 2 << 20), (3, 50_000), (4, 2 << 20)];
+        let blobs = blobs.map(|(seed, len)| sample(seed, len));
+        let uploads = blobs.iter().map(|blob| client.upload(blob.clone()));
+        let names: Vec<Digest> = uploads.collect::<Result<_, _>>()?;
+        for blob in &blobs {
+            for node in fleet.nodes() {
+                until("all copies", STEP_LIMIT, || place(node, blob))?;
+            }
+        }
+
+        fleet.stop(0)?;
+        for blob in &blobs {
+            let found = place(fleet.node(0), blob)?;
+            let (file, at) = found.context("the node has the blob")?;
+            flip(&file, at + blob.len() / 2)?;
+        }
+        bring_back(&mut fleet)?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        client.read_all(&names[..2])?;
+        let admin = fleet.node(0).admin.clone();
+        let scrub = ["scrub", "--now", "--wait", "--node", &admin];
+        fleet.weir(0, &scrub, LIMIT)?;
+        fleet.wait_status(0, "what rotted found and fetched again", |status| {
+            let row = row(status, "n1");
+            row["scrub"]["damaged"].as_u64().unwrap_or(0) >= 2
+                && row["repair"]["settled"] == true
+                && row["repair"]["lacking_blobs"] == 0
+        })?;
+        for blob in &blobs {
+            until("a whole copy on n1", STEP_LIMIT, || {
+                place(fleet.node(0), blob)
+            })?;
+        }
+
+        // All by itself it has every one of them.
+        fleet.kill_all(&[1, 2])?;
+        client.read_all(&names)?;
+        fleet.insist_running(0)
+    });
+}
+
+/// Pushes so many refs through the first node, each to a blob of its own.
+fn push_refs(fleet: &Fleet, from: u64, count: u64) -> Result<Vec<(String, Digest)>> {
+    let client = BlockingClient::of(fleet.node(0))?;
+    let refs = (from..from + count).map(|number| {
+        let digest = client.upload(sample(number, 2_000))?;
+        let uri = format!("urn:test:{number}");
+        client.push(&uri, digest)?;
+        Ok((uri, digest))
+    });
+    refs.collect()
+}
+
+/// Insists that these nodes find every ref. "Not now" is asked again; "there is none" is a
+/// lie.
+fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()> {
+    for number in nodes {
+        let client = BlockingClient::of(fleet.node(*number))?;
+        for (uri, digest) in refs {
+            let found = until(format!("{uri} to be found"), STEP_LIMIT, || {
+                match client.fetch(uri) {
+                    Ok(found) => Ok(Some(found)),
+                    Err(refusal) if refusal.is_absence() => bail!("{uri} is gone: {refusal}"),
+                    Err(_) => Ok(None),
+                }
+            })?;
+            ensure!(found == *digest, "{uri} is another blob");
+        }
+    }
+    Ok(())
+}
+
+/// The files in a folder of the first node with this ending.
+fn files(fleet: &Fleet, folder: &str, ending: &str) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(fleet.node(0).data().join(folder))?;
+    let files = entries.map(|entry| Ok(entry?.path()));
+    let mut files = files.collect::<Result<Vec<_>>>()?;
+    files.retain(|file| file.to_string_lossy().ends_with(ending));
+    files.sort();
+    Ok(files)
+}
+
+/// The file of the applied state.
+fn rows(fleet: &Fleet) -> Result<PathBuf> {
+    let mut folders = files(fleet, "state", "")?;
+    folders.retain(|folder| folder.is_dir());
+    ensure!(folders.len() == 1, "{folders:?}");
+    Ok(folders[0].join("db"))
+}
+
+/// The first journal segment, and the offset of the first payload of a kind in it.
+fn payload(fleet: &Fleet, kind: u8) -> Result<(PathBuf, usize)> {
+    let segment = files(fleet, "raft/log", ".segment")?.remove(0);
+    let bytes = fs::read(&segment)?;
+    let mut at = FIRST_RECORD;
+    while let Some(header) = bytes.get(at..at + RECORD_HEADER) {
+        let len = u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[byte])) as usize;
+        match header[12] {
+            0 => break,
+            other if other == kind && len > 0 => return Ok((segment, at + RECORD_HEADER)),
+            _ => at += RECORD_HEADER + len.next_multiple_of(8),
+        }
+    }
+    bail!("{} has no record of kind {kind}", segment.display())
+}
+
+#[test]
+fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
+    Trial::run("rot-journal", LIMIT, |trial| {
+        let mut fleet = three(trial)?;
+        let mut refs = push_refs(&fleet, 1, 6)?;
+        fleet.stop(0)?;
+        for kind in [ENTRY, VOTE] {
+            let (segment, at) = payload(&fleet, kind)?;
+            flip(&segment, at)?;
+            let before = fs::read(&segment)?;
+            let said = fleet.start_refused(0)?;
+            let name = segment.file_name().unwrap_or_default().to_string_lossy();
+            for part in [
+                &*name,
+                "is damaged at offset",
+                "weir node remove --dead n1",
+                "weir join",
+            ] {
+                ensure!(said.contains(part), "{part:?} is not in: {said}");
+            }
+            ensure!(fs::read(&segment)? == before, "it was changed");
+            flip(&segment, at)?;
+        }
+        // Undone, all is well again.
+        bring_back(&mut fleet)?;
+        find(&fleet, &[0], &refs)?;
+        fleet.stop(0)?;
+
+        // What the message says to do.
+        let (segment, at) = payload(&fleet, ENTRY)?;
+        flip(&segment, at)?;
+        fleet.start_refused(0)?;
+        fleet.erase(0)?;
+        fleet.join(0)?;
+        bring_back(&mut fleet)?;
+        refs.extend(push_refs(&fleet, 100, 2)?);
+        find(&fleet, &[0, 1, 2], &refs)
+    });
+}
+
+/// A way to damage a file: its name and the function that does it.
+type Damage = (&'static str, fn(&mut Vec<u8>));
+
+#[test]
+fn damaged_applied_state_is_built_anew() {
+    Trial::run("rot-rows", LIMIT, |trial| {
+        let mut fleet = three(trial)?;
+        // More than a snapshot's worth, so that both that and the journal count.
+        let mut refs = push_refs(&fleet, 1, 30)?;
+        let damages: [Damage; 3] = [
+            ("changed", |bytes| {
+                bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0x55)
+            }),
+            ("cut off", |bytes| bytes.truncate(bytes.len() / 3)),
+            ("emptied", Vec::clear),
+        ];
+        for (round, (how, damage)) in (1..).zip(damages) {
+            trial.step(format!("the applied state is {how}"));
+            fleet.stop(0)?;
+            let file = rows(&fleet)?;
+            let mut bytes = fs::read(&file)?;
+            damage(&mut bytes);
+            fs::write(&file, bytes)?;
+            bring_back(&mut fleet)?;
+            find(&fleet, &[0], &refs)?;
+            fleet.insist_running(0)?;
+            refs.extend(push_refs(&fleet, 100 * round, 2)?);
+        }
+        find(&fleet, &[0, 1, 2], &refs)
+    });
+}
+
+/// While the applied state is there, its snapshot is not needed. Without both the node
+/// gets them from the others, or says that it cannot go on.
+#[test]
+fn a_damaged_snapshot_costs_no_ref() {
+    Trial::run("rot-snapshot", LIMIT, |trial| {
+        let mut fleet = three(trial)?;
+        let refs = push_refs(&fleet, 1, 45)?;
+        let snapshot = |fleet: &Fleet| {
+            until("a snapshot", STEP_LIMIT, || {
+                Ok(files(fleet, "raft/snapshots", ".snapshot")?.pop())
+            })
+        };
+        snapshot(&fleet)?;
+        fleet.stop(0)?;
+        let file = snapshot(&fleet)?;
+        let middle = fs::metadata(&file)?.len() as usize / 2;
+        flip(&file, middle)?;
+        bring_back(&mut fleet)?;
+        find(&fleet, &[0], &refs)?;
+        fleet.stop(0)?;
+
+        // Its head, and a place further on.
+        for at in [24, middle] {
+            let file = snapshot(&fleet)?;
+            flip(&file, at)?;
+            fs::write(rows(&fleet)?, b"no rows")?;
+            fleet.start_node(0)?;
+            until("the node to be back, or to end", STEP_LIMIT, || {
+                let is_up = |status: Value| row(&status, "n1")["state"] == "active";
+                let leads = |status: Value| !status["leader"].is_null();
+                let is_back = fleet.status(1).is_ok_and(is_up) && fleet.status(0).is_ok_and(leads);
+                Ok((fleet.has_ended(0)? || is_back).then_some(()))
+            })?;
+            if let Err(ended) = fleet.insist_running(0) {
+                let said = ended.to_string();
+                ensure!(!said.contains("exit status: 0"), "{said}");
+                let name = file.file_name().unwrap_or_default().to_string_lossy();
+                for part in [&*name, "weir join"] {
+                    ensure!(said.contains(part), "{part:?} is not in: {said}");
+                }
+                break;
+            }
+            find(&fleet, &[0], &refs)?;
+            fleet.stop(0)?;
+        }
+        find(&fleet, &[1, 2], &refs)
+    });
+}

@@ -1,0 +1,44 @@
+//! `weir status` during a partial network partition.
+//!
+//! Protects: a node that is called safe to stop can be stopped.
+
+use std::time::Duration;
+
+use serde_json::json;
+use weir_chaos_tests::{
+    faults::rig::{self, Link},
+    harness::{fleet::Options, support::in_a_testbed},
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+
+#[test]
+fn a_broken_link_between_two_nodes_shows_on_the_third() {
+    let options = Options {
+        nodes: 3,
+        ..Options::default()
+    };
+    in_a_testbed("status-broken-link", LIMIT, options, |fleet| {
+        fleet.wait_settled()?;
+        let third = fleet.wait_leader()?;
+        let ends = [(third + 1) % 3, (third + 2) % 3];
+        let mut names = ends.map(|number| fleet.node(number).name.clone());
+        names.sort_unstable();
+        let (one, other) = (
+            fleet.namespace_number(ends[0])?,
+            fleet.namespace_number(ends[1])?,
+        );
+        let cuts = rig::testbed::both(one, other).map(|pair| (pair, Link::CUT));
+        let layer = fleet.testbed()?.switch().lay("link", cuts);
+        fleet.wait_status(third, "that only the two ends may stop", |status| {
+            let said = format!("{} cannot reach {}", names[0], names[1]);
+            status["safe_to_stop"] == json!(names) && status["weaker"].to_string().contains(&said)
+        })?;
+        fleet.testbed()?.switch().lift(layer);
+        fleet.wait_status(third, "that any node may stop", |status| {
+            status["safe_to_stop"] == json!(["n1", "n2", "n3"]) && status["weaker"] == json!([])
+        })?;
+        Ok(())
+    });
+}

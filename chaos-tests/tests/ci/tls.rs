@@ -1,0 +1,37 @@
+//! Uploads without TLS from another machine.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use tonic::Code;
+use weir_chaos_tests::{
+    harness::{
+        fleet::Options,
+        support::{in_a_testbed, one_node, sample},
+    },
+    workloads::client::BlockingClient,
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+
+#[test]
+fn uploads_from_other_machines_need_tls() {
+    let mut options = one_node(false);
+    options.settings = Options::default().settings;
+    let setting = "tls.allow_insecure_push=false";
+    options.settings.push(setting.into());
+    in_a_testbed("tls-insecure", LIMIT, options, |fleet| {
+        let _network = fleet.enter()?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let digest = sample(1, 1_000);
+        let refusal = client.upload(digest).expect_err("it is not encrypted");
+        ensure!(refusal.code == Code::PermissionDenied, "{refusal}");
+        let says = refusal.message.contains("tls.allow_insecure_push");
+        ensure!(says, "{refusal}");
+        // Reading is free.
+        let absent = client.fetch("urn:test:unknown").expect_err("unknown");
+        ensure!(absent.is_absence(), "{absent}");
+        Ok(())
+    });
+}

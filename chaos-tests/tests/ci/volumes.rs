@@ -1,0 +1,304 @@
+//! Nodes whose volume runs full, turns read-only or vanishes.
+//!
+//! Protects: nothing acknowledged is lost, whatever the volume does; a node whose volume
+//! fails says so and goes on without it; a node that may not go on stops and says what to
+//! do.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, bail, ensure};
+use serde_json::Value;
+use tonic::Code;
+use weir_chaos_tests::{
+    faults::rig::VolumeSpec,
+    harness::{
+        fleet::{Fleet, Options, row},
+        support::{in_a_testbed, sample},
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+
+/// A bound for a hang, for trials as for single steps.
+const LIMIT: Duration = Duration::from_secs(400);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Inodes of a volume; a node needs some hundred.
+const INODES: u64 = 2048;
+
+/// Nodes with small segments on small volumes.
+pub(crate) fn nodes(nodes: usize) -> Options {
+    let settings = [
+        "store.segment_bytes=1048576",
+        "store.capacity=134217728",
+        "raft.snapshot_entries=20",
+    ];
+    Options {
+        nodes,
+        settings: settings.map(String::from).to_vec(),
+        volume: VolumeSpec {
+            inodes: INODES,
+            ..VolumeSpec::default()
+        },
+        ..Options::default()
+    }
+}
+
+/// Uploads until one is refused, and returns those that were not. The segment in use
+/// still has room when the volume has none.
+fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Result<Vec<Digest>> {
+    let mut stored = Vec::new();
+    loop {
+        match client.upload(sample(seed + stored.len() as u64, len)) {
+            Ok(digest) => stored.push(digest),
+            Err(refusal) if refusal.code == Code::ResourceExhausted => return Ok(stored),
+            Err(refusal) => return Err(refusal.into()),
+        }
+        ensure!(stored.len() < 100, "a full volume takes everything");
+    }
+}
+
+/// Tries a call again until it succeeds.
+pub(crate) fn in_the_end<T, E: std::fmt::Display>(
+    what: &str,
+    mut call: impl FnMut() -> Result<T, E>,
+) -> Result<T> {
+    let mut last = String::new();
+    let done = until(what, STEP_LIMIT, || match call() {
+        Ok(answer) => Ok(Some(answer)),
+        Err(error) => {
+            last = error.to_string();
+            Ok(None)
+        }
+    });
+    done.map_err(|error| anyhow::anyhow!("{error}; at last: {last}"))
+}
+
+fn uploads_again(client: &BlockingClient, seed: u64, len: usize) -> Result<Digest> {
+    in_the_end("uploads to work again by themselves", || {
+        client.upload(sample(seed, len))
+    })
+}
+
+fn is_absent(client: &BlockingClient, uri: &str) -> Result<()> {
+    match client.fetch(uri) {
+        Err(refusal) if refusal.is_absence() => Ok(()),
+        other => bail!("{uri}: {other:?}"),
+    }
+}
+
+#[test]
+fn a_full_volume_refuses_uploads_and_takes_them_again_when_there_is_room() {
+    in_a_testbed("volume-full", LIMIT, nodes(1), refuses_while_it_is_full);
+}
+
+/// On file systems that cannot reserve space, as NFS, the write itself meets a full disk.
+#[test]
+fn a_volume_that_cannot_reserve_room_does_the_same() {
+    let mut options = nodes(1);
+    options.volume.extents = false;
+    in_a_testbed("volume-full-nfs", LIMIT, options, refuses_while_it_is_full);
+}
+
+fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {
+    let _network = fleet.enter()?;
+    let client = BlockingClient::of(fleet.node(0))?;
+    let first = client.upload(sample(1, 5_000))?;
+    client.push("urn:test:first", first)?;
+
+    fleet.fill(0, Some(0))?;
+    // That may take a while, in which the node closes idle connections.
+    let client = BlockingClient::of(fleet.node(0))?;
+    let mut stored = upload_until_refused(&client, 100, 60_000)?;
+    stored.push(first);
+    // Refused again, small and large, and no harm done.
+    ensure!(upload_until_refused(&client, 300, 2 << 20)?.is_empty());
+    client.read_all(&stored)?;
+    ensure!(client.fetch("urn:test:first")? == first);
+    is_absent(&client, "urn:test:unknown")?;
+    fleet.insist_running(0)?;
+
+    fleet.relieve(0)?;
+    stored.push(uploads_again(&client, 500, 60_000)?);
+    stored.push(uploads_again(&client, 501, 2 << 20)?);
+    client.push("urn:test:second", stored[0])?;
+    client.read_all(&stored)?;
+    fleet.wait_status(0, "its volume in use", |status| {
+        row(status, "n1")["volume"] == "ok"
+    })?;
+
+    fleet.stop(0)?;
+    fleet.start_node(0)?;
+    fleet.wait_members()?;
+    BlockingClient::of(fleet.node(0))?.read_all(&stored)
+}
+
+#[test]
+fn a_volume_without_inodes_refuses_files_and_takes_them_again() {
+    in_a_testbed("volume-inodes", LIMIT, nodes(1), |fleet| {
+        let _network = fleet.enter()?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let first = client.upload(sample(1, 2 << 20))?;
+
+        fleet.fill(0, None)?;
+        ensure!(upload_until_refused(&client, 100, 2 << 20)?.is_empty());
+        let mut stored = upload_until_refused(&client, 200, 60_000)?;
+        stored.push(first);
+        client.read_all(&stored)?;
+        fleet.insist_running(0)?;
+
+        fleet.relieve(0)?;
+        stored.push(uploads_again(&client, 500, 2 << 20)?);
+        stored.push(uploads_again(&client, 501, 60_000)?);
+        client.read_all(&stored)
+    });
+}
+
+/// A vote is a write of Raft's journal, which has to find room.
+#[test]
+fn a_node_with_a_full_volume_starts_votes_and_answers() {
+    in_a_testbed("volume-full-voter", LIMIT, nodes(3), |fleet| {
+        let _network = fleet.enter()?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let first = client.upload(sample(1, 5_000))?;
+        client.push("urn:test:first", first)?;
+        fleet.fill(0, Some(0))?;
+
+        // It starts again on the full volume, as a follower.
+        fleet.kill(0);
+        fleet.wait_other_leader(0)?;
+        fleet.start_node(0)?;
+        // The others take what it has no room for.
+        let client = BlockingClient::of(fleet.node(0))?;
+        let stored = in_the_end("an upload through the full node", || {
+            client.upload(sample(2, 60_000))
+        })?;
+        // The leader goes; without the full node there is no other. It may be the full one
+        // itself: its reserve has room for what is agreed.
+        let leader = fleet.wait_other_leader(0)?;
+        fleet.kill(leader);
+        fleet.wait_other_leader(leader)?;
+        in_the_end("a push that needs the full node", || {
+            client.push("urn:test:second", stored)
+        })?;
+        ensure!(client.fetch("urn:test:first")? == first);
+        is_absent(&client, "urn:test:unknown")?;
+        client.read_all(&[first, stored])?;
+        fleet.insist_running(0)
+    });
+}
+
+/// Blobs that are acknowledged by the node, one small and one large.
+fn store(fleet: &Fleet, number: usize, seed: u64) -> Result<[Digest; 2]> {
+    let client = BlockingClient::of(fleet.node(number))?;
+    let upload = |len| {
+        in_the_end("an upload to be acknowledged", || {
+            client.upload(sample(seed, len))
+        })
+    };
+    Ok([upload(50_000)?, upload(2 << 20)?])
+}
+
+/// `true` if a status document reports the volume of n1 as out of use.
+fn is_fenced(status: &Value) -> bool {
+    let row = row(status, "n1");
+    row["volume"].as_str().is_some_and(|volume| volume != "ok")
+}
+
+/// Keeps writing through another node, since whoever never writes need not notice, until
+/// that one sees that n1 does not use its volume.
+fn write_until_fenced(fleet: &Fleet, stored: &mut Vec<Digest>) -> Result<()> {
+    let client = BlockingClient::of(fleet.node(1))?;
+    let mut seed = 1_000;
+    until("the volume of n1 to be out of use", STEP_LIMIT, || {
+        seed += 1;
+        stored.extend(client.upload(sample(seed, 20_000)));
+        Ok(is_fenced(&fleet.status(1)?).then_some(()))
+    })
+}
+
+fn three_with_inodes() -> Options {
+    let mut options = nodes(3);
+    options.volume.inodes = 4 * INODES;
+    options
+}
+
+#[test]
+fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
+    in_a_testbed("volume-read-only", LIMIT, three_with_inodes(), |fleet| {
+        let _network = fleet.enter()?;
+        let mut stored = store(fleet, 0, 1)?.to_vec();
+        let client = BlockingClient::of(fleet.node(0))?;
+        client.push("urn:test:before", stored[0])?;
+
+        fleet.read_only(0)?;
+        // Two of three owners are enough, also for those who come through n1.
+        stored.extend(store(fleet, 0, 2)?);
+        write_until_fenced(fleet, &mut stored)?;
+        for number in 0..3 {
+            let status = fleet.wait_status(number, "the volume of n1 out of use", is_fenced)?;
+            let weaker = status["weaker"].to_string();
+            ensure!(weaker.contains("n1"), "{weaker}");
+        }
+        // A gateway: blobs come and go through it.
+        stored.extend(store(fleet, 0, 3)?);
+        // Its part in Raft was on the same volume. What it cannot agree on it says at
+        // once, and the others go on.
+        until("a push to be refused in clear words", STEP_LIMIT, || {
+            let push = client.push("urn:test:refused", stored[2]);
+            let says = |error: String| error.contains("raft on this node has stopped");
+            Ok(push.is_err_and(|error| says(error.message)).then_some(()))
+        })?;
+        for number in 1..3 {
+            let client = BlockingClient::of(fleet.node(number))?;
+            in_the_end("a push through another node", || {
+                client.push("urn:test:after", stored[2])
+            })?;
+            for uri in ["urn:test:before", "urn:test:after"] {
+                in_the_end("a fetch", || client.fetch(uri))?;
+            }
+        }
+        for number in 0..3 {
+            BlockingClient::of(fleet.node(number))?.read_all(&stored)?;
+        }
+        fleet.insist_running(0)
+    });
+}
+
+#[test]
+fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
+    in_a_testbed("volume-vanishes", LIMIT, three_with_inodes(), |fleet| {
+        let _network = fleet.enter()?;
+        let mut stored = store(fleet, 0, 1)?.to_vec();
+        // What is seen from outside of the testbed is the folder below the mount.
+        let mount = fleet.node(0).volume()?.path().to_owned();
+        let empty = |when: &str| -> Result<()> {
+            let left: Vec<_> = fs::read_dir(&mount)?.collect();
+            ensure!(left.is_empty(), "{when}: {left:?}");
+            Ok(())
+        };
+
+        fleet.vanish(0)?;
+        stored.extend(store(fleet, 1, 2)?);
+        write_until_fenced(fleet, &mut stored)?;
+        empty("once it was noticed")?;
+        if fleet.has_ended(0)? {
+            let log = fs::read_to_string(fleet.node(0).log())?;
+            ensure!(log.contains(&*mount.to_string_lossy()), "{log}");
+        } else {
+            let status = fleet.wait_status(0, "its own volume out of use", is_fenced)?;
+            let why = row(&status, "n1")["why"].as_str().unwrap_or_default();
+            ensure!(why.len() > 10, "{why:?} says nothing");
+        }
+        for number in 1..3 {
+            BlockingClient::of(fleet.node(number))?.read_all(&stored)?;
+        }
+        fleet.kill(0);
+        empty("once it was stopped")?;
+
+        // It does not begin anew where its volume should be.
+        let said = fleet.start_refused(0)?;
+        ensure!(said.contains("holds no node"), "{said}");
+        empty("once it was started again")
+    });
+}

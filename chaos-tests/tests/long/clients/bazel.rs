@@ -1,0 +1,147 @@
+//! Bazel 9 with the action cache of a cluster, by gRPC and by HTTP.
+//!
+//! Protects: a machine that has never built gets every result that another one has stored, through
+//! any node; and a killed node fails no build.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    faults::rig::namespace::loopback_only,
+    harness::{
+        fleet::{Fleet, Options},
+        process::Process,
+        tools::require,
+        wait::until,
+    },
+    workloads::bazel::{self, Version},
+};
+
+const LIMIT: Duration = Duration::from_secs(900);
+const BUILD_LIMIT: Duration = Duration::from_secs(240);
+
+/// Small files that are made by rules, and objects that are compiled.
+const FILES: usize = 200;
+const OBJECTS: usize = 40;
+
+/// A machine with Bazel that has not built yet.
+struct Builder<'a> {
+    trial: &'a Trial,
+    bazel: PathBuf,
+    project: PathBuf,
+    name: &'static str,
+}
+
+fn write_project(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir)?;
+    fs::write(dir.join("MODULE.bazel"), "")?;
+    fs::write(dir.join("seed"), "seed\n")?;
+    for number in 0..OBJECTS {
+        let text = format!("int part{number}(void) {{ return {number}; }}\n");
+        fs::write(dir.join(format!("part{number}.c")), text)?;
+    }
+    let build = format!(
+        r#"
+[genrule(
+    name = "file%d" % i,
+    srcs = ["seed"],
+    outs = ["file%d.txt" % i],
+    cmd = "(cat $(SRCS); echo %d) > $@" % i,
+) for i in range({FILES})]
+
+# Not cc_library, whose rules Bazel fetches from the internet.
+[genrule(
+    name = "object%d" % i,
+    srcs = ["part%d.c" % i],
+    outs = ["part%d.o" % i],
+    cmd = "cc -c -o $@ $(SRCS)",
+) for i in range({OBJECTS})]
+"#
+    );
+    fs::write(dir.join("BUILD"), build)?;
+    Ok(())
+}
+
+impl Builder<'_> {
+    /// Begins to build everything with a cache.
+    fn begin(&self, cache: &str) -> Result<Process> {
+        let home = self.trial.dir().join(self.name);
+        fs::create_dir_all(&home)?;
+        let mut command = Command::new(&self.bazel);
+        command
+            .current_dir(&self.project)
+            .env("HOME", &home)
+            .args([
+                "--max_idle_secs=5",
+                "build",
+                "//...",
+                "--curses=no",
+                "--remote_local_fallback",
+            ])
+            .args(["--spawn_strategy=local", "--symlink_prefix=/"])
+            .arg(format!("--remote_cache={cache}"));
+        Process::spawn(self.trial, self.name, command, &home.with_extension("log"))
+    }
+
+    /// Waits for the end of a build. Returns the number of results that came from the cache.
+    fn end(&self, mut build: Process) -> Result<usize> {
+        let status = build.wait(BUILD_LIMIT)?;
+        ensure!(status.success(), "bazel: {status}\n{}", build.tail());
+        // INFO: 241 processes: 240 remote cache hit, 1 internal.
+        let said = build.output();
+        let summary = said.lines().find(|line| line.contains(" processes: "));
+        let summary = summary.with_context(|| format!("no summary in {said}"))?;
+        self.trial.step(format!("{}: {summary}", self.name));
+        let hits = summary.split([',', ':']).find_map(|part| {
+            let count = part.strip_suffix(" remote cache hit")?;
+            count.trim().parse().ok()
+        });
+        Ok(hits.unwrap_or(0))
+    }
+}
+
+#[test]
+fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
+    Trial::run("bazel", LIMIT, |trial| {
+        require("cc", "gcc libc6-dev")?;
+        let bazel = bazel::install(trial, Version::Nine)?.join("bazel");
+        let _network = loopback_only()?;
+        let project = trial.dir().join("project");
+        write_project(&project)?;
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let http = fleet.urls();
+        let grpc = |node: usize| http[node].replacen("http", "grpc", 1);
+        let builder = |name| Builder {
+            trial,
+            bazel: bazel.clone(),
+            project: project.clone(),
+            name,
+        };
+        let all = FILES + OBJECTS;
+        let first = builder("first");
+        let hits = first.end(first.begin(&grpc(0))?)?;
+        ensure!(hits == 0, "{hits} results came from an empty cache");
+
+        fleet.kill(0);
+        let second = builder("second");
+        let hits = second.end(second.begin(&grpc(1))?)?;
+        ensure!(hits >= all, "{hits} of {all} results were found by gRPC");
+        fleet.start_node(0)?;
+
+        let third = builder("third");
+        let build = third.begin(&http[2])?;
+        until("the build to run actions", BUILD_LIMIT, || {
+            Ok(build.output().contains("Analyzed").then_some(()))
+        })?;
+        fleet.kill(1);
+        let hits = third.end(build)?;
+        ensure!(hits > 0, "nothing was found by HTTP");
+        Ok(())
+    });
+}

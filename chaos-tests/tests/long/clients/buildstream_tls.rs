@@ -1,0 +1,54 @@
+//! BuildStream 2 with TLS, with certificates of `weir certs`.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::Fleet,
+        support::{one_node, tls_remotes},
+        wait::until,
+    },
+    workloads::buildstream::{
+        BuildStream, Credentials, Deps, Machine, Project, Release, Remotes, SourceKind,
+    },
+};
+
+/// A bound for a hang: a trial runs `bst` some four times.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(30);
+
+#[test]
+fn buildstream_pushes_and_pulls_by_tls() {
+    Trial::run("tls-bst2", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2007)?;
+        let fleet = Fleet::on_loopback(trial, one_node(true))?;
+        fleet.certs(&["client", "ci"])?;
+        let [certificate, key] = ["ci.crt", "ci.key"].map(|file| fleet.certificate(file));
+        let own = Credentials::Certificate(certificate, key);
+
+        let builder = Machine::new(trial, &bst, "builder", &tls_remotes(&fleet, Some(own)))?;
+        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        let built = builder.checkout(&project, "app.bst")?;
+        let reader = Machine::new(trial, &bst, "reader", &tls_remotes(&fleet, None))?;
+        reader.pull(&project, "app.bst", Deps::All)?;
+        tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
+
+        // Without the CA it has to refuse the node, which says what is wrong.
+        let remote = Remotes::artifacts(&fleet.node(0).client);
+        let stranger = Machine::new(trial, &bst, "stranger", &remote)?;
+        ensure!(stranger.pull(&project, "app.bst", Deps::All).is_err());
+        says(&fleet, "trust this node's certificate")
+    });
+}
+
+fn says(fleet: &Fleet, what: &str) -> Result<()> {
+    let log = fleet.node(0).log();
+    until(format!("the log to say {what:?}"), STEP_LIMIT, || {
+        Ok(fs::read_to_string(&log)?.contains(what).then_some(()))
+    })
+}

@@ -1,0 +1,10 @@
+//! Real build tools, and the cases of BuildStream 2 that the `ci` tests leave out.
+
+mod bazel;
+mod buildstream1;
+mod buildstream2;
+mod buildstream_tls;
+mod key_value;
+mod moon;
+mod printed_config;
+mod sandboxes;

@@ -1,0 +1,145 @@
+//! moon with the action cache of a cluster, by gRPC with zstd and by HTTP.
+//!
+//! Protects: what a task made on one machine is found by all others, through any node; a killed
+//! node fails no task.
+
+use std::{fs, path::PathBuf, process::Command, time::Duration};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        installed,
+        process::run,
+        tools::require,
+    },
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+const WORKSPACE: &str = "projects: ['app']\nremote:\n  host: 'grpc://overridden:1'\n  cache:\n    \
+                         compression: 'zstd'\n    verifyIntegrity: true\n";
+
+/// Its output is another one each time that it runs.
+const TASKS: &str = "tasks:\n  make:\n    command: 'sh make.sh'\n    inputs: ['make.sh']\n    \
+                     outputs: ['out']\n";
+const MAKE: &str = "mkdir -p out && cat /proc/sys/kernel/random/uuid > out/id && \
+                    head -c 5000000 /dev/urandom > out/large && echo made\n";
+
+/// A workspace in a git repository, which moon wants.
+struct Workspace<'a> {
+    trial: &'a Trial,
+    moon: PathBuf,
+    dir: PathBuf,
+}
+
+/// Output of the task.
+struct Made {
+    /// `true` if moon has it from the cluster.
+    is_found: bool,
+    id: String,
+    large: Vec<u8>,
+}
+
+impl Made {
+    fn is_found_as(&self, made: &Made) -> Result<()> {
+        ensure!(self.is_found, "it was made again");
+        ensure!(
+            self.id == made.id && self.large == made.large,
+            "other bytes"
+        );
+        Ok(())
+    }
+}
+
+impl Workspace<'_> {
+    fn write(&self) -> Result<()> {
+        for folder in [".moon", "app"] {
+            fs::create_dir_all(self.dir.join(folder))?;
+        }
+        for (file, text) in [
+            (".moon/workspace.yml", WORKSPACE),
+            ("app/moon.yml", TASKS),
+            ("app/make.sh", MAKE),
+            (".gitignore", ".moon/cache\nout\n"),
+        ] {
+            fs::write(self.dir.join(file), text)?;
+        }
+        let git = require("git", "git")?;
+        let user = ["-c", "user.name=weir", "-c", "user.email=weir@example"];
+        for words in [
+            &["init", "--quiet"][..],
+            &["add", "."],
+            &["commit", "--quiet", "--message", "all"],
+        ] {
+            let mut command = Command::new(&git);
+            command.args(user).args(words).current_dir(&self.dir);
+            let log = self.trial.dir().join("git.log");
+            run(self.trial, "git", command, &log, STEP_LIMIT)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the task as a machine does that has never run it.
+    fn make(&self, node: &str, api: &str) -> Result<Made> {
+        let output = self.dir.join("app/out");
+        for folder in [&self.dir.join(".moon/cache"), &output] {
+            if folder.exists() {
+                fs::remove_dir_all(folder)?;
+            }
+        }
+        let url = node.replacen("http", api, 1);
+        let title = format!("moon run at {url}");
+        self.trial.step(&title);
+        let mut moon = Command::new(&self.moon);
+        moon.args(["run", "app:make", "--log", "debug"])
+            .current_dir(&self.dir)
+            // Else moon behaves as in CI: it compares with the main branch.
+            .env_remove("CI")
+            .env("HOME", self.trial.dir().join("home"))
+            .env("MOON_TELEMETRY", "false")
+            .env("MOON_REMOTE_API", api)
+            .env("MOON_REMOTE_HOST", url);
+        let log = self.trial.dir().join("moon.log");
+        fs::write(&log, "")?;
+        let said = run(self.trial, &title, moon, &log, STEP_LIMIT)?;
+        ensure!(!said.contains("WARN"), "{said}");
+        Ok(Made {
+            is_found: said.contains("status=CachedFromRemote"),
+            id: fs::read_to_string(output.join("id"))?,
+            large: fs::read(output.join("large"))?,
+        })
+    }
+}
+
+#[test]
+fn every_machine_gets_what_the_tasks_of_others_made() {
+    Trial::run("moon", LIMIT, |trial| {
+        let programs = installed::moon(trial)?;
+        let workspace = Workspace {
+            trial,
+            moon: programs.join("moon"),
+            dir: trial.dir().join("workspace"),
+        };
+        workspace.write()?;
+        let mut options = Options::plain();
+        options.settings.push("api.compression=true".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+
+        let made = workspace.make(&one, "grpc")?;
+        ensure!(!made.is_found, "it was in an empty cache");
+        fleet.kill(0);
+        workspace.make(&two, "grpc")?.is_found_as(&made)?;
+        workspace.make(&three, "http")?.is_found_as(&made)?;
+
+        let changed = format!("{MAKE}: changed\n");
+        fs::write(workspace.dir.join("app/make.sh"), changed)?;
+        let changed = workspace.make(&two, "http")?;
+        ensure!(!changed.is_found, "the change changed nothing");
+        workspace.make(&three, "grpc")?.is_found_as(&changed)
+    });
+}

@@ -1,0 +1,37 @@
+//! `weir dev` after a restart, with BuildStream.
+
+use std::time::Duration;
+
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::dev::DevCluster,
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+};
+
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// `weir dev` on a directory that it used before is the same cluster again.
+#[test]
+fn a_restart_on_the_same_directory_brings_artifacts_back() {
+    Trial::run("dev-restart", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        trial.step("project of seed 3001");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 3001)?;
+        let mut cluster = DevCluster::start(trial)?;
+        let first = Remotes::artifacts(&cluster.nodes()[0].client);
+        let builder = Machine::new(trial, &bst, "builder", &first)?;
+        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        let built = builder.checkout(&project, "app.bst")?;
+
+        cluster.stop()?;
+        cluster.start_again()?;
+        for node in cluster.nodes() {
+            let reader = Machine::new(trial, &bst, &node.name, &Remotes::artifacts(&node.client))?;
+            reader.pull(&project, "app.bst", Deps::All)?;
+            tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
+        }
+        Ok(())
+    });
+}

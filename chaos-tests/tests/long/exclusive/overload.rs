@@ -1,0 +1,46 @@
+//! BuildStream 2 against nodes that a thousand concurrent uploads overload.
+
+use std::time::Duration;
+
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    faults::nemesis,
+    harness::{
+        fleet::{Fleet, Options},
+        runtime::single_threaded,
+    },
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+};
+
+/// A trial starts a cluster and runs `bst` some ten times.
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// BuildStream does not retry, so a single refused call in a busy hour would end a build.
+#[test]
+fn a_busy_hour_ends_no_build() {
+    Trial::run_exclusive("bst2-busy", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = Project::for_trial(trial, SourceKind::Local, 2007)?;
+        let mut options = Options::plain();
+        options
+            .settings
+            .push(format!("api.memory_bytes={}", 16 << 20));
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let urls = fleet.urls();
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&urls[0]))?;
+        let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(&urls[2]))?;
+        let building = std::thread::spawn(move || {
+            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            reader.pull(&project, "app.bst", Deps::All)?;
+            let built = builder.checkout(&project, "app.bst")?;
+            tree::same(&built, &reader.checkout(&project, "app.bst")?)
+        });
+        // Limited, so that a build that hangs fills no disk.
+        for seed in (0..12).take_while(|_| !building.is_finished()) {
+            trial.step("a thousand uploads at once");
+            single_threaded()?.block_on(nemesis::upload_at_once(seed, urls.clone()))?;
+        }
+        building.join().expect("it does not panic")
+    });
+}

@@ -1,0 +1,30 @@
+//! Memory of an idle node.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    harness::fleet::{Fleet, Options},
+};
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Libraries have held tens of MiB for statistics that nobody reads (docs/adr/0016).
+#[test]
+fn an_idle_node_holds_little_memory() {
+    Trial::run("fleet-idle", LIMIT, |trial| {
+        let options = Options {
+            nodes: 1,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        fleet.wait_leader()?;
+        let usage = fleet.usage(0)?;
+        trial.step(format!("{usage:?}"));
+        // Each thread takes some, and there is one for each core.
+        let limit = (20 << 20) + usage.threads * (256 << 10);
+        ensure!(usage.anonymous_bytes < limit, "{usage:?}");
+        Ok(())
+    });
+}

@@ -1,0 +1,87 @@
+//! Named pins in a full node, with BuildStream 2.
+//!
+//! Protects: a release stays complete whatever happens to the pins of later ones.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, documents, one_node, says, write_file},
+        wait::until,
+    },
+    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+};
+
+use crate::retention::{CAPACITY, fill};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+const ELEMENT: &str = "app.bst";
+
+#[test]
+fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
+    Trial::run("named-pins", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 42)?;
+        let options = Options {
+            settings: vec![
+                "store.segment_bytes=4194304".into(),
+                format!("store.capacity={CAPACITY}"),
+            ],
+            cluster: vec!["lease=5s".into()],
+            may_fill: true,
+            ..one_node(false)
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let url = &fleet.node(0).client;
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(url))?;
+        // All releases share base.bst.
+        let release = |variant, name, until| {
+            project.change_to(variant)?;
+            builder
+                .build(&project, ELEMENT)?
+                .insist_none_failed("Push")?;
+            let keys = write_file(trial, name, &builder.keys(&project, ELEMENT)?.join("\n"))?;
+            let pin = ["ref", "pin", "--keys", &keys, "--name", name];
+            let pin = [&pin[..], &["--until", until, "--node", url]].concat();
+            says(&fleet.weir(0, &pin, STEP_LIMIT)?, "3 refs are pinned")
+        };
+        release(1, "4.2", "forever")?;
+        let released = builder.checkout(&project, ELEMENT)?;
+        release(2, "4.3", "10s")?;
+        release(3, "4.4", "30d")?;
+        let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
+        says(&unpinned, "1 refs are still pinned as 4.2")?;
+        until("the end of the pin of 4.3", STEP_LIMIT, || {
+            let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
+            Ok((pinned.len() == 3).then_some(()))
+        })?;
+
+        // A mark outlasts the pass during which it was set.
+        for _ in 0..2 {
+            fleet.set_retention("# no rules\n")?;
+            until("a retention pass", STEP_LIMIT, || {
+                Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
+            })?;
+        }
+        (0..2).try_for_each(|round| fill(url, round))?;
+
+        let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(url))?;
+        project.change_to(1)?;
+        reader.pull(&project, ELEMENT, Deps::All)?;
+        tree::same(&released, &reader.checkout(&project, ELEMENT)?)?;
+        for variant in [2, 3] {
+            project.change_to(variant)?;
+            let is_there = reader.try_pull(&project, ELEMENT, Deps::None)?;
+            ensure!(!is_there, "variant {variant} was not evicted");
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,161 @@
+//! Purges of blobs, with real BuildStream 2.
+//!
+//! Protects: a purged file is in no data directory, also of a node that was down; neither repair nor
+//! a later build brings it back, and that build succeeds; a pinned release stays whole.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, sample},
+        wait::until,
+    },
+    workloads::{
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+        client::BlockingClient,
+        load::content::Digest,
+    },
+};
+
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// In each secret, and nowhere else.
+const MARKER: &str = "MADE-UP-SECRET";
+
+/// The files below a directory that contain the marker.
+fn files_with_marker(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files_with_marker(&path)?);
+            continue;
+        }
+        match fs::read(&path) {
+            Ok(bytes) if String::from_utf8_lossy(&bytes).contains(MARKER) => found.push(path),
+            // A running node replaces files.
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+#[test]
+fn a_leaked_secret_is_erased_from_every_disk() {
+    Trial::run("purge", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2043)?;
+        let mut options = Options::plain();
+        options.settings.push("store.segment_bytes=1048576".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let remotes = [0, 2].map(|node| Remotes::artifacts(&fleet.node(node).client));
+        let data = [0, 1, 2].map(|node| fleet.node(node).data_outside());
+        let builder = Machine::new(trial, &bst, "builder", &remotes[0])?;
+        let build_and_pin = |fleet: &Fleet, keys_from: usize| {
+            builder
+                .build(&project, "app.bst")?
+                .insist_none_failed("Push")?;
+            let keys = trial.dir().join("keys");
+            fs::write(
+                &keys,
+                builder.keys(&project, "app.bst")?[keys_from..].join("\n"),
+            )?;
+            ask(
+                fleet,
+                0,
+                &["ref", "pin", "--keys", &keys.display().to_string()],
+            )
+        };
+        build_and_pin(&fleet, 0)?;
+        let released = builder.checkout(&project, "app.bst")?;
+
+        trial.step("two secrets leak into a pinned artifact, and one into a value");
+        let short = [MARKER.as_bytes(), &sample(1, 40)].concat();
+        let long = [MARKER.as_bytes(), &sample(2, 2 << 20)].concat();
+        let paths = ["key", "keystore"].map(|name| dir.join("files/src").join(name));
+        fs::write(&paths[0], &short)?;
+        fs::write(&paths[1], &long)?;
+        build_and_pin(&fleet, 2)?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        client.put_value("leak", short.clone().into())?;
+        for data in &data {
+            until("both secrets on each disk", STEP_LIMIT, || {
+                Ok((files_with_marker(data)?.len() >= 2).then_some(()))
+            })?;
+        }
+        fleet.kill(2);
+        fleet.wait_other_leader(2)?;
+
+        trial.step("purge while a node is down");
+        let pasted = format!("SHA256:{}", Digest::of(&short).to_string().to_uppercase());
+        let (file, admin) = (paths[1].display().to_string(), fleet.node(0).admin.clone());
+        let purge = |flags: &[&'static str]| {
+            [&["blob", "purge", &pasted, &file, "--node", &admin], flags].concat()
+        };
+        let said = fleet.weir(0, &purge(&[]), STEP_LIMIT)?;
+        trial.step(&said);
+        ensure!(
+            said.contains("/app/") && said.contains("/src/") && !said.contains("/base/"),
+            "{said}"
+        );
+        fleet.weir_refused(0, &purge(&["--yes"]), "--include-pinned", STEP_LIMIT)?;
+        ensure!(client.read(Digest::of(&short))? == short);
+        let (status, said) = fleet
+            .begin_weir(0, &purge(&["--yes", "--include-pinned"]))?
+            .end(STEP_LIMIT)?;
+        trial.step(&said);
+        let pending = format!("{}: pending", fleet.node(2).name);
+        ensure!(
+            status.code() == Some(3) && said.contains(&pending),
+            "{status}: {said}"
+        );
+        for data in &data[..2] {
+            let found = files_with_marker(data)?;
+            ensure!(found.is_empty(), "{found:?}");
+        }
+        ensure!(files_with_marker(&data[2])?.len() >= 2);
+        ensure!(
+            client
+                .get_value("leak")
+                .is_err_and(|refusal| refusal.is_absence())
+        );
+
+        trial.step("the node returns");
+        fleet.start_node(2)?;
+        until("the erasure on all nodes", STEP_LIMIT, || {
+            let said = ask(&fleet, 0, &["blob", "purges"])?;
+            Ok((said.matches("erased on all nodes").count() == 2).then_some(()))
+        })?;
+
+        trial.step("a build pushes the secrets again");
+        builder.push(&project, "app.bst", Deps::None)?;
+        let reader = Machine::new(trial, &bst, "reader", &remotes[1])?;
+        ensure!(!reader.try_pull(&project, "app.bst", Deps::None)?);
+
+        trial.step("the release is whole");
+        paths.iter().try_for_each(fs::remove_file)?;
+        reader.pull(&project, "app.bst", Deps::All)?;
+        tree::same(&released, &reader.checkout(&project, "app.bst")?)?;
+        ask(&fleet, 0, &["scrub", "--now", "--wait"])?;
+        fleet.wait_settled()?;
+        fleet.stop_all(&[0, 1, 2])?;
+        fleet.fsck(&[0, 1, 2])?;
+        for data in &data {
+            let found = files_with_marker(data)?;
+            ensure!(found.is_empty(), "{found:?}");
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,200 @@
+//! Retention in a full cluster, with real BuildStream 2.
+//!
+//! Protects: what a pin or a rule keeps is there whole, however much was built since; what
+//! nobody keeps is built again, and no build fails for it; what a kept ref no longer needs makes
+//! room in a full node.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use tonic::Code;
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::{Fleet, Options},
+        random,
+        runtime::single_threaded,
+        wait::until,
+    },
+    workloads::{
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+        client::BlockingClient,
+        load::{connection::Connection, content::Digest},
+    },
+};
+
+/// Ten fillings of three volumes, each after a lease.
+const LIMIT: Duration = Duration::from_secs(900);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Of each node. An artifact with its build tree takes some 10 MiB.
+pub(crate) const CAPACITY: u64 = 96 << 20;
+const BLOB: usize = 1 << 20;
+
+/// Number of times that other builds fill the cluster, unless `WEIR_FILLINGS` is set.
+const FILLINGS: u64 = 3;
+
+/// Uploads other things until they would have filled a node, as builds do: what is refused
+/// while leases hold is sent again.
+pub(crate) fn fill(url: &str, round: u64) -> Result<()> {
+    single_threaded()?.block_on(async {
+        let node = Connection::at(0, url, STEP_LIMIT)?;
+        for number in 0..CAPACITY / BLOB as u64 {
+            let data = Bytes::from(random::bytes(round << 32 | number, BLOB));
+            let blob = [(Digest::of(&data), data)];
+            let mut tries = 0;
+            while let Some(refusal) = node
+                .batch_update(&blob)
+                .await?
+                .into_iter()
+                .find_map(Result::err)
+            {
+                tries += 1;
+                if refusal.code != Code::ResourceExhausted || tries > 120 {
+                    bail!(refusal);
+                }
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_full_node_lets_go_of_earlier_pushes_of_a_kept_ref() {
+    Trial::run("replaced-refs", LIMIT, |trial| {
+        let options = Options {
+            nodes: 1,
+            settings: vec![
+                "store.segment_bytes=4194304".into(),
+                format!("store.capacity={}", CAPACITY / 2),
+            ],
+            cluster: vec!["lease=5s".into()],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        fleet.set_retention("[[rule]]\nname = 'all'\nkeep = '9d'\n")?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let blob = |number| Bytes::from(random::bytes(number, BLOB));
+        let mut pushes = 0;
+        loop {
+            match client.upload(blob(pushes)) {
+                Ok(digest) => client.push("urn:nightly", digest)?,
+                Err(refusal) if refusal.code == Code::ResourceExhausted => break,
+                Err(refusal) => bail!(refusal),
+            }
+            pushes += 1;
+        }
+        trial.step(format!("full after {pushes} pushes"));
+        let room = || Ok(client.upload(blob(pushes)).ok());
+        until("room for an upload", 3 * STEP_LIMIT, room)?;
+        ensure!(client.read(client.fetch("urn:nightly")?)? == blob(pushes - 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pinned_release_outlives_all_that_is_built_after_it() {
+    Trial::run("retention", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2017)?;
+        let options = Options {
+            settings: vec![
+                "store.segment_bytes=4194304".into(),
+                format!("store.capacity={CAPACITY}"),
+            ],
+            cluster: vec!["lease=5s".into()],
+            may_fill: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+        let admin = fleet.node(1).admin.clone();
+        let weir =
+            |words: &[&str]| fleet.weir(1, &[words, &["--node", &admin]].concat(), STEP_LIMIT);
+
+        let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&one))?;
+        let builder = builder.with_build_trees();
+        project.change_to(1)?;
+        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        let released = builder.checkout(&project, "app.bst")?;
+        let keys = trial.dir().join("keys");
+        fs::write(&keys, builder.keys(&project, "app.bst")?.join("\n"))?;
+        let keys = keys.display().to_string();
+        let said = weir(&["ref", "pin", "--keys", &keys, "--note", "release 1"])?;
+        ensure!(said.contains("3 refs are pinned"), "{said}");
+
+        project.change_to(2)?;
+        builder
+            .build(&project, "app.bst")?
+            .insist_none_failed("Push")?;
+        // A pass looks at all refs. Only one of the pinned ones is an app.
+        let rules = trial.dir().join("retention.toml");
+        fs::write(
+            &rules,
+            "[[rule]]\nname = \"tools\"\nelement = \"tools/*\"\nkeep = \"9d\"\n",
+        )?;
+        weir(&["retention", "set", &rules.display().to_string()])?;
+        let usage = until("a retention pass", STEP_LIMIT, || {
+            let usage = weir(&["retention", "usage"])?;
+            Ok(usage.contains("pins").then_some(usage))
+        })?;
+        trial.step(usage);
+
+        let fillings = std::env::var("WEIR_FILLINGS");
+        let fillings = fillings.map_or(Ok(FILLINGS), |text| text.parse())?;
+        for round in 0..fillings {
+            trial.step(format!("filling {} of {fillings}", round + 1));
+            fill([&one, &two, &three][round as usize % 3], round)?;
+        }
+
+        project.change_to(1)?;
+        let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(&three))?;
+        let reader = reader.with_build_trees();
+        reader.pull(&project, "app.bst", Deps::All)?;
+        tree::same(&released, &reader.checkout(&project, "app.bst")?)?;
+
+        // A copy for another site, which has nothing yet.
+        let archive = trial.dir().join("archive").display().to_string();
+        let said = weir(&["ref", "export", &archive, "--pinned"])?;
+        ensure!(said.contains("3 refs,"), "{said}");
+        let again = weir(&["ref", "export", &archive, "--pinned"])?;
+        ensure!(again.contains("0 refs, 0 blobs"), "{again}");
+        let elsewhere = Options {
+            nodes: 1,
+            folder: "elsewhere",
+            ..Options::plain()
+        };
+        let elsewhere = Fleet::on_loopback(trial, elsewhere)?;
+        let url = &elsewhere.node(0).client;
+        let said = elsewhere.weir(0, &["import", &archive, url], STEP_LIMIT)?;
+        ensure!(said.contains("3 of 3 refs are set"), "{said}");
+        let far = Machine::new(trial, &bst, "far", &Remotes::artifacts(url))?;
+        let far = far.with_build_trees();
+        far.pull(&project, "app.bst", Deps::All)?;
+        tree::same(&released, &far.checkout(&project, "app.bst")?)?;
+
+        // What nobody has kept is built again.
+        project.change_to(2)?;
+        let other = Machine::new(trial, &bst, "other", &Remotes::artifacts(&two))?;
+        ensure!(
+            !other.try_pull(&project, "app.bst", Deps::All)?,
+            "nothing was evicted"
+        );
+        let gone = until("the refs to be withdrawn", STEP_LIMIT, || {
+            let gone = weir(&["ref", "explain", "--element", "app.bst"])?;
+            Ok(gone.contains("removed").then_some(gone))
+        })?;
+        ensure!(gone.contains("evicted to free space"), "{gone}");
+        other
+            .build(&project, "app.bst")?
+            .insist_none_failed("Push")?;
+        let shown = weir(&["ref", "show", "--element", "app.bst", "--pinned"])?;
+        ensure!(shown.contains("forever: release 1"), "{shown}");
+        Ok(())
+    });
+}

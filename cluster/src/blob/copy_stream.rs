@@ -1,0 +1,68 @@
+//! Copies a stream into an upload.
+
+use bytes::Bytes;
+use futures::{StreamExt, stream::BoxStream};
+
+use super::Upload;
+use crate::Error;
+
+/// The side of a [`copy_stream`] that failed.
+#[derive(Debug)]
+pub enum CopyError {
+    Read(Error),
+    /// Includes [`Error::Mismatch`], although its cause is the source.
+    Write(Error),
+}
+
+impl From<CopyError> for Error {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::Read(error) | CopyError::Write(error) => error,
+        }
+    }
+}
+
+/// Writes a whole stream to an upload, one buffer at a time, and commits it. An error or a
+/// cancellation aborts the upload.
+pub async fn copy_stream(
+    mut source: BoxStream<'_, Result<Bytes, Error>>,
+    mut upload: Box<dyn Upload>,
+) -> Result<(), CopyError> {
+    while let Some(buffer) = source.next().await {
+        let buffer = buffer.map_err(CopyError::Read)?;
+        upload.write(buffer).await.map_err(CopyError::Write)?;
+    }
+    upload.commit().await.map_err(CopyError::Write)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+    use crate::{
+        Digest,
+        blob::{BlobStore, Put},
+        testing::MemoryStore,
+    };
+
+    #[tokio::test]
+    async fn a_failed_copy_names_its_side_and_stores_nothing() {
+        let (store, digest) = (MemoryStore::new(), Digest::of(b"weir"));
+        let copy = async |last: Result<Bytes, Error>| {
+            let Ok(Put::Upload(upload)) = store.put(digest).await else {
+                panic!("a failed copy was stored");
+            };
+            copy_stream(stream::iter([Ok("we".into()), last]).boxed(), upload).await
+        };
+        let cut = copy(Err(Error::NotFound(digest))).await;
+        assert!(matches!(cut, Err(CopyError::Read(Error::NotFound(_)))));
+        let wrong = copy(Ok("xx".into())).await;
+        assert!(matches!(
+            wrong,
+            Err(CopyError::Write(Error::Mismatch { .. }))
+        ));
+        copy(Ok("ir".into())).await.unwrap();
+        assert_eq!(store.digests().len(), 1);
+    }
+}

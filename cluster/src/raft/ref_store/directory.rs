@@ -1,0 +1,202 @@
+//! Folder of the applied state: the current database, and others beside it.
+//!
+//! ```text
+//!   current        names the current database, and how it was closed
+//!   rows-8f3a…/    a database: its table of refs, and sled's files
+//!   rows-02bc…/    another, that is being filled or removed
+//! ```
+
+use std::{
+    fs::{self, File},
+    io,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_store::SledRefStore};
+use crate::entropy;
+
+const PREFIX: &str = "rows-";
+
+/// The folder of the applied state, used by one process at a time.
+pub(crate) struct RefStoreDirectory {
+    dir: PathBuf,
+    marker: CleanMarker,
+}
+
+/// Folder of one database. Removed when it is dropped, unless it is the current one.
+pub(super) struct DatabaseDir {
+    dir: PathBuf,
+    name: String,
+    marker: CleanMarker,
+}
+
+impl RefStoreDirectory {
+    /// Creates the folder if it is missing, and removes all databases in it but the
+    /// current one.
+    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        let marker = CleanMarker::new(dir);
+        let current = marker.read()?.map(|state| state.folder);
+        for entry in fs::read_dir(dir)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.starts_with(PREFIX) && Some(&name) != current.as_ref() {
+                remove(&dir.join(name))?;
+            }
+        }
+        let dir = dir.to_owned();
+        Ok(Self { dir, marker })
+    }
+
+    /// Opens the current rows; `None` if there are none, or if they cannot be read
+    /// or not be trusted.
+    pub(super) fn open_trusted(&self) -> io::Result<Option<SledRefStore>> {
+        let Some(state) = self.marker.read()? else {
+            return Ok(None);
+        };
+        let folder = self.folder(state.folder.clone());
+        if !folder.path().exists() {
+            return Ok(None);
+        }
+        if let Some(distrust) = state.distrust {
+            tracing::warn!(
+                dir = %folder.path().display(),
+                distrust,
+                "applied state cannot be trusted; rebuilding it"
+            );
+            return Ok(None);
+        }
+        self.marker.set_opening(&state)?;
+        let dir = folder.path();
+        match open_rows(folder) {
+            Ok(rows) => {
+                rows.make_current()?;
+                Ok(Some(rows))
+            }
+            Err(error) => {
+                tracing::warn!(
+                    dir = %dir.display(),
+                    %error,
+                    "applied state is damaged; rebuilding it"
+                );
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn create_current(&self) -> io::Result<SledRefStore> {
+        if let Some(state) = self.marker.read()? {
+            remove(&self.folder(state.folder).path())?;
+        }
+        let rows = self.create_empty()?;
+        rows.make_current()?;
+        Ok(rows)
+    }
+
+    /// Replaces the current rows by new ones that begin at the same base, which takes the same
+    /// time however many refs that has. Fails if there is no base that can be read.
+    fn create_over_base(&self) -> io::Result<SledRefStore> {
+        let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
+        let (old, new) = (self.dir.join(state.folder), self.new_folder());
+        fs::create_dir(new.path())?;
+        fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
+        File::open(new.path())?.sync_all()?;
+        remove(&old)?;
+        let rows = open_rows(new)?;
+        rows.make_current()?;
+        Ok(rows)
+    }
+
+    fn create_empty(&self) -> io::Result<SledRefStore> {
+        open_rows(self.new_folder())
+    }
+
+    fn new_folder(&self) -> DatabaseDir {
+        self.folder(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
+    }
+
+    fn folder(&self, name: String) -> DatabaseDir {
+        DatabaseDir {
+            dir: self.dir.clone(),
+            name,
+            marker: self.marker.clone(),
+        }
+    }
+}
+
+impl RowStores for RefStoreDirectory {
+    fn open(&self) -> io::Result<Arc<dyn RowStore>> {
+        let trusted = self.open_trusted()?;
+        match trusted.map_or_else(|| self.create_over_base(), Ok) {
+            Ok(rows) => Ok(Arc::new(rows)),
+            Err(error) => {
+                tracing::debug!(%error, "applied state begins without a table of refs");
+                self.recreate()
+            }
+        }
+    }
+
+    fn recreate(&self) -> io::Result<Arc<dyn RowStore>> {
+        Ok(Arc::new(self.create_current()?))
+    }
+
+    fn create_spare(&self) -> io::Result<Arc<dyn RowStore>> {
+        Ok(Arc::new(self.create_empty()?))
+    }
+}
+
+fn open_rows(folder: DatabaseDir) -> io::Result<SledRefStore> {
+    // Recovery of a damaged file may panic (sled issue 1387). Where a panic
+    // ends the process instead, the next start sees it by the marker.
+    let opened = catch_unwind(AssertUnwindSafe(|| SledRefStore::open(folder)));
+    opened.unwrap_or_else(|_| Err(io::Error::other("opening it panicked")))
+}
+
+impl DatabaseDir {
+    pub(super) fn path(&self) -> PathBuf {
+        self.dir.join(&self.name)
+    }
+
+    pub(super) fn make_current(&self) -> io::Result<()> {
+        self.marker.set_open(&self.name)
+    }
+
+    /// Makes all files durable, which sled does not, and marks them closed.
+    pub(super) fn close(&self) -> io::Result<()> {
+        sync_folder(&self.path())?;
+        self.marker.set_closed(&self.name)
+    }
+}
+
+impl Drop for DatabaseDir {
+    fn drop(&mut self) {
+        // If the marker cannot be read, the next start decides.
+        if let Ok(Some(state)) = self.marker.read()
+            && state.folder != self.name
+            && let Err(error) = remove(&self.path())
+        {
+            tracing::warn!(%error, "old applied state stays until the next start");
+        }
+    }
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    // Twice, since a compaction may name its file meanwhile.
+    match fs::remove_dir_all(dir).or_else(|_| fs::remove_dir_all(dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn sync_folder(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            sync_folder(&entry.path())?;
+        } else if entry.file_name() != base::TEMPORARY {
+            File::open(entry.path())?.sync_all()?;
+        }
+    }
+    File::open(dir)?.sync_all()
+}

@@ -1,0 +1,174 @@
+//! Rows in memory, for simulations: the same promises without threads and files.
+
+use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
+
+use parking_lot::Mutex;
+
+use super::{Batch, Position, RequestBatch, RowStore, RowStores};
+use crate::{
+    Error,
+    raft::snapshot::{Reader, SnapshotHeader},
+    state::{ClusterState, Ref, RefKey, RefRows},
+};
+
+/// Callback with the applied state, after each transaction.
+pub(crate) type Watcher = Arc<dyn Fn(&Applied) + Send + Sync>;
+
+/// Rows in memory, with access to the current ones.
+pub(crate) struct MemoryRefStore {
+    content: Content,
+    /// The current rows. A blocking mutex: held to clone or store it.
+    current: Arc<Mutex<Content>>,
+    watcher: Watcher,
+}
+
+/// A blocking mutex: held for map operations only.
+type Content = Arc<Mutex<Applied>>;
+
+/// Content of the rows.
+#[derive(Clone, Default)]
+pub(crate) struct Applied {
+    position: Position,
+    pub(crate) state: ClusterState,
+    recent: BTreeMap<u64, RequestBatch>,
+    pub(crate) refs: BTreeMap<RefKey, Ref>,
+}
+
+impl Applied {
+    pub(crate) fn index(&self) -> u64 {
+        self.position.index()
+    }
+}
+
+impl MemoryRefStore {
+    pub(crate) fn new(applied: Applied, watcher: Watcher) -> Self {
+        let content = Arc::new(Mutex::new(applied));
+        let current = Arc::new(Mutex::new(Arc::clone(&content)));
+        Self {
+            content,
+            current,
+            watcher,
+        }
+    }
+
+    /// A copy of the current rows.
+    pub(crate) fn applied(&self) -> Applied {
+        self.current.lock().lock().clone()
+    }
+
+    fn over(&self, content: Content) -> Arc<Self> {
+        Arc::new(Self {
+            content,
+            current: Arc::clone(&self.current),
+            watcher: Arc::clone(&self.watcher),
+        })
+    }
+}
+
+impl RowStores for MemoryRefStore {
+    fn open(&self) -> io::Result<Arc<dyn RowStore>> {
+        let current = Arc::clone(&self.current.lock());
+        Ok(self.over(current))
+    }
+
+    fn recreate(&self) -> io::Result<Arc<dyn RowStore>> {
+        let rows = self.create_spare()?;
+        rows.make_current()?;
+        Ok(rows)
+    }
+
+    fn create_spare(&self) -> io::Result<Arc<dyn RowStore>> {
+        Ok(self.over(Content::default()))
+    }
+}
+
+impl RefRows for MemoryRefStore {
+    fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
+        Ok(self.content.lock().refs.get(key).cloned())
+    }
+}
+
+impl RowStore for MemoryRefStore {
+    fn position(&self) -> io::Result<Position> {
+        Ok(self.content.lock().position.clone())
+    }
+
+    fn state(&self) -> io::Result<ClusterState> {
+        Ok(self.content.lock().state.clone())
+    }
+
+    fn recent(&self) -> io::Result<Vec<RequestBatch>> {
+        Ok(self.content.lock().recent.values().cloned().collect())
+    }
+
+    fn write(&self, batch: &Batch, position: &Position) -> io::Result<()> {
+        let mut applied = self.content.lock();
+        for (key, row) in &batch.refs {
+            match row {
+                Some(row) => applied.refs.insert(key.clone(), row.clone()),
+                None => applied.refs.remove(key),
+            };
+        }
+        if let Some((last, _)) = batch.requests.last() {
+            let requests = (*last, batch.requests.clone());
+            applied.recent.insert(*last, requests);
+        }
+        for last in &batch.forget {
+            applied.recent.remove(last);
+        }
+        if let Some(state) = &batch.state {
+            applied.state.clone_from(state);
+        }
+        applied.position.clone_from(position);
+        (self.watcher)(&applied);
+        Ok(())
+    }
+
+    fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
+        self.content.lock().refs.extend(refs);
+        Ok(())
+    }
+
+    fn finish(&self, head: &SnapshotHeader) -> io::Result<()> {
+        let mut applied = self.content.lock();
+        let recent = head.recent.iter();
+        applied.recent = recent.map(|batch| (batch.0, batch.clone())).collect();
+        applied.state.clone_from(&head.state);
+        applied.position.clone_from(&head.position);
+        Ok(())
+    }
+
+    fn make_current(&self) -> io::Result<()> {
+        *self.current.lock() = Arc::clone(&self.content);
+        (self.watcher)(&self.content.lock());
+        Ok(())
+    }
+
+    fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let applied = self.content.lock();
+        let page = applied.refs.range::<RefKey, _>((from, Bound::Unbounded));
+        let page = page.map(|(key, row)| (key.clone(), row.clone()));
+        Ok(page.take(most).collect())
+    }
+
+    fn verify(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
+    fn gains_by(&self, _: &Position) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn compact(&self, _: &SnapshotHeader, _: Reader) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn close(&self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,360 @@
+//! Rows on disk: a [`Base`], and in sled what has changed since.
+//!
+//! ```text
+//!   changes  RefKey (order-preserving)       → log index:u64, then the Ref unless it is removed
+//!   recent   last log index of a batch       → its requests, for deduplication
+//!   meta     "position"                      → Position: last applied, membership
+//!            "state"                         → ClusterState
+//!            "base"                          → log index of the oldest base that will do
+//! ```
+//!
+//! Invariant: sled has the last change of every ref that changed after the base. It may have
+//! older changes too, which say what the base says. So compaction first replaces the base and
+//! then prunes changes, and may be cut off anywhere.
+//!
+//! A batch is atomic without sled's transactions, each of which writes sled's log out twice.
+//! Readers wait for its end; and "position" is empty from its first write to its last. sled
+//! recovers writes in their order, so a start that finds a position has whole batches only.
+
+use std::{fs::File, io, mem, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::{
+    Batch, Position, RequestBatch, RowStore,
+    base::{Base, BaseWriter},
+    decode,
+    directory::DatabaseDir,
+    key_codec::{decode_key, encode_key},
+};
+use crate::{
+    Error,
+    blocking::Throttle,
+    disk::is_full,
+    raft::{
+        codec::{self, Codec},
+        snapshot::{Reader, SnapshotHeader},
+    },
+    state::{ClusterState, Ref, RefKey, RefRows},
+};
+
+/// Memory for sled's pages. sled uses several times this.
+const CACHE_BYTES: u64 = 32 << 20;
+
+/// Longest wait at a time to replace the base. New readers wait meanwhile, and an old one may
+/// take long to pass a run of removed refs.
+const SWAP_TIMEOUT: Duration = Duration::from_millis(5);
+
+const POSITION: &[u8] = b"position";
+const STATE: &[u8] = b"state";
+const BASE: &[u8] = b"base";
+
+/// One database of rows. Closing it may take long: drop it where nobody waits.
+pub(super) struct SledRefStore {
+    /// A blocking lock: readers hold it while they read both layers, so that no change is
+    /// pruned that their base lacks.
+    base: RwLock<Arc<Base>>,
+    /// The first base of new rows, while it is filled.
+    filling: Mutex<Option<BaseWriter>>,
+    /// A blocking mutex: held for each write of a compaction, which `close` ends.
+    is_closed: Mutex<bool>,
+    /// A blocking lock: held to write a batch, and shared to read one row.
+    batch: RwLock<()>,
+    changes: sled::Tree,
+    recent: sled::Tree,
+    meta: sled::Tree,
+    db: sled::Db,
+    /// sled's file, to see an error of its disk before sled does.
+    db_file: File,
+    /// Dropped last: it removes files that are closed by then.
+    folder: DatabaseDir,
+}
+
+impl SledRefStore {
+    /// Opens the rows in a folder. Where sled has nothing yet, they begin at the base.
+    pub(super) fn open(folder: DatabaseDir) -> io::Result<Self> {
+        let db = sled::Config::new()
+            .path(folder.path())
+            .cache_capacity(CACHE_BYTES)
+            .flush_every_ms(Some(1_000))
+            .open()?;
+        let (base, head) = Base::open(&folder.path())?.unzip();
+        let rows = Self {
+            base: RwLock::new(Arc::new(base.unwrap_or_default())),
+            filling: Mutex::default(),
+            is_closed: Mutex::default(),
+            batch: RwLock::default(),
+            changes: db.open_tree("changes")?,
+            recent: db.open_tree("recent")?,
+            meta: db.open_tree("meta")?,
+            db,
+            db_file: File::open(folder.path().join("db"))?,
+            folder,
+        };
+        if let Some(head) = head.filter(|_| rows.meta.is_empty() && rows.changes.is_empty()) {
+            rows.begin_at(&head)?;
+            let applied = head.position.index();
+            tracing::info!(applied, "applied state is restored from its table of refs");
+        }
+        let oldest = rows.meta.get(BASE)?.map(|bytes| index_of(&bytes));
+        let fitting = oldest.unwrap_or(Ok(0))?..=rows.position()?.index();
+        if !fitting.contains(&rows.base.read().index) {
+            return Err(invalid("the table that the changes are based on"));
+        }
+        // All of sled is read once: damage that shows later may end the process.
+        rows.state()?;
+        rows.recent()?;
+        rows.changes.iter().try_for_each(|row| row.map(drop))?;
+        Ok(rows)
+    }
+
+    /// Writes the header of the base to a new database.
+    fn begin_at(&self, head: &SnapshotHeader) -> io::Result<()> {
+        self.meta
+            .insert(BASE, &head.position.index().to_be_bytes())?;
+        for (last, requests) in &head.recent {
+            let requests = codec::encode(requests);
+            self.recent.insert(last.to_be_bytes(), requests)?;
+        }
+        self.meta.insert(STATE, codec::encode(&head.state))?;
+        // Last: a start that finds it may trust the rest.
+        self.meta.insert(POSITION, codec::encode(&head.position))?;
+        self.db.flush()?;
+        Ok(())
+    }
+
+    /// Writes all of a batch but the position that ends it.
+    pub(super) fn begin_batch(&self, batch: &Batch, index: u64) -> io::Result<()> {
+        self.meta.insert(POSITION, Vec::new())?;
+        for (key, row) in &batch.refs {
+            self.changes
+                .insert(encode_key(key), encode_change(index, row.as_ref()))?;
+        }
+        if let Some((last, _)) = batch.requests.last() {
+            self.recent
+                .insert(last.to_be_bytes(), codec::encode(&batch.requests))?;
+        }
+        for last in &batch.forget {
+            self.recent.remove(last.to_be_bytes())?;
+        }
+        if let Some(state) = &batch.state {
+            self.meta.insert(STATE, codec::encode(state))?;
+        }
+        Ok(())
+    }
+
+    /// Takes the writer of the first base, or begins it.
+    fn take_filling(&self) -> io::Result<BaseWriter> {
+        let begun = self.filling.lock().take();
+        begun.map_or_else(|| BaseWriter::create(&self.folder.path()), Ok)
+    }
+
+    /// Makes a step of a compaction, unless the rows are closed.
+    fn while_open<T>(&self, step: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        match *self.is_closed.lock() {
+            true => Err(io::Error::other("the node is stopping")),
+            false => step(),
+        }
+    }
+
+    /// Removes the changes up to a log index, which the base has.
+    fn prune(&self, index: u64, throttle: &mut Throttle) -> io::Result<()> {
+        self.while_open(|| Ok(self.meta.insert(BASE, &index.to_be_bytes())?))?;
+        for row in &self.changes {
+            let (key, change) = row?;
+            if index_of(&change)? <= index {
+                // Row by row: a batch holds up every reader. One that changed again stays.
+                let remove = || {
+                    self.changes
+                        .compare_and_swap(key, Some(change), None::<&[u8]>)
+                };
+                self.while_open(|| Ok(remove()?.is_ok()))?;
+            }
+            throttle.rest();
+        }
+        Ok(())
+    }
+
+    /// Number of changes in sled.
+    #[cfg(test)]
+    pub(super) fn changes(&self) -> usize {
+        self.changes.len()
+    }
+
+    fn meta<T: Codec + Default>(&self, key: &[u8]) -> io::Result<T> {
+        let _whole = self.batch.read();
+        match self.meta.get(key)? {
+            Some(bytes) if bytes.is_empty() => Err(io::Error::other(
+                "the node stopped in the middle of a batch",
+            )),
+            Some(bytes) => decode(&bytes),
+            None => Ok(T::default()),
+        }
+    }
+}
+
+impl RowStore for SledRefStore {
+    fn position(&self) -> io::Result<Position> {
+        self.meta(POSITION)
+    }
+
+    fn state(&self) -> io::Result<ClusterState> {
+        self.meta(STATE)
+    }
+
+    fn recent(&self) -> io::Result<Vec<RequestBatch>> {
+        self.recent
+            .iter()
+            .map(|row| {
+                let (key, value) = row?;
+                Ok((index_of(&key)?, decode(&value)?))
+            })
+            .collect()
+    }
+
+    fn write(&self, batch: &Batch, position: &Position) -> io::Result<()> {
+        let _alone = self.batch.write();
+        self.begin_batch(batch, position.index())?;
+        self.meta.insert(POSITION, codec::encode(position))?;
+        Ok(())
+    }
+
+    fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
+        let mut writer = self.take_filling()?;
+        writer.extend(&refs)?;
+        *self.filling.lock() = Some(writer);
+        Ok(())
+    }
+
+    fn finish(&self, head: &SnapshotHeader) -> io::Result<()> {
+        *self.base.write() = Arc::new(self.take_filling()?.finish(head)?);
+        self.begin_at(head)
+    }
+
+    fn make_current(&self) -> io::Result<()> {
+        self.folder.make_current()
+    }
+
+    fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
+        let least = after.map_or_else(Vec::new, |key| [encode_key(key), vec![0]].concat());
+        let base = self.base.read();
+        let mut changes = self.changes.range(&least[..]..);
+        let mut next = changes.next().transpose()?;
+        let mut page = Vec::new();
+        // Adds the changes up to a ref of the base, and that ref unless it has changed.
+        let mut merge = |old: Option<(&[u8], &[u8])>| {
+            let mut unchanged = old;
+            while page.len() < most
+                && let Some((key, change)) =
+                    next.take_if(|(key, _)| old.is_none_or(|(old, _)| &key[..] <= old))
+            {
+                unchanged.take_if(|(old, _)| *old == &key[..]);
+                if let Some(row) = decode_change(&change)? {
+                    page.push((decode_key(&key)?, row));
+                }
+                next = changes.next().transpose()?;
+            }
+            if let Some((key, row)) = unchanged.filter(|_| page.len() < most) {
+                page.push((decode_key(key)?, decode(row)?));
+            }
+            Ok(page.len() < most)
+        };
+        base.scan(&least, |key, row| merge(Some((key, row))))?;
+        merge(None)?;
+        Ok(page)
+    }
+
+    fn verify(&self) -> io::Result<()> {
+        let base = Arc::clone(&self.base.read());
+        base.verify()
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.base.read().is_damaged()
+    }
+
+    fn gains_by(&self, snapshot: &Position) -> io::Result<bool> {
+        let base = self.base.read();
+        let oldest = base.index + u64::from(!base.is_damaged());
+        Ok((oldest..=self.position()?.index()).contains(&snapshot.index()))
+    }
+
+    fn compact(&self, head: &SnapshotHeader, refs: Reader) -> io::Result<()> {
+        let mut throttle = Throttle::new();
+        let mut writer = BaseWriter::create(&self.folder.path())?;
+        for lot in refs {
+            self.while_open(|| writer.extend(&lot?))?;
+            throttle.rest();
+        }
+        let new = Arc::new(self.while_open(|| writer.finish(head))?);
+        let old = loop {
+            match self.base.try_write_for(SWAP_TIMEOUT) {
+                Some(mut base) => break mem::replace(&mut *base, new),
+                None => throttle.rest(),
+            }
+        };
+        // Outside the lock: the file system frees all of the old file now.
+        drop(old);
+        self.prune(head.position.index(), &mut throttle)
+    }
+
+    fn close(&self) -> io::Result<()> {
+        *self.is_closed.lock() = true;
+        self.db.flush()?;
+        self.folder.close()
+    }
+}
+
+impl Drop for SledRefStore {
+    /// sled syncs when it is dropped, and panics if that fails. A node has to outlive its volume
+    /// (P10), so sled stays open there. Not on a full one, which needs its room back.
+    fn drop(&mut self) {
+        // sled logs a failure itself.
+        let _ = self.db.flush();
+        if let Err(error) = self.db_file.sync_all()
+            && !is_full(&error)
+        {
+            tracing::warn!(%error, "applied state on a failed volume is left open");
+            mem::forget(self.db.clone());
+        }
+    }
+}
+
+impl RefRows for SledRefStore {
+    fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
+        let (key, base) = (encode_key(key), self.base.read());
+        let change = {
+            let _whole = self.batch.read();
+            self.changes.get(&key)
+        };
+        let row = match change {
+            Ok(Some(change)) => decode_change(&change),
+            Ok(None) => base.get(&key),
+            Err(error) => Err(error.into()),
+        };
+        row.map_err(|error| Error::io("cannot read a ref from applied state", error))
+    }
+}
+
+fn encode_change(index: u64, row: Option<&Ref>) -> Vec<u8> {
+    let row = row.map(codec::encode).unwrap_or_default();
+    [&index.to_be_bytes()[..], &row].concat()
+}
+
+fn decode_change(change: &[u8]) -> io::Result<Option<Ref>> {
+    match change.get(size_of::<u64>()..) {
+        None => Err(invalid("a change of a ref")),
+        Some([]) => Ok(None),
+        Some(row) => decode(row).map(Some),
+    }
+}
+
+/// The log index that these bytes begin with.
+fn index_of(bytes: &[u8]) -> io::Result<u64> {
+    let index = bytes.first_chunk().ok_or_else(|| invalid("a log index"))?;
+    Ok(u64::from_be_bytes(*index))
+}
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{what} cannot be read"))
+}

@@ -1,0 +1,149 @@
+//! Sorted table: an immutable file of keys and values, as a B+ tree that is written once.
+//!
+//! ```text
+//!   blocks    leaves: key → value; above them: last key of a block → its handle
+//!   head      any bytes of the writer's
+//!   footer    handle of the root, handle of the head, levels:u8, "WrT1", crc32c:u32
+//!
+//!   handle    offset:u64 length:u32 crc32c:u32        little-endian
+//! ```
+//!
+//! Opening reads the footer alone, and no index is kept in memory: neither cost grows with the
+//! number of keys. Every byte is checked when it is read. Damage is an error of kind
+//! [`io::ErrorKind::InvalidData`], never a missing key.
+
+mod block;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::{io, sync::Arc};
+
+use bytes::{Buf, BufMut};
+
+use crate::disk::{DiskFile, read_exact_at};
+use block::Block;
+
+pub(super) use writer::TableWriter;
+
+const MAGIC: &[u8; 4] = b"WrT1";
+const HANDLE_BYTES: usize = 16;
+const FOOTER_BYTES: usize = 2 * HANDLE_BYTES + 1 + MAGIC.len() + 4;
+
+/// An open table. Every call blocks.
+pub(crate) struct Table {
+    file: Arc<dyn DiskFile>,
+    root: Handle,
+    head: Handle,
+    /// Blocks on the way from the root to a value.
+    levels: u8,
+}
+
+/// Place and checksum of some bytes of the file.
+#[derive(Clone, Copy)]
+struct Handle {
+    offset: u64,
+    len: u32,
+    crc: u32,
+}
+
+/// Reader of a table's entries in ascending order.
+pub(super) struct Cursor<'a> {
+    table: &'a Table,
+    least: &'a [u8],
+    /// Blocks from the root down to the current entry.
+    path: Vec<Block>,
+}
+
+impl Table {
+    pub(super) fn open(file: Arc<dyn DiskFile>) -> io::Result<Self> {
+        let start = file.len()?.saturating_sub(FOOTER_BYTES as u64);
+        let footer = read_exact_at(&*file, FOOTER_BYTES, start)?;
+        let table = Self {
+            file,
+            root: Handle::decode(&footer)?,
+            head: Handle::decode(&footer[HANDLE_BYTES..])?,
+            levels: footer[2 * HANDLE_BYTES],
+        };
+        match table.footer() == footer {
+            true => Ok(table),
+            false => Err(damaged("its footer is not valid")),
+        }
+    }
+
+    /// The bytes that were given to [`TableWriter::finish`].
+    pub(super) fn head(&self) -> io::Result<Vec<u8>> {
+        self.read(self.head)
+    }
+
+    /// The entries whose keys are at least `least`.
+    pub(super) fn seek<'a>(&'a self, least: &'a [u8]) -> io::Result<Cursor<'a>> {
+        Ok(Cursor {
+            table: self,
+            least,
+            path: vec![Block::new(self.read(self.root)?)],
+        })
+    }
+
+    fn read(&self, Handle { offset, len, crc }: Handle) -> io::Result<Vec<u8>> {
+        let bytes = read_exact_at(&*self.file, len as usize, offset)?;
+        match crc32c::crc32c(&bytes) == crc {
+            true => Ok(bytes),
+            false => Err(damaged(&format!("wrong checksum at offset {offset}"))),
+        }
+    }
+
+    fn footer(&self) -> Vec<u8> {
+        let mut footer = [self.root.encode(), self.head.encode()].concat();
+        footer.put_u8(self.levels);
+        footer.put_slice(MAGIC);
+        footer.put_u32_le(crc32c::crc32c(&footer));
+        footer
+    }
+}
+
+impl Cursor<'_> {
+    /// The next key and its value; none at the end.
+    pub(super) fn next(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
+        loop {
+            let is_leaf = self.path.len() >= self.table.levels.into();
+            let Some(block) = self.path.last_mut() else {
+                return Ok(None);
+            };
+            if !block.advance_to(self.least)? {
+                self.path.pop();
+            } else if is_leaf {
+                return Ok(self.path.last().map(|leaf| (leaf.key(), leaf.value())));
+            } else {
+                let below = self.table.read(Handle::decode(block.value())?)?;
+                self.path.push(Block::new(below));
+            }
+        }
+    }
+}
+
+impl Handle {
+    fn encode(self) -> [u8; HANDLE_BYTES] {
+        let mut bytes = [0; HANDLE_BYTES];
+        let mut rest = &mut bytes[..];
+        rest.put_u64_le(self.offset);
+        rest.put_u32_le(self.len);
+        rest.put_u32_le(self.crc);
+        bytes
+    }
+
+    fn decode(mut bytes: &[u8]) -> io::Result<Self> {
+        if bytes.len() < HANDLE_BYTES {
+            return Err(damaged("a handle is truncated"));
+        }
+        Ok(Self {
+            offset: bytes.get_u64_le(),
+            len: bytes.get_u32_le(),
+            crc: bytes.get_u32_le(),
+        })
+    }
+}
+
+fn damaged(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("table of refs: {what}"))
+}

@@ -1,0 +1,133 @@
+//! Retention operations for admin commands: pin a ref, preview rules, and inspect blobs.
+//!
+//! None of them counts as a use of a blob.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use tokio::sync::watch;
+
+use super::{
+    PAGE_REFS,
+    containing::containing,
+    evaluator::RuleEvaluator,
+    pass::{Pass, anchors_of, closure},
+    rules::{Kept, Rules},
+    survey::Survey,
+};
+use crate::{
+    Digest, Error,
+    blob::{BlobStream, ClusterBlobs, CopyStatus},
+    raft::Consensus,
+    state::{ClusterState, ContentHash, Ref, RefKey},
+};
+
+/// The retention operations that admin commands run on demand. Cheap to clone.
+#[derive(Clone)]
+pub struct RetentionAdmin {
+    blobs: Arc<dyn ClusterBlobs>,
+    state: watch::Receiver<Arc<ClusterState>>,
+}
+
+impl RetentionAdmin {
+    #[must_use]
+    pub fn new(blobs: Arc<dyn ClusterBlobs>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self { blobs, state }
+    }
+
+    /// Marks the closure of a ref for a retention pass. Returns one of its blobs that no node
+    /// holds, if there is any.
+    ///
+    /// Fails if a blob was not found and a node did not respond.
+    pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
+        let closure = match self.closure(found).await {
+            Err(Error::NotFound(manifest)) => return Ok(Some(manifest)),
+            closure => closure?,
+        };
+        let marked = self.blobs.mark(&closure, pass).await?;
+        let failure = marked.unreached.into_values().next();
+        match (marked.absent.first(), failure) {
+            (Some(_), Some(error)) => Err(error),
+            (absent, _) => Ok(absent.copied()),
+        }
+    }
+
+    /// The blobs that a ref needs. [`Error::NotFound`] if its manifest is certainly absent.
+    pub async fn closure(&self, found: &Ref) -> Result<Vec<Digest>, Error> {
+        let mut read = HashMap::new();
+        if let Some(manifest) = found.value.manifest {
+            read.insert(manifest, self.blobs.peek_whole(manifest).await?);
+        }
+        let closure = closure(found, &read, found.parts())?;
+        Ok(closure.into_iter().map(|(digest, _)| digest).collect())
+    }
+
+    /// Counts what these rules would keep of all refs at `now`, a Unix second. After each page,
+    /// calls `progress` with the number of refs so far.
+    pub async fn survey(
+        &self,
+        consensus: &dyn Consensus,
+        rules: Rules,
+        now: u64,
+        progress: impl Fn(u64),
+    ) -> Result<Survey, Error> {
+        let state = self.state.borrow().clone();
+        let mut pass = Pass::new(None, &state, Arc::new(rules), now);
+        let (mut reached, mut count) = (None, 0);
+        loop {
+            let page = consensus.applied_refs(reached.as_ref(), PAGE_REFS).await?;
+            let Some((last, _)) = page.last() else {
+                return Ok(pass.survey);
+            };
+            reached = Some(last.clone());
+            count += page.len() as u64;
+            let presence = self.blobs.presence(anchors_of(&page)).await;
+            pass.take(&*self.blobs, consensus, page, &presence, now)
+                .await?;
+            progress(count);
+        }
+    }
+
+    /// Opens a blob as a stream, unless it is purged.
+    pub async fn read(&self, blob: Digest) -> Result<BlobStream, Error> {
+        // A node that lags behind may still have it.
+        if self.state.borrow().blob_purges.contains(&blob.hash) {
+            return Err(Error::NotFound(blob));
+        }
+        match blob.is_empty_blob() {
+            true => Ok(Box::pin(futures::stream::empty())),
+            false => self.blobs.peek(blob).await,
+        }
+    }
+
+    /// Determines for each ref whether it needs a blob with one of these hashes. The result is an
+    /// error for a ref whose manifest cannot be read now.
+    pub async fn containing(
+        &self,
+        refs: &[&Ref],
+        hashes: &BTreeSet<ContentHash>,
+    ) -> Vec<Result<bool, Error>> {
+        containing(&*self.blobs, refs, hashes).await
+    }
+
+    /// See [`ClusterBlobs::locate`].
+    pub async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
+        self.blobs.locate(blob).await
+    }
+
+    /// Evaluates the rules for a page of refs, as [`Consensus::applied_refs`] returns it.
+    pub async fn evaluate(
+        &self,
+        consensus: &dyn Consensus,
+        rules: &Arc<Rules>,
+        page: &[(RefKey, Ref)],
+        now: u64,
+    ) -> Result<Vec<Kept>, Error> {
+        let idle = self.blobs.presence(anchors_of(page)).await.idle;
+        RuleEvaluator::new(Arc::clone(rules))
+            .evaluate(consensus, page, &idle, now)
+            .await
+    }
+}

@@ -1,0 +1,20 @@
+//! Spawning of tasks, with their types erased.
+//!
+//! Tokio's own functions compile the whole task machinery again for every future and closure:
+//! tens of kilobytes of code per call site. Behind a box it is compiled once per output
+//! type, at the cost of one allocation per task.
+
+use futures::FutureExt;
+use tokio::task::JoinHandle;
+
+/// Like [`tokio::spawn`].
+pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(future.boxed())
+}
+
+/// Like [`tokio::task::spawn_blocking`].
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
+}

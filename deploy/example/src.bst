@@ -1,0 +1,6 @@
+kind: import
+description: The contents of files/.
+
+sources:
+- kind: local
+  path: files

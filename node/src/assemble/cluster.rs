@@ -1,0 +1,160 @@
+//! Second step of a node's start: consensus, connections to peers, replication, and the
+//! background tasks that maintain replicas.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+use weir_cluster::{
+    Digest, NodeId,
+    blob::ClusterBlobs,
+    peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
+    placement::view::{self, View},
+    raft::{Consensus, DeferredConsensus, Location, Setup, Standing},
+    repair::Repair,
+    replication::Replicated,
+    retention::{self, RetentionParts, RetentionTask},
+};
+
+use super::{RaftLifecycle, raft_files::RaftFiles, raft_lifecycle, storage::Storage};
+use crate::{
+    background::{self, BackgroundParts},
+    clock::unix_now,
+    config::Config,
+    data_dir::{CA_FILE, DataDir, REMOVED, STATE},
+    removals::RemovalLog,
+    store::LocalStore,
+    tls::{NodeCa, NodeTls, Tls},
+};
+
+/// This node's handles to the cluster. The services are built from them.
+pub(super) struct Cluster {
+    pub(super) me: NodeId,
+    /// The replicas on this node.
+    pub(super) store: Arc<LocalStore>,
+    /// The blobs of the whole cluster.
+    pub(super) blobs: Arc<dyn ClusterBlobs>,
+    /// The lowest layer of `blobs`.
+    pub(super) replicated: Replicated,
+    pub(super) consensus: Arc<DeferredConsensus>,
+    pub(super) raft_files: Arc<RaftFiles>,
+    pub(super) removal_log: RemovalLog,
+    pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) peers: Arc<dyn Peers>,
+    pub(super) peer_tls: Arc<NodeTls>,
+    pub(super) ca: Arc<NodeCa>,
+    pub(super) repair: Arc<Repair>,
+    /// Queue to repair, for blobs that other nodes offer to this one.
+    pub(super) offered: mpsc::Sender<Digest>,
+    pub(super) retention: Arc<RetentionTask>,
+}
+
+impl Cluster {
+    /// Starts Raft, repair and retention in the background. Waits for no other node.
+    pub(super) fn start(
+        config: &Config,
+        data: &DataDir,
+        client_tls: Option<Arc<Tls>>,
+        storage: Storage,
+    ) -> anyhow::Result<(Self, RaftLifecycle)> {
+        let (identity, store) = (data.identity(), storage.store);
+        let me = identity.node;
+        let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
+        let (peer_tls, ca) = peer_tls(config, data, client_tls, &consensus)?;
+        let dial = peer_tls.dial();
+
+        let member = raft_lifecycle::member(config);
+        let removal_notice = RemovalNotice::default();
+        let (removal_log, removed_refs) = RemovalLog::open(data.subfolder(REMOVED)?);
+        let setup = Setup {
+            cluster: identity.cluster,
+            me,
+            config: config.raft.clone(),
+            location: Location {
+                address: member.peer_address.clone(),
+                seeds: [&config.node.seeds[..], &identity.seeds].concat(),
+            },
+            standing: Standing::new(storage.boots.catch_up()),
+            clock: Arc::new(unix_now),
+            disk: storage.raft_files.disk(),
+            state_dir: data.subfolder(STATE)?,
+            dial: dial.clone(),
+            removal_notice: removal_notice.clone(),
+            state_cache: storage.state_cache,
+            removed_refs,
+        };
+        let raft = RaftLifecycle::start(raft_lifecycle::Parts {
+            identity: identity.clone(),
+            member,
+            deferred: Arc::clone(&consensus),
+            boots: storage.boots,
+            files: Arc::clone(&storage.raft_files),
+            log: storage.log,
+            setup,
+        });
+
+        let view = view::watch(me, consensus.state());
+        let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal_notice);
+        let peers: Arc<dyn Peers> = Arc::new(peers);
+        let local = Arc::clone(&store) as _;
+        let replicated = Replicated::new(me, local, Arc::clone(&peers), view.clone());
+        // Layers above `Replicated` go here: clients, retention and admin commands share this.
+        let blobs: Arc<dyn ClusterBlobs> = Arc::new(replicated.clone());
+        let parts = BackgroundParts {
+            me,
+            store: Arc::clone(&store),
+            peers: Arc::clone(&peers),
+            consensus: Arc::clone(&consensus) as _,
+            view: view.clone(),
+        };
+        let (repair, offered) = background::start(parts, &replicated);
+        let retention = RetentionTask::start(RetentionParts {
+            me,
+            blobs: Arc::clone(&blobs),
+            peers: Arc::clone(&peers),
+            consensus: Arc::clone(&consensus) as _,
+            clock: Arc::new(unix_now),
+            interval: retention::INTERVAL,
+        });
+        let cluster = Self {
+            me,
+            store,
+            blobs,
+            replicated,
+            consensus,
+            raft_files: storage.raft_files,
+            removal_log,
+            view,
+            peers,
+            peer_tls,
+            ca,
+            repair,
+            offered,
+            retention: Arc::new(retention),
+        };
+        Ok((cluster, raft))
+    }
+}
+
+/// TLS between nodes, and the copy of the cluster CA that a rotation replaces.
+fn peer_tls(
+    config: &Config,
+    data: &DataDir,
+    client_tls: Option<Arc<Tls>>,
+    consensus: &Arc<DeferredConsensus>,
+) -> anyhow::Result<(Arc<NodeTls>, Arc<NodeCa>)> {
+    let identity = data.identity();
+    let peer_tls = NodeTls::succeeding(
+        config.tls.peer,
+        &data.ca()?,
+        (identity.cluster, identity.node),
+        &identity.former,
+        consensus.state(),
+    )?;
+    let ca = NodeCa::new(
+        data.path().join(CA_FILE),
+        Arc::clone(&peer_tls),
+        client_tls.zip(config.certificate_names()),
+        Arc::clone(consensus) as _,
+    );
+    Ok((peer_tls, ca))
+}

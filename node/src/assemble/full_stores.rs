@@ -1,0 +1,56 @@
+//! Check whether any node of the cluster rejects uploads because its store is full.
+
+use std::{future::ready, sync::Arc, time::Duration};
+
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use tokio::{sync::watch, time::timeout};
+use weir_cluster::{
+    NodeId,
+    peer::{Peers, Report, VolumeState},
+    placement::view::View,
+};
+
+use super::cluster::Cluster;
+use crate::{service::publish::RejectionSource, store::LocalStore};
+
+/// Timeout for the reports. A node that does not respond is assumed to have free space.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct FullStoreCheck {
+    me: NodeId,
+    store: Arc<LocalStore>,
+    peers: Arc<dyn Peers>,
+    view: watch::Receiver<Arc<View>>,
+}
+
+impl FullStoreCheck {
+    pub(super) fn new(cluster: &Cluster) -> Self {
+        Self {
+            me: cluster.me,
+            store: Arc::clone(&cluster.store),
+            peers: Arc::clone(&cluster.peers),
+            view: cluster.view.clone(),
+        }
+    }
+
+    pub(super) fn into_source(self) -> RejectionSource {
+        let check = Arc::new(self);
+        Arc::new(move || Arc::clone(&check).any_is_full().boxed())
+    }
+
+    /// Checks the local store, and then all other members concurrently.
+    async fn any_is_full(self: Arc<Self>) -> bool {
+        if is_full(self.store.report()) {
+            return true;
+        }
+        let view = self.view.borrow().clone();
+        let others = view.state().members.keys().filter(|id| **id != self.me);
+        let reports: FuturesUnordered<_> = others.map(|id| self.peers.report(*id)).collect();
+        let any = reports.any(|report| ready(report.is_ok_and(is_full)));
+        timeout(TIMEOUT, any).await.unwrap_or(false)
+    }
+}
+
+fn is_full(report: Report) -> bool {
+    report.volume == VolumeState::Refusing
+}

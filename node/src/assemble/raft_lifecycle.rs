@@ -1,0 +1,264 @@
+//! Life cycle of Raft on a node: check-in, founding of a new cluster, announcement of this start,
+//! and a restart with an empty log if the state has diverged from the leader's.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tracing::{error, info, warn};
+use weir_cluster::{
+    Error, NodeId,
+    membership::Start,
+    raft::{
+        Barred, CatchUp, Consensus, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup,
+        Standing, StartError,
+    },
+    state::{Command, Member, MemberStatus, Response},
+    task::{spawn, spawn_blocking},
+};
+
+use super::raft_files::{self, RaftFiles};
+use crate::{
+    clock::unix_now,
+    config::{Addresses, Config},
+    data_dir::{Boots, DataDirError, Founding, Identity, Origin},
+    joining::token_name,
+};
+
+/// Pause before a start is announced again, as when the cluster has no leader.
+const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
+
+/// Inputs of a [`RaftLifecycle`].
+pub(super) struct Parts {
+    pub(super) identity: Identity,
+    pub(super) member: Member,
+    /// Receives each Raft instance once it has started.
+    pub(super) deferred: Arc<DeferredConsensus>,
+    pub(super) boots: Boots,
+    pub(super) files: Arc<RaftFiles>,
+    pub(super) log: LogStore,
+    pub(super) setup: Setup,
+}
+
+/// The part of a node's start that continues in the background.
+pub struct RaftLifecycle {
+    identity: Identity,
+    member: Member,
+    deferred: Arc<DeferredConsensus>,
+    /// A blocking mutex: held while its file is written, by threads that may block.
+    boots: Arc<Mutex<Boots>>,
+    start: Start,
+    files: Arc<RaftFiles>,
+    setup: Setup,
+    raft: JoinHandle<Result<Arc<RaftConsensus>, StartError>>,
+}
+
+impl RaftLifecycle {
+    /// Starts Raft in the background.
+    pub(super) fn start(parts: Parts) -> Self {
+        Self {
+            identity: parts.identity,
+            member: parts.member,
+            deferred: parts.deferred,
+            start: parts.boots.start().clone(),
+            boots: Arc::new(Mutex::new(parts.boots)),
+            files: parts.files,
+            raft: spawn(RaftConsensus::start(parts.setup.clone(), parts.log)),
+            setup: parts.setup,
+        }
+    }
+
+    /// Waits for Raft to start, checks in, founds the cluster if this is its first node, and
+    /// announces this start. Returns only when Raft fails or the cluster excludes this node, with
+    /// the reason.
+    pub async fn run(self) -> anyhow::Error {
+        let (notice, boots) = (self.setup.removal_notice.clone(), Arc::clone(&self.boots));
+        let successor = tokio::select! {
+            biased;
+            successor = notice.successor() => successor,
+            error = self.run_raft() => return error,
+        };
+        match spawn_blocking(move || boots.lock().recovered_as(successor)).await {
+            Ok(error) => error.into(),
+            Err(error) => error.into(),
+        }
+    }
+
+    async fn run_raft(mut self) -> anyhow::Error {
+        loop {
+            let consensus = match (&mut self.raft).await {
+                Ok(Ok(consensus)) => consensus,
+                Ok(Err(error)) => return raft_files::start_error(error, &self.identity.name),
+                Err(error) => return error.into(),
+            };
+            self.deferred.started(Arc::clone(&consensus));
+            match self.participate(&consensus).await {
+                Barred::Diverged(divergence) => {
+                    if let Err(error) = self.reload(&consensus, divergence).await {
+                        return error
+                            .context("cannot set aside a state that differs from the leader's");
+                    }
+                }
+                barred @ (Barred::Outdated { .. } | Barred::Superseded { .. }) => {
+                    // The next start may meet only nodes that do not know better.
+                    let refusal = |boots: &mut Boots| boots.set_catch_up(Some(CatchUp::Refused));
+                    if let Err(error) = self.record(refusal).await {
+                        error!(%error, "cannot record the rejection; do not start this node again");
+                    }
+                    return barred.into();
+                }
+                barred => return barred.into(),
+            }
+        }
+    }
+
+    /// Runs one Raft instance until the cluster excludes it.
+    async fn participate(&self, consensus: &RaftConsensus) -> Barred {
+        let (identity, member) = (&self.identity, &self.member);
+        if let Err(barred) = consensus.check_in(&self.start).await {
+            return barred;
+        }
+        let entering = async {
+            if let Origin::Founder(founding) = &identity.origin
+                && consensus.may_vote()
+            {
+                while let Err(error) = found_cluster(consensus, founding, member).await {
+                    info!(%error, "the cluster is not initialized yet");
+                    tokio::time::sleep(ANNOUNCE_RETRY).await;
+                }
+            }
+            if let Err(barred) = announce(consensus, identity.node, member, &self.start).await {
+                return barred;
+            }
+            if let Err(error) = self.record(Boots::announced).await {
+                warn!(%error, "cannot record that the cluster knows of this start");
+            }
+            consensus.voting().await;
+            if let Err(error) = self.record(|boots| boots.set_catch_up(None)).await {
+                warn!(%error, "cannot record that this node has caught up");
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            barred = entering => barred,
+            barred = consensus.expelled(&self.start) => barred,
+        }
+    }
+
+    /// Sets the state of a diverged node aside, and starts Raft again with an empty log. Blobs are
+    /// served meanwhile, by the leader's members and access rules.
+    async fn reload(&mut self, old: &RaftConsensus, divergence: Divergence) -> anyhow::Result<()> {
+        error!(
+            "{divergence}. Its state is set aside and reloaded from the leader; refs and settings \
+             that only this node had are no longer served. Was its volume restored from a snapshot?"
+        );
+        self.setup.standing = Standing::after(&divergence);
+        let state_cache = self.setup.state_cache.clone();
+        self.setup.state_cache = spawn_blocking(move || state_cache.supersede(&divergence)).await?;
+        self.record(|boots| boots.set_catch_up(Some(CatchUp::LogLost)))
+            .await?;
+        old.shutdown_and_join().await;
+        let log = self.files.replace().await?;
+        self.setup.disk = self.files.disk();
+        self.raft = spawn(RaftConsensus::start(self.setup.clone(), log));
+        Ok(())
+    }
+
+    /// Changes `boot.json`.
+    async fn record(
+        &self,
+        change: impl FnOnce(&mut Boots) -> Result<(), DataDirError> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        let boots = Arc::clone(&self.boots);
+        Ok(spawn_blocking(move || change(&mut boots.lock())).await??)
+    }
+}
+
+/// Founds the cluster, with the access rules and the join token with which it begins. Changes
+/// nothing if that was done at an earlier start.
+async fn found_cluster(
+    consensus: &RaftConsensus,
+    founding: &Founding,
+    member: &Member,
+) -> Result<(), Error> {
+    let Founding {
+        settings,
+        access,
+        join_token,
+    } = founding;
+    consensus
+        .init_cluster(settings.clone(), access.clone(), member.clone())
+        .await?;
+    let now = unix_now();
+    let valid = join_token.iter().filter(|token| token.expires_at > now);
+    for token in valid.cloned() {
+        let name = token_name(&token.key);
+        let create = Command::CreateJoinToken { name, token, now };
+        consensus.propose(create).await?;
+    }
+    Ok(())
+}
+
+/// This node's row of the node table.
+pub(super) fn member(config: &Config) -> Member {
+    let node = &config.node;
+    let Addresses {
+        client,
+        peer,
+        admin,
+    } = config.addresses();
+    Member {
+        name: node.name.clone(),
+        zone: node.zone.clone(),
+        host: node.host.clone(),
+        weight: node.weight,
+        peer_address: peer,
+        client_address: client,
+        admin_address: admin,
+        status: MemberStatus::Joining,
+        boot: 0,
+    }
+}
+
+/// Announces this start and this node's addresses to the cluster. If that is refused, the
+/// node may not take part.
+async fn announce(
+    consensus: &RaftConsensus,
+    me: NodeId,
+    member: &Member,
+    start: &Start,
+) -> Result<(), Barred> {
+    let command = Command::Announce {
+        id: me,
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+        admin_address: member.admin_address.clone(),
+        boot: start.boot,
+        known_boots: start.known_boots.clone(),
+    };
+    // Not after a barrier: where the leader does not know this node's address
+    // yet, nothing new is applied here before it has been told.
+    let refusal = loop {
+        match consensus.propose(command.clone()).await {
+            Ok(Response::Done { .. }) => break None,
+            Ok(Response::Refused { reason }) => break Some(reason),
+            Err(error) => info!(%error, "the cluster does not know of this start yet"),
+        }
+        tokio::time::sleep(ANNOUNCE_RETRY).await;
+    };
+    if let Some(why) = refusal {
+        if consensus.state().borrow().removed.contains(&me) {
+            return Err(Barred::Removed { node: me });
+        }
+        return Err(Barred::Outdated { node: me, why });
+    }
+    info!("the cluster knows of this start and this node's addresses");
+    if let Some(known) = consensus.state().borrow().members.get(&me)
+        && (known.zone != member.zone || known.host != member.host || known.weight != member.weight)
+    {
+        warn!(
+            "zone, host or weight in weir.toml differ from the node table, which takes precedence"
+        );
+    }
+    Ok(())
+}

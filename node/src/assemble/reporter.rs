@@ -1,0 +1,82 @@
+//! A node's [`Report`], from which status, dashboard and metrics are derived.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use weir_cluster::{
+    peer::{Report, server::ReportSource},
+    raft::DeferredConsensus,
+    repair::Repair,
+    retention::RetentionTask,
+    state::ClusterVersion,
+};
+
+use super::{cluster::Cluster, raft_files::RaftFiles};
+use crate::{
+    clock::unix_now,
+    store::LocalStore,
+    telemetry::{self, metrics::Metrics},
+    tls::Tls,
+};
+
+/// Collects a [`Report`] from the components of a node.
+pub(super) struct Reporter {
+    store: Arc<LocalStore>,
+    consensus: Arc<DeferredConsensus>,
+    raft_files: Arc<RaftFiles>,
+    repair: Arc<Repair>,
+    retention: Arc<RetentionTask>,
+    metrics: Metrics,
+    /// Pushes and values that were acknowledged but dropped.
+    dropped_pushes: Arc<AtomicU64>,
+    client_tls: Option<Arc<Tls>>,
+    started: Instant,
+}
+
+impl Reporter {
+    pub(super) fn new(
+        cluster: &Cluster,
+        metrics: Metrics,
+        dropped_pushes: Arc<AtomicU64>,
+        client_tls: Option<Arc<Tls>>,
+    ) -> Self {
+        Self {
+            store: Arc::clone(&cluster.store),
+            consensus: Arc::clone(&cluster.consensus),
+            raft_files: Arc::clone(&cluster.raft_files),
+            repair: Arc::clone(&cluster.repair),
+            retention: Arc::clone(&cluster.retention),
+            metrics,
+            dropped_pushes,
+            client_tls,
+            started: Instant::now(),
+        }
+    }
+
+    pub(super) fn into_source(self) -> ReportSource {
+        Arc::new(move || self.report())
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            traffic: self.metrics.traffic(),
+            repair: self.repair.report(),
+            raft_lacking_bytes: self.raft_files.disk().lacking(),
+            state_reloads: self.raft_files.replaced(),
+            raft_trouble: self.consensus.trouble().unwrap_or_default(),
+            dropped_log_lines: telemetry::dropped_log_lines(),
+            unkept_pushes: self.dropped_pushes.load(Relaxed),
+            withdrawn_refs: self.retention.removed_refs(),
+            newest_version: ClusterVersion::NEWEST,
+            up_seconds: self.started.elapsed().as_secs(),
+            unix_seconds: unix_now(),
+            certificate: self.client_tls.as_ref().map(|tls| tls.report()),
+            ..self.store.report()
+        }
+    }
+}

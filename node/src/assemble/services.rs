@@ -1,0 +1,173 @@
+//! Third step of a node's start: the services of the client, admin and peer ports.
+
+use std::sync::Arc;
+
+use tonic::service::Routes;
+use weir_cluster::{
+    action_cache::ActionCache,
+    disk::RealDisk,
+    peer::server::{CheckInSource, PeerParts, PeerService, ScrubTrigger},
+    raft::Consensus,
+    retention::RetentionAdmin,
+    task::spawn,
+};
+
+use super::{
+    ClientPort, ClientPortParts, cluster::Cluster, full_stores::FullStoreCheck, peer_port,
+    reporter::Reporter,
+};
+use crate::{
+    access::AccessSource,
+    admin::{Admin, AdminParts},
+    config::Config,
+    data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
+    grpc::{self, Health},
+    http::{Usage, UsageSource},
+    joining::JoiningService,
+    readiness::Readiness,
+    telemetry::{MeteredStore, metrics::Metrics},
+    tls::Tls,
+};
+
+/// The services of each listener.
+pub struct NodeRoutes {
+    pub client: Routes,
+    pub peer: Routes,
+    pub admin: Routes,
+}
+
+/// Handles that the listeners and the shutdown need.
+pub(super) struct Services {
+    pub(super) access: AccessSource,
+    pub(super) metrics: Metrics,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) health: Health,
+    pub(super) admin: Arc<Admin>,
+}
+
+impl Services {
+    pub(super) async fn start(
+        config: &Config,
+        data: &DataDir,
+        client_tls: Option<Arc<Tls>>,
+        cluster: &Cluster,
+    ) -> anyhow::Result<(Self, NodeRoutes)> {
+        let Cluster {
+            consensus, view, ..
+        } = cluster;
+        let key_cache = data.path().join(ISSUER_KEYS);
+        let access = AccessSource::follow_with_key_cache(consensus.state(), Some(key_cache));
+        let mut metrics = Metrics {
+            skipped: access.skipped(),
+            ..Metrics::default()
+        };
+        let client = ClientPort::new(client_port_parts(config, cluster, &metrics)).await?;
+        metrics.lookups = client.lookups;
+
+        let readiness = Readiness::new(view.clone(), Arc::clone(consensus) as _);
+        spawn(client.health.clone().follow(Arc::clone(&readiness)));
+
+        let reporter = Reporter::new(cluster, metrics.clone(), client.unkept, client_tls);
+        let admin = Admin::start(AdminParts {
+            me: cluster.me,
+            cluster: data.identity().cluster,
+            consensus: Arc::clone(consensus) as _,
+            view: view.clone(),
+            peers: Arc::clone(&cluster.peers),
+            retention: RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state()),
+            removal_log: cluster.removal_log.clone(),
+            history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
+            results: client.results,
+            report: reporter.into_source(),
+            scrub: scrub_trigger(cluster),
+            readiness: Arc::clone(&readiness),
+            metrics: metrics.clone(),
+            ca: Arc::clone(&cluster.ca),
+        });
+
+        let routes = NodeRoutes {
+            client: grpc::add_admitted(client.routes, admin.pins_service(), &client.limits),
+            peer: peer_routes(data.identity(), cluster, &admin),
+            admin: grpc::admit_operators(admin.routes(), &config.api).prepare(),
+        };
+        let services = Self {
+            access,
+            metrics,
+            readiness,
+            health: client.health,
+            admin,
+        };
+        Ok((services, routes))
+    }
+}
+
+fn client_port_parts(config: &Config, cluster: &Cluster, metrics: &Metrics) -> ClientPortParts {
+    let blobs = MeteredStore::new(Arc::clone(&cluster.blobs), metrics.sizes.clone());
+    ClientPortParts {
+        store: Arc::new(blobs),
+        consensus: Arc::clone(&cluster.consensus) as _,
+        action_cache: ActionCache::new(
+            cluster.me,
+            Arc::clone(&cluster.store) as _,
+            Arc::clone(&cluster.peers),
+            cluster.view.clone(),
+            cluster.store.result_events(),
+        ),
+        suspects: cluster.retention.suspects(),
+        usage: usage_source(cluster),
+        refusals: FullStoreCheck::new(cluster).into_source(),
+        config: config.api_on_this_volume(),
+    }
+}
+
+fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Routes {
+    let peer = PeerService::new(PeerParts {
+        cluster: identity.cluster,
+        me: cluster.me,
+        local: Arc::clone(&cluster.store) as _,
+        view: cluster.view.clone(),
+        report: admin.peer_report(),
+        offered: cluster.offered.clone(),
+        check_in: check_in_source(cluster),
+        scrub: scrub_trigger(cluster),
+        foreground: cluster.replicated.foreground(),
+        results: cluster.store.result_events(),
+    });
+    let joining = JoiningService {
+        admin: Arc::clone(admin),
+        tls: Arc::clone(&cluster.peer_tls),
+    };
+    let services = Routes::new(peer.into_server())
+        .add_service(cluster.consensus.service())
+        .add_service(admin.ca_rotation_service())
+        .add_service(joining.into_server());
+    peer_port::with_notice_of_recovery(identity, peer_port::for_nodes(services))
+}
+
+/// Reports the usage of the local store, for the HTTP status page.
+fn usage_source(cluster: &Cluster) -> UsageSource {
+    let store = Arc::clone(&cluster.store);
+    Arc::new(move || {
+        let report = store.report();
+        Usage {
+            blobs: report.blobs,
+            bytes: report.bytes,
+            capacity_bytes: report.capacity_bytes,
+        }
+    })
+}
+
+/// Starts a scrub of the local replicas, and a round of repair.
+fn scrub_trigger(cluster: &Cluster) -> ScrubTrigger {
+    let (store, repair) = (Arc::clone(&cluster.store), Arc::clone(&cluster.repair));
+    Arc::new(move || {
+        store.scrub_now();
+        repair.wake();
+    })
+}
+
+/// Responds to the check-in of another node that has just started.
+fn check_in_source(cluster: &Cluster) -> CheckInSource {
+    let consensus = Arc::clone(&cluster.consensus);
+    Arc::new(move |node, start| consensus.answer_check_in(node, start))
+}

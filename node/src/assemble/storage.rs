@@ -1,0 +1,68 @@
+//! First step of a node's start: its files on disk.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use tracing::warn;
+use weir_cluster::{
+    disk::RealDisk,
+    raft::{CatchUp, LogStore, StateCache},
+    task::spawn_blocking,
+};
+
+use super::raft_files::RaftFiles;
+use crate::{
+    config::Config,
+    data_dir::{Boots, DataDir, DataDirError},
+    store::LocalStore,
+};
+
+/// The open files of a node, apart from the refs, which Raft opens in the background.
+pub(super) struct Storage {
+    pub(super) raft_files: Arc<RaftFiles>,
+    /// The last known cluster state.
+    pub(super) state_cache: StateCache,
+    pub(super) log: LogStore,
+    pub(super) boots: Boots,
+    pub(super) store: Arc<LocalStore>,
+}
+
+impl Storage {
+    pub(super) async fn open(config: &Config, data: &DataDir) -> anyhow::Result<Self> {
+        // First, since it frees space on a full disk.
+        let (raft_files, state_cache, log) = RaftFiles::open(data).await?;
+        let boots = begin_boot(data, &log)?;
+        let store = open_store(config, data).await?;
+        Ok(Self {
+            raft_files,
+            state_cache,
+            log,
+            boots,
+            store,
+        })
+    }
+}
+
+/// Records a start of the node, and that it may not vote if it has lost its log.
+fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
+    let mut boots = data.begin_boot()?;
+    if log.is_unused() && boots.has_taken_part() {
+        warn!(
+            "the Raft log is gone; this node does not vote until it has reloaded it from the leader"
+        );
+        if boots.catch_up() != Some(CatchUp::LogLost)
+            && let Err(error) = data.keep_state_without_log()
+        {
+            warn!(%error, "cannot keep the applied state for `weir recover`");
+        }
+        boots.set_catch_up(Some(CatchUp::LogLost))?;
+    }
+    Ok(boots)
+}
+
+async fn open_store(config: &Config, data: &DataDir) -> anyhow::Result<Arc<LocalStore>> {
+    let disk = Arc::new(RealDisk::new(&data.subfolder("blobs")?));
+    let config = config.store.clone();
+    let opened = spawn_blocking(move || LocalStore::open(config, disk)).await?;
+    opened.context("cannot open the blob store")
+}

@@ -1,0 +1,71 @@
+//! Log targets of earlier releases, in `log.filter` and `WEIR_LOG`.
+//!
+//! The target of an event is the path of its module, so moving a module would silently break
+//! the filters that operators have written.
+
+/// Modules that have moved: the released path, and today's.
+const MOVED: &[(&str, &str)] = &[
+    ("weir_node::store", "weir_store"),
+    ("weir_cluster::raft::rows", "weir_cluster::raft::ref_store"),
+    ("weir_cluster::journal::disk", "weir_cluster::disk"),
+    (
+        "weir_node::assemble::taking_part",
+        "weir_node::assemble::raft_lifecycle",
+    ),
+    (
+        "weir_node::listen::greeting",
+        "weir_node::listen::handshake",
+    ),
+];
+
+/// The filter, plus directives that give moved modules the level that they had before.
+pub(super) fn with_moved_targets(filter: &str) -> String {
+    let mut directives: Vec<_> = filter.split(',').map(split_target).collect();
+    // Of two directives for one target the later counts, and that has to be the more specific.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut added = String::new();
+    for (target, rest) in directives {
+        for (old, new) in MOVED {
+            if let Some(below) = target.strip_prefix(old) {
+                added += &format!("{new}{below}{rest},");
+            } else if old.starts_with(target) && !new.starts_with(target) {
+                added += &format!("{new}{rest},");
+            }
+        }
+    }
+    added + filter
+}
+
+/// The target of a directive, and the span and level that follow it.
+fn split_target(directive: &str) -> (&str, &str) {
+    directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::{Level, enabled, subscriber::with_default};
+    use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt};
+
+    use super::*;
+
+    #[test]
+    fn filters_of_earlier_releases_still_select_the_store() {
+        for (filter, has_debug) in [
+            ("info", false),
+            ("info,weir_node=debug", true),
+            ("info,weir_node::store=debug", true),
+            ("info,weir_node::store::eviction=debug", true),
+            ("info,weir_node::store::scrub=debug", false),
+            ("weir_node::store=warn,weir_node=debug", false),
+            ("weir_store=warn,weir_node=debug", false),
+            ("info,weir_node::grpc=debug", false),
+        ] {
+            let log = Registry::default().with(EnvFilter::new(with_moved_targets(filter)));
+            let seen = with_default(
+                log,
+                || enabled!(target: "weir_store::eviction", Level::DEBUG),
+            );
+            assert_eq!(seen, has_debug, "{filter}");
+        }
+    }
+}

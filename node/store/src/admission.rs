@@ -1,0 +1,176 @@
+//! Admission of writes: space is reserved before anything is written, and what
+//! is in the way is evicted first.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use weir_cluster::{
+    Error,
+    blob::Held,
+    types::units::display::{bytes_text, duration_text},
+};
+
+use crate::{
+    clock::Clock,
+    eviction::{
+        candidates::CandidateList,
+        horizon::{FillLevel, Horizon},
+        shares::Shares,
+    },
+    index::Index,
+    layout::upload_len,
+    lease_state::Source,
+    maintenance_queue::{EvictionScope, MaintenanceQueue},
+    purged::Purged,
+    volume::{DiskSpace, Reservation, Volume},
+};
+
+/// Attempts of a write whose freed space others take before it.
+const ADMISSION_TRIES: u32 = 16;
+
+/// Decides which writes the store accepts, and explains rejections.
+pub(crate) struct Admission {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) purged: Arc<Purged>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) horizon: Arc<Horizon>,
+    pub(crate) shares: Arc<Shares>,
+    /// Summary of what retention keeps, for error messages. A blocking mutex: held to copy it.
+    pub(crate) kept: Mutex<String>,
+}
+
+impl Admission {
+    /// Reserves space for a blob; waits for an eviction if there is none. A replica
+    /// that is not leased is admitted below the high-water mark only, and evicts
+    /// only blobs used earlier than it.
+    pub(crate) async fn admit(&self, bytes: u64, source: Source) -> Result<Reservation, Error> {
+        let moment = self.index.moment(self.clock.now());
+        let scope = match source {
+            Source::Adopted(lease_state) if !lease_state.is_protected(moment) => {
+                EvictionScope::UsedBefore(lease_state.access)
+            }
+            _ => EvictionScope::Any,
+        };
+        for _ in 0..ADMISSION_TRIES {
+            self.volume.check_writable()?;
+            let limit = match scope {
+                EvictionScope::UsedBefore(_) => self.volume.high_water(),
+                _ => self.volume.limit(),
+            };
+            if let Some(reservation) = self.volume.reserve(bytes, limit) {
+                return Ok(reservation);
+            }
+            let freed = self.maintenance.free_space(bytes, scope);
+            self.volume.unless_stalled(freed).await?;
+        }
+        Err(self.no_space(bytes))
+    }
+
+    /// In a full store, makes an instance that is over its share free the space for its own upload.
+    /// Fails if all its blobs are kept or in use.
+    pub(crate) async fn admit_to_share(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
+        if !self.shares.must_evict_own(namespace, bytes) {
+            return Ok(());
+        }
+        let freed = self.maintenance.free_space(bytes, EvictionScope::OverShare);
+        self.volume.unless_stalled(freed).await
+    }
+
+    /// `true` if the replica is purged or would be evicted again: see
+    /// [`weir_cluster::blob::Inventory::declines`].
+    pub(crate) fn declines(&self, blob: &Held) -> bool {
+        if self.purged.contains(&blob.digest) {
+            return true;
+        }
+        let now = self.clock.now();
+        let is_kept = self.index.moment(now).keeps(blob.pass);
+        if blob.lease_seconds > 0 || is_kept || blob.digest.is_empty_blob() {
+            return false;
+        }
+        let fill = FillLevel {
+            used: self.volume.used(),
+            high_water: self.volume.high_water(),
+        };
+        if self.shares.is_over_share(blob.digest.space.namespace) {
+            return true;
+        }
+        let last_use = now.saturating_sub(blob.idle_seconds);
+        self.horizon
+            .declines(last_use, upload_len(blob.digest.size), fill)
+    }
+
+    /// Rejects a write for which nothing can be evicted.
+    pub(crate) fn no_space(&self, bytes: u64) -> Error {
+        let limit = self.volume.limit();
+        let size = bytes_text(bytes);
+        let why = match self.volume.short_disk() {
+            Some(disk) => self.disk_is_full(&size, disk),
+            None if bytes > limit => format!(
+                "{size} are more than this node may keep in all ({}); raise store.capacity",
+                bytes_text(limit)
+            ),
+            None => format!(
+                "no space for {size}: this node is full ({} of {}), and {}",
+                bytes_text(self.volume.used()),
+                bytes_text(limit),
+                self.why_nothing_is_evicted("raise store.capacity")
+            ),
+        };
+        self.volume.refuse(Some(bytes), why)
+    }
+
+    /// Explains a refusal that a larger `store.capacity` would not prevent.
+    fn disk_is_full(&self, size: &str, DiskSpace { total, free }: DiskSpace) -> String {
+        let own = self.volume.used();
+        let others = total.saturating_sub(free).saturating_sub(own);
+        let advice = match others >= own {
+            true => "; remove other files or enlarge the volume".to_owned(),
+            false => format!(
+                ", and {}",
+                self.why_nothing_is_evicted("enlarge the volume")
+            ),
+        };
+        format!(
+            "no space on the disk: {size} do not fit; of its {}, other files take {} and this \
+             node's blobs {}{advice}",
+            bytes_text(total),
+            bytes_text(others),
+            bytes_text(own)
+        )
+    }
+
+    /// The cause and the remedies, of which `grow` is the first.
+    fn why_nothing_is_evicted(&self, grow: &str) -> String {
+        if self.index.lacks_marks() {
+            return "it lost its record of kept blobs in a crash, so it evicts nothing until the \
+                    next retention pass has ended"
+                .into();
+        }
+        let kept = self.kept.lock().clone();
+        let (kept, less) = match &*kept {
+            "" => (String::new(), ""),
+            kept => (
+                format!(", or is kept (in the cluster: {kept})"),
+                "keep less (`weir retention plan`), ",
+            ),
+        };
+        // A lease is a promise to a running build, so a shorter setting does not cut it.
+        let now = self.clock.now();
+        let end = self
+            .candidates
+            .next_lease_end()
+            .max(self.index.lease_floor(now));
+        let next = match end.saturating_sub(now) {
+            0 => String::new(),
+            seconds => format!("; the next ends in {}", duration_text(seconds.into())),
+        };
+        format!(
+            "all that it has was uploaded, looked up or read within the setting `lease`{kept}; \
+             {grow}, add a node, {less}or shorten the lease (leases already granted keep their \
+             length{next})"
+        )
+    }
+}

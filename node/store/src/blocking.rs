@@ -1,0 +1,57 @@
+//! Runs blocking work of async callers on Tokio's blocking threads.
+
+use std::sync::Arc;
+
+use futures::TryFutureExt;
+use tokio::sync::Semaphore;
+use weir_cluster::{Error, task::spawn_blocking};
+
+use crate::{error::closed, volume::Volume};
+
+/// Most reads that wait for the disk concurrently. Together with the limit on writes, this leaves
+/// 64 of Tokio's 512 blocking threads to the rest of the node, however long the disk hangs.
+const CONCURRENT_READS: usize = 192;
+
+/// Limits the threads that disk reads occupy. Clones share the limit.
+#[derive(Clone)]
+pub(crate) struct ReadPool {
+    volume: Arc<Volume>,
+    permits: Arc<Semaphore>,
+}
+
+impl ReadPool {
+    pub(crate) fn new(volume: Arc<Volume>) -> Self {
+        let permits = Arc::new(Semaphore::new(CONCURRENT_READS));
+        Self { volume, permits }
+    }
+
+    /// Runs a read on a blocking thread. A stalled volume is still read, since a frozen file
+    /// system can be, but then no caller waits for a permit.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let permit = match self.permits.clone().try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => {
+                let permit = self.permits.clone().acquire_owned();
+                let permit = permit.map_err(|_| closed());
+                self.volume.unless_stalled(permit).await?
+            }
+        };
+        blocking(move || {
+            let _permit = permit;
+            read()
+        })
+        .await
+    }
+}
+
+/// Runs work on a blocking thread, without a limit.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    spawn_blocking(work)
+        .await
+        .map_err(|error| Error::Internal(format!("read: {error}")))
+}

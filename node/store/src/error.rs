@@ -1,0 +1,57 @@
+//! Errors of opening a store, and of using one that is closed.
+
+use std::io;
+
+use weir_cluster::{Error, types::key::UnknownKeyspace};
+
+/// Error of opening a store.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{0}")]
+    Config(String),
+    #[error("the store was written by another version of weir; start it with that one: {0}")]
+    Unknown(#[from] UnknownFormat),
+    #[error("{doing}")]
+    Io {
+        doing: &'static str,
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// Intact data that this version does not read. It is left as it is, and never taken for
+/// damage or for a blob of another keyspace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownFormat {
+    #[error("format {0} is not read here")]
+    Version(u32),
+    #[error(transparent)]
+    Keyspace(#[from] UnknownKeyspace),
+}
+
+impl OpenError {
+    pub(crate) fn io(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| match UnknownFormat::of(&source) {
+            Some(unknown) => Self::Unknown(unknown),
+            None => Self::Io { doing, source },
+        }
+    }
+}
+
+impl UnknownFormat {
+    /// The reason of a failed read, if it is this one.
+    pub(crate) fn of(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl From<UnknownFormat> for io::Error {
+    fn from(unknown: UnknownFormat) -> Self {
+        Self::new(io::ErrorKind::InvalidData, unknown)
+    }
+}
+
+/// The error for a request that arrives after the store was closed.
+pub(crate) fn closed() -> Error {
+    Error::Fenced("the store is closed".into())
+}

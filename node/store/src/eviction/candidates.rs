@@ -1,0 +1,164 @@
+//! Eviction candidates: the segments and files of the store, in order of last use.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use weir_cluster::Digest;
+
+use super::policy::{Candidate, CandidateId, CandidateSource, EvictionOrder, Rank};
+use crate::{
+    index::Index,
+    layout::{Prefix, prefix_of},
+    lease_state::{LeaseState, Moment},
+    segments::Segments,
+};
+
+/// Everything that may be evicted, in order.
+pub(crate) struct CandidateList {
+    index: Arc<Index>,
+    segments: Arc<Segments>,
+    /// Candidates not in the order yet: no more than fit on the volume. A blocking
+    /// mutex: held to add and to take.
+    arrived: Mutex<Vec<(Rank, u32)>>,
+    /// A blocking mutex: held during a whole eviction. No thread that an eviction waits
+    /// for needs it.
+    order: Mutex<EvictionOrder>,
+    /// `true` if a retention pass has ended since the order was locked last.
+    is_released: AtomicBool,
+    /// Store time at which the first leased candidate may go, as of the last eviction; 0 if
+    /// there is none.
+    next_lease_end: AtomicU32,
+}
+
+impl CandidateList {
+    /// Lists all segments and files of a store that is not in use yet.
+    pub(crate) fn new(index: Arc<Index>, segments: Arc<Segments>) -> Self {
+        let list = Self {
+            index,
+            segments,
+            arrived: Mutex::default(),
+            order: Mutex::default(),
+            is_released: AtomicBool::new(false),
+            next_lease_end: AtomicU32::new(0),
+        };
+        for segment in list.segments.all() {
+            list.add_segment(segment.number);
+        }
+        list.index.each_shard(|shard| {
+            for entry in &shard.large {
+                list.add_file(&entry.digest, entry.lease_state.load());
+            }
+        });
+        drop(list.order());
+        list
+    }
+
+    /// Adds a new file.
+    pub(crate) fn add_file(&self, digest: &Digest, lease_state: LeaseState) {
+        let rank = (
+            lease_state.last_use(),
+            CandidateId::File(prefix_of(&digest.hash), digest.space.namespace),
+        );
+        self.arrived().push((rank, lease_state.protected_until()));
+    }
+
+    /// Adds a segment that was sealed.
+    pub(crate) fn add_segment(&self, number: u32) {
+        let (last_use, leased_until) = self.index.counts().eviction_rank(number);
+        let rank = (last_use, CandidateId::Segment(number));
+        self.arrived().push((rank, leased_until));
+    }
+
+    /// Has what was kept examined again, as a retention pass has ended.
+    pub(crate) fn release(&self) {
+        self.is_released.store(true, Relaxed);
+    }
+
+    /// Remembers when leases next free some space, for those who cannot wait for the order.
+    pub(super) fn note_next_lease_end(&self, order: &EvictionOrder) {
+        let end = order.next_lease_end().unwrap_or(0);
+        self.next_lease_end.store(end, Relaxed);
+    }
+
+    pub(crate) fn next_lease_end(&self) -> u32 {
+        self.next_lease_end.load(Relaxed)
+    }
+
+    /// Locks the order, with the newest candidates in it.
+    pub(crate) fn order(&self) -> MutexGuard<'_, EvictionOrder> {
+        let mut order = self.order.lock();
+        let arrived = std::mem::take(&mut *self.arrived());
+        for (rank, leased_until) in arrived {
+            order.add(rank, leased_until);
+        }
+        if self.is_released.swap(false, Relaxed) {
+            order.release();
+        }
+        order.sweep(|id| match id {
+            CandidateId::Segment(number) => self.segments.get(*number).is_some(),
+            CandidateId::File(prefix, namespace) => self.index.file(prefix, *namespace).is_some(),
+        });
+        order
+    }
+
+    /// Reads the state of candidates as of `moment`.
+    pub(super) fn reader(&self, moment: Moment) -> CandidateReader<'_> {
+        CandidateReader {
+            index: &self.index,
+            segments: &self.segments,
+            moment,
+            loaded: Vec::new(),
+        }
+    }
+
+    fn arrived(&self) -> MutexGuard<'_, Vec<(Rank, u32)>> {
+        self.arrived.lock()
+    }
+}
+
+/// Reads candidates from the index, at one moment.
+pub(crate) struct CandidateReader<'a> {
+    index: &'a Index,
+    segments: &'a Segments,
+    moment: Moment,
+    /// Blobs of the last one.
+    loaded: Vec<Digest>,
+}
+
+impl CandidateReader<'_> {
+    fn segment(&mut self, number: u32) -> Option<Candidate> {
+        let segment = self.segments.get(number)?;
+        let mut candidate = Candidate::new(segment.end());
+        for blob in self.segments.blobs_in(self.index, &segment) {
+            candidate.count(blob.extent.stored_len(), &blob.lease_state, self.moment);
+            self.loaded.push(blob.digest());
+        }
+        Some(candidate)
+    }
+
+    fn file(&mut self, prefix: &Prefix, namespace: u32) -> Option<Candidate> {
+        let file = self.index.file(prefix, namespace)?;
+        let bytes = file.extent.stored_len();
+        let mut candidate = Candidate::new(bytes);
+        candidate.count(bytes, &file.lease_state, self.moment);
+        self.loaded.push(file.digest);
+        Some(candidate)
+    }
+}
+
+impl CandidateSource for CandidateReader<'_> {
+    fn load(&mut self, id: CandidateId) -> Option<Candidate> {
+        self.loaded.clear();
+        match id {
+            CandidateId::Segment(number) => self.segment(number),
+            CandidateId::File(prefix, namespace) => self.file(&prefix, namespace),
+        }
+    }
+
+    fn clear_second_chance(&mut self) {
+        self.index.clear_second_chance(&self.loaded);
+    }
+}

@@ -1,0 +1,185 @@
+//! Eviction horizon: a full store declines blobs that it would evict again.
+//!
+//! A store that has evicted blobs would evict others that were used no later as
+//! well: it declines them, or repair would bring again and again what eviction
+//! takes away. The horizon is the latest use of what was evicted, or refused for
+//! lack of space, since the store was opened. It never goes back, but counts only
+//! while space is short.
+
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+/// Part of the bytes up to the high-water mark that must be free for a blob behind
+/// the horizon to be taken: an eighth. Eviction frees a segment or a file at a
+/// time; if that were enough, the same blobs would come back at once.
+const HYSTERESIS: u64 = 8;
+
+/// Blobs last used before this store time are declined; 0 is none of them.
+#[derive(Default)]
+pub(crate) struct Horizon(AtomicU32);
+
+/// Fill level of a store, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FillLevel {
+    pub(crate) used: u64,
+    pub(crate) high_water: u64,
+}
+
+impl Horizon {
+    /// Moves the horizon to the last use of a blob that was evicted or refused.
+    pub(crate) fn raise(&self, last_use: u32) {
+        self.0.fetch_max(last_use.saturating_add(1), Relaxed);
+    }
+
+    /// `true` if a blob that is not leased would be evicted by now.
+    pub(crate) fn declines(&self, last_use: u32, bytes: u64, fill: FillLevel) -> bool {
+        let low_water = fill.high_water - fill.high_water / HYSTERESIS;
+        last_use < self.0.load(Relaxed) && fill.used.saturating_add(bytes) > low_water
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{
+        eviction::policy::{Candidate, CandidateId, CandidateSource, Demand, EvictionOrder},
+        lease_state::{AtomicLeaseState, LeaseState, Moment},
+    };
+
+    const HIGH_WATER: u64 = 10_000;
+
+    #[test]
+    fn what_was_used_no_later_is_declined_until_there_is_space() {
+        let horizon = Horizon::default();
+        let fill = |used| FillLevel {
+            used,
+            high_water: HIGH_WATER,
+        };
+        assert!(!horizon.declines(0, 10, fill(HIGH_WATER)));
+        horizon.raise(50);
+        horizon.raise(40);
+        for (last_use, used, declined) in [
+            (50, HIGH_WATER, true),
+            (51, HIGH_WATER, false),
+            (0, HIGH_WATER, true),
+            (50, 8_740, false),
+            (50, 8_741, true),
+        ] {
+            assert_eq!(horizon.declines(last_use, 10, fill(used)), declined);
+        }
+    }
+
+    #[derive(Debug, Clone)]
+    struct Blob {
+        id: u8,
+        bytes: u64,
+        last_use: u32,
+        leased: bool,
+    }
+
+    /// A store of files that is offered blobs.
+    #[derive(Default)]
+    struct Model {
+        held: Vec<Blob>,
+        order: EvictionOrder,
+        horizon: Horizon,
+    }
+
+    const NOW: u32 = 100;
+
+    impl CandidateSource for Vec<Blob> {
+        fn load(&mut self, id: CandidateId) -> Option<Candidate> {
+            let blob = self.iter().find(|blob| blob.id() == id)?;
+            let mut candidate = Candidate::new(blob.bytes);
+            candidate.count(
+                blob.bytes,
+                &AtomicLeaseState::new(blob.lease_state()),
+                Moment { now: NOW, pass: 0 },
+            );
+            Some(candidate)
+        }
+
+        fn clear_second_chance(&mut self) {}
+    }
+
+    impl Blob {
+        fn id(&self) -> CandidateId {
+            CandidateId::File([self.id; 16], 0)
+        }
+
+        fn lease_state(&self) -> LeaseState {
+            LeaseState {
+                access: self.last_use,
+                lease_end: if self.leased { 2 * NOW } else { 0 },
+                pass: 0,
+            }
+        }
+    }
+
+    impl Model {
+        fn used(&self) -> u64 {
+            self.held.iter().map(|blob| blob.bytes).sum()
+        }
+
+        fn free_space(&mut self, bytes: u64, before: u32) -> bool {
+            let bytes = (self.used() + bytes).saturating_sub(HIGH_WATER);
+            let want = Demand { bytes, before };
+            let plan = self.order.plan(want, NOW, &mut self.held);
+            if plan.freed < bytes {
+                return false;
+            }
+            for rank in plan.victims {
+                self.order.remove(&rank);
+                self.horizon.raise(rank.0);
+                self.held.retain(|blob| blob.id() != rank.1);
+            }
+            true
+        }
+
+        /// `true` if the offer changed anything.
+        fn offer(&mut self, blob: &Blob) -> bool {
+            let fill = FillLevel {
+                used: self.used(),
+                high_water: HIGH_WATER,
+            };
+            let is_present = self.held.iter().any(|held| held.id == blob.id);
+            if is_present
+                || (!blob.leased && self.horizon.declines(blob.last_use, blob.bytes, fill))
+            {
+                return false;
+            }
+            let before = if blob.leased { u32::MAX } else { blob.last_use };
+            if self.free_space(blob.bytes, before) {
+                let rank = (blob.last_use, blob.id());
+                self.order.add(rank, blob.lease_state().lease_end);
+                self.held.push(blob.clone());
+                return true;
+            }
+            if !blob.leased {
+                self.horizon.raise(blob.last_use);
+            }
+            !blob.leased
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn offers_come_to_rest(
+            blobs in prop::collection::vec((100..4_000u64, 0..50u32, any::<bool>()), 1..40),
+        ) {
+            let blobs: Vec<_> = (0..)
+                .zip(blobs)
+                .map(|(id, (bytes, last_use, leased))| Blob { id, bytes, last_use, leased })
+                .collect();
+            let mut model = Model::default();
+            // Each round settles at least one blob for good.
+            let at_rest = (0..=blobs.len()).any(|_| {
+                let came_of = blobs.iter().filter(|blob| model.offer(blob)).count();
+                came_of == 0
+            });
+            prop_assert!(at_rest);
+            prop_assert!(model.used() <= HIGH_WATER);
+        }
+    }
+}

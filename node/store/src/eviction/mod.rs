@@ -1,0 +1,144 @@
+//! Eviction: frees space. [`policy`] chooses the segments and files, [`removal`] deletes them.
+
+pub(crate) mod candidates;
+pub(crate) mod horizon;
+pub(crate) mod policy;
+pub(crate) mod removal;
+pub(crate) mod shares;
+
+use std::sync::Arc;
+
+use weir_cluster::Error;
+
+use self::{
+    candidates::CandidateList,
+    horizon::Horizon,
+    policy::{CandidateId, Demand, Plan},
+    removal::Remover,
+    shares::Shares,
+};
+use crate::{
+    clock::Clock,
+    index::Index,
+    lease_state::{AtomicLeaseState, EvictionClass},
+    segments::Segments,
+    volume::Volume,
+};
+
+/// Result of an eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Evicted {
+    /// Bytes that were freed.
+    pub(crate) freed: u64,
+    /// Bytes that could have been freed, at most.
+    pub(crate) evictable: u64,
+}
+
+/// Plans and runs evictions. All methods block.
+pub(crate) struct Eviction {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) horizon: Arc<Horizon>,
+    pub(crate) shares: Arc<Shares>,
+    pub(crate) remover: Arc<Remover>,
+}
+
+impl Eviction {
+    /// Frees as many bytes as `demand` asks for, or as many as possible; none at all if
+    /// that is less than `need`, since then it would help nobody.
+    pub(crate) fn evict(&self, need: u64, demand: Demand) -> Result<Evicted, Error> {
+        self.volume.check_writable()?;
+        let now = self.clock.now();
+        if now < self.index.lease_floor(now) {
+            return Ok(Evicted::default());
+        }
+        let before = self.volume.used();
+        self.shares.evict(&self.remover, demand.bytes)?;
+        let given = before.saturating_sub(self.volume.used());
+        let (need, demand) = (
+            need.saturating_sub(given),
+            Demand {
+                bytes: demand.bytes.saturating_sub(given),
+                ..demand
+            },
+        );
+        let mut order = self.candidates.order();
+        let Plan { victims, freed } = order.plan(
+            demand,
+            now,
+            &mut self.candidates.reader(self.index.moment(now)),
+        );
+        self.candidates.note_next_lease_end(&order);
+        if freed < need {
+            return Ok(Evicted {
+                freed: given,
+                evictable: given + freed,
+            });
+        }
+        let is_cold = |_, lease_state: &AtomicLeaseState| {
+            let is_cold = lease_state.eviction_class(self.index.moment(now)) == EvictionClass::Cold;
+            if is_cold {
+                self.horizon.raise(lease_state.access());
+            }
+            is_cold
+        };
+        // On a full disk no blob can be moved. What goes as a whole makes the space for that.
+        let (mut refused, mut is_any_gone) = (None, false);
+        for rank in victims {
+            let gone = match rank.1 {
+                CandidateId::Segment(number)
+                    if refused.is_some() && self.has_survivors(number, now) =>
+                {
+                    false
+                }
+                CandidateId::Segment(number) => {
+                    match self.remover.evict_segment(number, now, &is_cold) {
+                        Err(error @ Error::Exhausted(_)) => {
+                            refused = Some(error);
+                            false
+                        }
+                        gone => gone?,
+                    }
+                }
+                CandidateId::File(prefix, namespace) => match self.index.file(&prefix, namespace) {
+                    Some(file) => self.remover.evict_file(&file, now, &is_cold)?,
+                    None => true,
+                },
+            };
+            if gone {
+                order.remove(&rank);
+                is_any_gone = true;
+            }
+        }
+        if let Some(error) = refused.filter(|_| !is_any_gone) {
+            return Err(error);
+        }
+        Ok(Evicted {
+            freed: before.saturating_sub(self.volume.used()),
+            evictable: given + freed,
+        })
+    }
+
+    /// Frees so many bytes of instances that are over their share, or as many as possible.
+    /// Returns `true` if they have given enough: so many, or all that was over.
+    pub(crate) fn evict_over_shares(&self, want: u64) -> Result<bool, Error> {
+        self.volume.check_writable()?;
+        let now = self.clock.now();
+        match now < self.index.lease_floor(now) {
+            true => Ok(false),
+            false => self.shares.evict(&self.remover, want),
+        }
+    }
+
+    /// `true` if the eviction of a segment would move some of its blobs.
+    fn has_survivors(&self, number: u32, now: u32) -> bool {
+        let moment = self.index.moment(now);
+        self.segments.get(number).is_some_and(|segment| {
+            let mut blobs = self.segments.blobs_in(&self.index, &segment).into_iter();
+            blobs.any(|blob| blob.lease_state.eviction_class(moment) != EvictionClass::Cold)
+        })
+    }
+}

@@ -1,0 +1,286 @@
+//! Offline check and repair of a store (`weir fsck`), down to the digests of its
+//! blobs.
+//!
+//! It checks that the index which a start would build is the one that the segments
+//! and files alone give. `repair` sets damaged files aside and removes the
+//! checkpoint, so that the next start rebuilds the index from the truth.
+
+mod absent;
+mod report;
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    io,
+    path::Path,
+};
+
+use weir_cluster::{
+    Digest,
+    disk::{Disk, DiskFile, read_exact_at},
+    types::hasher::Hasher,
+};
+
+use self::absent::Absent;
+pub use self::report::{FsckReport, Holdings, Place};
+use crate::{
+    clean_stop,
+    error::{OpenError, UnknownFormat},
+    files,
+    layout::{
+        Location, checkpoint,
+        scan::{ScanItem, Verify, is_unwritten, scan},
+        segment::{self, SEGMENT_HEADER},
+        trailer,
+    },
+    leases, segments,
+};
+
+/// Bytes of a file read at a time.
+const PIECE: u64 = 1 << 20;
+
+/// Reads everything and changes nothing. The store must not be open.
+pub fn check(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
+    Ok(run(disk, false)?.0)
+}
+
+/// Checks like [`check`], and lists the blobs that the store holds. The store must
+/// not be open.
+pub fn list(disk: &dyn Disk) -> Result<(FsckReport, Holdings), OpenError> {
+    run(disk, false)
+}
+
+/// Checks, sets damaged files aside and has the index rebuilt at the next start.
+/// Damaged records stay in their segments, unreachable, until these are evicted.
+/// The store must not be open.
+pub fn repair(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
+    Ok(run(disk, true)?.0)
+}
+
+/// Digests of intact records, by place.
+type Records = BTreeMap<Location, Digest>;
+
+fn run(disk: &dyn Disk, repair: bool) -> Result<(FsckReport, Holdings), OpenError> {
+    let mut report = FsckReport::default();
+    leases::marker::read(disk).map_err(OpenError::io("cannot read the marker of leases"))?;
+    let intact = check_segments(disk, &mut report)?;
+    let mut holdings = check_checkpoint(disk, &intact, &mut report)?;
+    check_files(disk, repair, &mut holdings, &mut report)?;
+    if repair && report.damaged > 0 {
+        for path in [leases::marker::PATH, checkpoint::PATH] {
+            match disk.remove(Path::new(path)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(OpenError::io("cannot remove the checkpoint")(error));
+                }
+                _ => {}
+            }
+        }
+        disk.sync_dir(Path::new(""))
+            .map_err(OpenError::io("cannot remove the checkpoint"))?;
+    }
+    Ok((report, holdings))
+}
+
+fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, OpenError> {
+    let mut intact = Records::new();
+    let mut blobs = HashSet::new();
+    let names = names(disk, Path::new(segments::DIR))?;
+    let newest = names
+        .iter()
+        .filter_map(|name| segments::number_of(name))
+        .max();
+    for name in names {
+        let Some(number) = segments::number_of(&name) else {
+            report.damage(format!("segments/{name} is no segment"));
+            continue;
+        };
+        let file = disk
+            .open(&segments::path(number))
+            .map_err(OpenError::io("cannot open a segment"))?;
+        let header = read_exact_at(&*file, SEGMENT_HEADER as usize, 0);
+        let version = header.ok().and_then(|header| segment::version_of(&header));
+        if let Some(version) = version
+            && version != segment::VERSION
+        {
+            return Err(UnknownFormat::Version(version).into());
+        }
+        let mut bad = Vec::new();
+        let scanned = scan(
+            &*file,
+            number,
+            SEGMENT_HEADER,
+            Verify::Digests,
+            |found| match found {
+                ScanItem::Record { extent, digest, .. } => {
+                    intact.insert(extent.location, digest);
+                    if blobs.insert(digest) {
+                        report.small_blobs += 1;
+                        report.bytes += digest.size;
+                    }
+                }
+                ScanItem::Damaged { offset, digest } => bad.push((offset, digest)),
+            },
+        )
+        .map_err(OpenError::io("cannot read a segment"))?;
+        // The newest segment may end in a write that was cut off, and that may
+        // be the one with which it begins.
+        let is_newest = newest == Some(number);
+        bad.retain(|(offset, _)| !(is_newest && scanned.may_be_cut(*offset)));
+        for (offset, digest) in bad {
+            damaged_record(report, number, offset, digest);
+        }
+        if version.is_none() && !(is_newest && scanned.end == SEGMENT_HEADER) {
+            report.damage(format!("segment {number}: header is damaged"));
+        }
+        let torn =
+            !scanned.sealed && (is_newest || is_unwritten(&*file, scanned.end).unwrap_or(false));
+        if scanned.unreadable || !torn {
+            for found in scanned.tail {
+                if let ScanItem::Damaged { offset, digest } = found {
+                    damaged_record(report, number, offset, digest);
+                }
+            }
+        }
+    }
+    Ok(intact)
+}
+
+fn damaged_record(report: &mut FsckReport, segment: u32, offset: u64, digest: Option<Digest>) {
+    let what = digest.map_or("no record".into(), |digest| format!("blob {digest}"));
+    report.damage(format!("segment {segment} offset {offset}: {what}"));
+}
+
+fn check_files(
+    disk: &dyn Disk,
+    repair: bool,
+    holdings: &mut Holdings,
+    report: &mut FsckReport,
+) -> Result<(), OpenError> {
+    for first in 0..=u8::MAX {
+        let directory = files::directory(first);
+        for name in names(disk, &directory)? {
+            let Some(digest) = files::digest_of(&name)? else {
+                report.damage(format!("{} is no blob", directory.join(&name).display()));
+                continue;
+            };
+            let checked = disk
+                .open(&files::path(&digest))
+                .and_then(|file| is_intact(&*file, &digest));
+            let why = match checked {
+                Ok(true) => {
+                    report.large_blobs += 1;
+                    report.bytes += digest.size;
+                    holdings.insert(digest, Place::File(files::path(&digest)));
+                    continue;
+                }
+                Ok(false) => "bytes do not match".to_owned(),
+                Err(error) => match UnknownFormat::of(&error) {
+                    Some(unknown) => return Err(unknown.into()),
+                    None => error.to_string(),
+                },
+            };
+            report.damage(format!("file of blob {digest}: {why}"));
+            if repair {
+                disk.create_dir(Path::new(files::QUARANTINE_DIR))
+                    .and_then(|()| files::quarantine(disk, &digest))
+                    .and_then(|()| disk.sync_dir(&directory))
+                    .and_then(|()| disk.sync_dir(Path::new(files::QUARANTINE_DIR)))
+                    .map_err(OpenError::io("cannot set a damaged file aside"))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// `true` if trailer, checksums and hash all match.
+fn is_intact(file: &dyn DiskFile, digest: &Digest) -> io::Result<bool> {
+    let Some(trailer) = trailer::read(file, digest)? else {
+        return Ok(false);
+    };
+    let mut hasher = Hasher::new(digest.space.function);
+    let mut at = 0;
+    while at < digest.size {
+        let len = PIECE.min(digest.size - at);
+        let Some(bytes) = trailer.read_part(file, &(at..at + len))? else {
+            return Ok(false);
+        };
+        hasher.update(&bytes);
+        at += len;
+    }
+    Ok(hasher.finish() == digest.hash)
+}
+
+/// Every entry must lead to the intact record of its blob, unless the segment was
+/// evicted since: see [`Absent`]. Gives the small blobs that are held: what the checkpoint lists,
+/// and the records that it does not cover.
+fn check_checkpoint(
+    disk: &dyn Disk,
+    intact: &Records,
+    report: &mut FsckReport,
+) -> Result<Holdings, OpenError> {
+    let opened =
+        checkpoint::Reader::open(disk).map_err(OpenError::io("cannot read the checkpoint"))?;
+    let Some(mut reader) = opened else {
+        return Ok(held(intact.iter()));
+    };
+    let segments: HashSet<u32> = names(disk, Path::new(segments::DIR))?
+        .iter()
+        .filter_map(|name| segments::number_of(name))
+        .collect();
+    let (mut listed, mut absent) = (Records::new(), Absent::default());
+    let mut large = HashSet::new();
+    for first in 0..=u8::MAX {
+        for name in names(disk, &files::directory(first))? {
+            large.extend(files::digest_of(&name)?);
+        }
+    }
+    for _ in 0..reader.head.sections {
+        let Some(section) = reader.section()? else {
+            report.damage("the checkpoint is damaged".into());
+            return Ok(held(intact.iter()));
+        };
+        for (key, extent, _) in section.small() {
+            let (digest, place) = (key.digest(), extent.location);
+            if intact.get(&place) == Some(&digest) {
+                listed.insert(place, digest);
+            } else if segments.contains(&place.segment) {
+                report.damage(format!(
+                    "checkpoint: blob {digest} is not at segment {} offset {}",
+                    place.segment,
+                    place.byte_offset()
+                ));
+            } else {
+                *absent.segments.entry(place.segment).or_default() += 1;
+            }
+        }
+        let files = section.large().map(|(digest, ..)| digest);
+        absent
+            .files
+            .extend(files.filter(|digest| !large.contains(digest)));
+    }
+    let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
+    absent.report(stopped == Some(reader.head.number), report);
+    report.checkpoint = true;
+    let uncovered = intact.range(reader.head.position..);
+    Ok(held(listed.iter().chain(uncovered)))
+}
+
+/// Places of the small blobs. Of two records of a blob the later one counts.
+fn held<'a>(records: impl Iterator<Item = (&'a Location, &'a Digest)>) -> Holdings {
+    let held = records.map(|(place, digest)| {
+        let (segment, offset) = (place.segment, place.byte_offset());
+        (*digest, Place::Record { segment, offset })
+    });
+    held.collect()
+}
+
+fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, OpenError> {
+    match disk.list(dir) {
+        Ok(entries) => {
+            let mut names: Vec<_> = entries.into_iter().map(|entry| entry.name).collect();
+            names.sort_unstable();
+            Ok(names)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(OpenError::io("cannot list the store's files")(error)),
+    }
+}

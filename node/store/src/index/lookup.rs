@@ -1,0 +1,126 @@
+//! Lookups by place in a segment and by prefix of the hash.
+
+use weir_cluster::{BlobHash, Digest, Keyspace, types::key::ActionKey};
+
+use super::{Index, LargeEntry, SmallEntry, shard_of};
+use crate::{
+    layout::{Location, Prefix, contents::ContentsEntry},
+    lease_state::{AtomicLeaseState, LeaseState},
+};
+
+impl SmallEntry {
+    /// The entry as it is now.
+    fn copy(&self) -> Self {
+        Self {
+            lease_state: AtomicLeaseState::new(self.lease_state.load()),
+            ..*self
+        }
+    }
+}
+
+impl LargeEntry {
+    /// The entry as it is now.
+    fn copy(&self) -> Self {
+        Self {
+            lease_state: AtomicLeaseState::new(self.lease_state.load()),
+            ..*self
+        }
+    }
+}
+
+impl Index {
+    /// The small blob of a record, if that is its copy.
+    pub(crate) fn small_at(&self, segment: u32, listed: &ContentsEntry) -> Option<SmallEntry> {
+        let location = Location {
+            segment,
+            offset: listed.offset,
+        };
+        let hash = start_of(&listed.prefix);
+        let shard = self.read(shard_of(&hash));
+        let is_it = |entry: &SmallEntry| {
+            entry.extent.location == location && entry.key.size() == listed.size
+        };
+        shard
+            .small
+            .find(self.key(&hash), is_it)
+            .map(SmallEntry::copy)
+    }
+
+    /// The newest record of an action's result: the one with the highest hash.
+    pub(crate) fn newest_result(&self, space: Keyspace, action: ActionKey) -> Option<Digest> {
+        let hash = start_of(&action.0);
+        let shard = self.read(shard_of(&hash));
+        let records = shard.small.iter_key(self.key(&hash));
+        let records = records.map(SmallEntry::digest);
+        let is_of = |digest: &Digest| digest.space == space && digest.hash.starts_with(&action.0);
+        records.filter(is_of).max_by_key(|digest| digest.hash)
+    }
+
+    /// Size of the blob with this hash. Counts as no use.
+    pub(crate) fn size_of(&self, blob: &BlobHash) -> Option<u64> {
+        let is_it = |digest: Digest| BlobHash::from(digest) == *blob;
+        let key = self.key(&blob.hash);
+        let shard = self.read(shard_of(&blob.hash));
+        let small = shard.small.find(key, |entry| is_it(entry.digest()));
+        let large = || shard.large.find(key, |entry| is_it(entry.digest));
+        match small {
+            Some(entry) => Some(entry.key.size().into()),
+            None => large().map(|entry| entry.digest.size),
+        }
+    }
+
+    /// The blobs with this hash, in all keyspaces.
+    pub(crate) fn with_hash(&self, hash: &[u8; 32]) -> Vec<Digest> {
+        let key = self.key(hash);
+        let shard = self.read(shard_of(hash));
+        let small = shard.small.iter_key(key).map(SmallEntry::digest);
+        let large = shard.large.iter_hash(key).map(|entry| entry.digest);
+        small.chain(large).filter(|it| it.hash == *hash).collect()
+    }
+
+    /// All blobs in a segment, by a search of the whole index.
+    pub(crate) fn search_segment(&self, segment: u32) -> Vec<SmallEntry> {
+        let mut found = Vec::new();
+        self.each_shard(|shard| {
+            let held = shard.small.iter();
+            let held = held.filter(|entry| entry.extent.location.segment == segment);
+            found.extend(held.map(SmallEntry::copy));
+        });
+        found
+    }
+
+    /// Large blob of a namespace, by the prefix of its hash.
+    pub(crate) fn file(&self, prefix: &Prefix, namespace: u32) -> Option<LargeEntry> {
+        let hash = start_of(prefix);
+        let shard = self.read(shard_of(&hash));
+        let is_it = |LargeEntry { digest, .. }: &LargeEntry| {
+            digest.hash.starts_with(prefix) && digest.space.namespace == namespace
+        };
+        let found = shard.large.find(self.key(&hash), is_it);
+        found.map(LargeEntry::copy)
+    }
+
+    /// Restores last use, lease and mark of a blob, in every namespace that has it, by the prefix
+    /// of its hash.
+    pub(crate) fn restore_lease(&self, prefix: &Prefix, written: LeaseState) {
+        self.note_mark(written.pass);
+        let hash = start_of(prefix);
+        let key = self.key(&hash);
+        let shard = self.read(shard_of(&hash));
+        let small = shard.small.iter_key(key);
+        let small = small.filter(|entry| entry.key.hash.starts_with(prefix));
+        let large = shard.large.iter_hash(key);
+        let large = large.filter(|entry| entry.digest.hash.starts_with(prefix));
+        let small = small.map(|entry| &entry.lease_state);
+        for lease_state in small.chain(large.map(|entry| &entry.lease_state)) {
+            lease_state.merge(written);
+        }
+    }
+}
+
+/// Hash with this prefix and zeros, which has the same key in the tables.
+fn start_of(prefix: &Prefix) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash[..prefix.len()].copy_from_slice(prefix);
+    hash
+}

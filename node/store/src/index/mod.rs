@@ -1,0 +1,400 @@
+//! Index in memory: digest → extent on disk, last use and lease.
+//!
+//! Only durable blobs are in it. Its leases and last accesses are atomics, so
+//! that finding blobs and renewing their leases takes shared locks only; an
+//! entry is removed for eviction under the exclusive lock with its lease
+//! checked there, so a lease that was granted is never overlooked.
+
+mod counts;
+mod lookup;
+mod table;
+mod touch;
+
+use std::sync::atomic::{AtomicBool, AtomicU32};
+
+use hashbrown::HashTable;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use weir_cluster::{
+    Digest,
+    blob::{Lease, SMALL_BLOB_BYTES},
+};
+
+pub(crate) use self::touch::Touch;
+use self::{counts::Counts, table::Table};
+use crate::{
+    layout::{
+        Extent, FileExtent, Location, SmallKey,
+        checkpoint::{self, SHARDS},
+        u64_at,
+    },
+    lease_state::{AtomicLeaseState, LeaseState},
+};
+
+/// A blob in a segment. 64 bytes; millions of them are in memory.
+pub(crate) struct SmallEntry {
+    pub(crate) key: SmallKey,
+    pub(crate) extent: Extent,
+    pub(crate) lease_state: AtomicLeaseState,
+}
+
+/// A blob in a file of its own; its digest is its name.
+pub(crate) struct LargeEntry {
+    pub(crate) digest: Digest,
+    pub(crate) extent: FileExtent,
+    pub(crate) lease_state: AtomicLeaseState,
+}
+
+#[derive(Default)]
+pub(crate) struct Shard {
+    pub(crate) small: Table,
+    pub(crate) large: HashTable<LargeEntry>,
+}
+
+/// Map from digest to extent, last use and lease.
+pub(crate) struct Index {
+    shards: Box<[RwLock<Shard>]>,
+    /// Keeps clients from choosing digests that collide in the tables.
+    salt: [u64; 2],
+    /// Every blob counts as leased until this store time: after a crash older
+    /// leases may be unknown.
+    lease_floor: AtomicU32,
+    /// Store time of the crash before this start; 0 if there was none.
+    crashed: AtomicU32,
+    /// Seconds of the lease that uploads and reads grant.
+    lease_seconds: AtomicU32,
+    /// Last retention pass that has reached this node whole.
+    pass: AtomicU32,
+    /// `true` if a retention pass has ever kept a blob here.
+    has_marks: AtomicBool,
+    /// `true` if the cluster is known to run retention passes.
+    expects_passes: AtomicBool,
+    /// Pass that renews the marks that a crash has lost; 0 if none are.
+    marks_lost_until: AtomicU32,
+    counts: Counts,
+}
+
+impl SmallEntry {
+    pub(crate) fn new(key: SmallKey, extent: Extent, lease_state: LeaseState) -> Self {
+        Self {
+            key,
+            extent,
+            lease_state: AtomicLeaseState::new(lease_state),
+        }
+    }
+
+    pub(crate) fn digest(&self) -> Digest {
+        self.key.digest()
+    }
+
+    fn is(&self, digest: &Digest) -> bool {
+        self.key.is(digest)
+    }
+}
+
+impl Index {
+    pub(crate) fn new() -> Self {
+        Self {
+            shards: (0..SHARDS).map(|_| RwLock::default()).collect(),
+            salt: rand::random(),
+            lease_floor: AtomicU32::new(0),
+            crashed: AtomicU32::new(0),
+            lease_seconds: AtomicU32::new(Lease::SHORT.seconds),
+            pass: AtomicU32::new(0),
+            has_marks: AtomicBool::new(false),
+            expects_passes: AtomicBool::new(false),
+            marks_lost_until: AtomicU32::new(0),
+            counts: Counts::new(),
+        }
+    }
+
+    /// Counters of the blobs.
+    pub(crate) fn counts(&self) -> &Counts {
+        &self.counts
+    }
+
+    /// `true` if the blob is stored. Counts as no use.
+    pub(crate) fn contains(&self, digest: &Digest) -> bool {
+        let shard = self.read(shard_of(&digest.hash));
+        self.find_lease_state(&shard, digest).is_some()
+    }
+
+    /// Upper bound of the length of a checkpoint, unless blobs are added meanwhile.
+    pub(crate) fn checkpoint_len(&self) -> u64 {
+        checkpoint::max_len(self.counts.totals().0)
+    }
+
+    /// Location of a small blob. Counts as no use.
+    pub(crate) fn locate(&self, digest: &Digest) -> Option<Location> {
+        self.extent(digest).map(|extent| extent.location)
+    }
+
+    /// Extent of a small blob. Counts as no use.
+    pub(crate) fn extent(&self, digest: &Digest) -> Option<Extent> {
+        let shard = self.read(shard_of(&digest.hash));
+        self.find_small(&shard, digest).map(|entry| entry.extent)
+    }
+
+    /// Adds a small blob, or moves it to where it is now.
+    pub(crate) fn put_small(&self, digest: Digest, extent: Extent, lease_state: LeaseState) {
+        let segment = extent.location.segment;
+        self.note_mark(lease_state.pass);
+        let mut shard = self.write(shard_of(&digest.hash));
+        match shard.small.find_mut(self.key(&digest.hash), &digest) {
+            Some(held) => {
+                let current = self.moment(0).without_expired_mark(lease_state);
+                self.counts
+                    .moved(held.extent.location.segment, segment, current);
+                held.extent = extent;
+                held.lease_state.merge(lease_state);
+            }
+            None => {
+                let entry = SmallEntry::new(SmallKey::of(&digest), extent, lease_state);
+                shard.small.insert(entry, |entry| self.key(&entry.key.hash));
+                self.counts.added(&digest);
+                self.counts.added_to(segment, lease_state);
+            }
+        }
+    }
+
+    /// Records the new place of a small blob, unless it was removed or moved
+    /// otherwise meanwhile. Ends its second chance.
+    pub(crate) fn move_small(&self, digest: &Digest, from: Location, to: Extent) {
+        let mut shard = self.write(shard_of(&digest.hash));
+        let found = shard.small.find_mut(self.key(&digest.hash), digest);
+        if let Some(entry) = found
+            && entry.extent.location == from
+        {
+            entry.extent = to;
+            entry.lease_state.clear_second_chance();
+            let lease_state = self
+                .moment(0)
+                .without_expired_mark(entry.lease_state.load());
+            self.counts
+                .moved(from.segment, to.location.segment, lease_state);
+        }
+    }
+
+    /// Adds a large blob; does nothing if it is there.
+    pub(crate) fn put_large(&self, digest: Digest, extent: FileExtent, lease_state: LeaseState) {
+        self.note_mark(lease_state.pass);
+        let mut shard = self.write(shard_of(&digest.hash));
+        let entry = shard.large.entry(
+            self.key(&digest.hash),
+            |entry| entry.digest == digest,
+            |entry| self.key(&entry.digest.hash),
+        );
+        if let hashbrown::hash_table::Entry::Vacant(free) = entry {
+            free.insert(LargeEntry {
+                digest,
+                extent,
+                lease_state: AtomicLeaseState::new(lease_state),
+            });
+            self.counts.added(&digest);
+        }
+    }
+
+    /// Removes a small blob if it is at `location` and `condition` holds for it.
+    pub(crate) fn remove_small_if(
+        &self,
+        digest: &Digest,
+        location: Location,
+        condition: impl FnOnce(&AtomicLeaseState) -> bool,
+    ) -> bool {
+        let mut shard = self.write(shard_of(&digest.hash));
+        let key = self.key(&digest.hash);
+        let found = shard.small.find(key, |entry| entry.is(digest));
+        let goes = found.is_some_and(|entry| {
+            entry.extent.location == location && condition(&entry.lease_state)
+        });
+        if goes {
+            shard
+                .small
+                .remove(key, digest, |entry| self.key(&entry.key.hash));
+            self.counts.removed(digest);
+            self.counts.removed_from(location.segment);
+        }
+        goes
+    }
+
+    /// Removes a large blob if `condition` holds for it, and returns its extent.
+    pub(crate) fn remove_large_if(
+        &self,
+        digest: &Digest,
+        condition: impl FnOnce(&AtomicLeaseState) -> bool,
+    ) -> Option<FileExtent> {
+        let mut shard = self.write(shard_of(&digest.hash));
+        let found = shard
+            .large
+            .find_entry(self.key(&digest.hash), |entry| entry.digest == *digest);
+        match found {
+            Ok(entry) if condition(&entry.get().lease_state) => {
+                let (entry, _) = entry.remove();
+                self.counts.removed(digest);
+                Some(entry.extent)
+            }
+            _ => None,
+        }
+    }
+
+    /// Ends the second chance of blobs.
+    pub(crate) fn clear_second_chance(&self, digests: &[Digest]) {
+        for digest in digests {
+            let shard = self.read(shard_of(&digest.hash));
+            if let Some(lease_state) = self.find_lease_state(&shard, digest) {
+                lease_state.clear_second_chance();
+            }
+        }
+    }
+
+    /// Visits the shards one after another, each locked against removal while
+    /// it is visited.
+    pub(crate) fn each_shard(&self, visit: impl FnMut(&Shard)) {
+        self.visit_shards(u64::MAX, visit);
+    }
+
+    /// Visits the shards whose bit is set.
+    pub(crate) fn visit_shards(&self, shards: u64, mut visit: impl FnMut(&Shard)) {
+        for shard in (0..SHARDS).filter(|shard| shards & (1 << shard) != 0) {
+            visit(&self.read(shard));
+        }
+    }
+
+    /// Fills one shard with up to `most` small blobs it does not hold yet: what
+    /// a checkpoint restores.
+    pub(crate) fn fill(
+        &self,
+        shard: usize,
+        most: usize,
+        entries: impl Iterator<Item = SmallEntry>,
+    ) {
+        let mut held = self.write(shard);
+        held.small.reserve(most, |entry| self.key(&entry.key.hash));
+        for entry in entries {
+            let (segment, lease_state) = (entry.extent.location.segment, entry.lease_state.load());
+            self.note_mark(lease_state.pass);
+            self.counts.added(&entry.digest());
+            self.counts.added_to(segment, lease_state);
+            held.small.insert(entry, |entry| self.key(&entry.key.hash));
+        }
+    }
+
+    /// `true` if no shard is locked.
+    #[cfg(test)]
+    pub(crate) fn is_free(&self) -> bool {
+        self.shards.iter().all(|shard| shard.try_write().is_some())
+    }
+
+    fn find_lease_state<'a>(
+        &self,
+        shard: &'a Shard,
+        digest: &Digest,
+    ) -> Option<&'a AtomicLeaseState> {
+        if digest.size <= SMALL_BLOB_BYTES {
+            self.find_small(shard, digest)
+                .map(|entry| &entry.lease_state)
+        } else {
+            shard
+                .large
+                .find(self.key(&digest.hash), |entry| entry.digest == *digest)
+                .map(|entry| &entry.lease_state)
+        }
+    }
+
+    fn find_small<'a>(&self, shard: &'a Shard, digest: &Digest) -> Option<&'a SmallEntry> {
+        let key = self.key(&digest.hash);
+        shard.small.find(key, |entry| entry.is(digest))
+    }
+
+    fn key(&self, hash: &[u8; 32]) -> u64 {
+        let left = u64_at(hash, 0) ^ self.salt[0];
+        let right = u64_at(hash, 8) ^ self.salt[1];
+        let product = u128::from(left) * u128::from(right);
+        (product as u64) ^ ((product >> 64) as u64)
+    }
+
+    // Blocking locks: held for table operations only, never across an await.
+    fn read(&self, shard: usize) -> RwLockReadGuard<'_, Shard> {
+        self.shards[shard].read()
+    }
+
+    fn write(&self, shard: usize) -> RwLockWriteGuard<'_, Shard> {
+        self.shards[shard].write()
+    }
+}
+
+/// The shard a hash belongs to, the same in every process.
+pub(crate) fn shard_of(hash: &[u8; 32]) -> usize {
+    usize::from(hash[0]) * SHARDS / 256
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease_state::{EvictionClass, LeaseGrant, Renewal, Unsaved};
+
+    #[test]
+    fn an_entry_stays_small() {
+        assert_eq!(size_of::<SmallEntry>(), 64);
+        assert_eq!(size_of::<LargeEntry>(), 72);
+    }
+
+    #[test]
+    fn a_lease_and_a_touch_each_hold_an_entry() {
+        let index = Index::new();
+        let digest = Digest::of(b"weir");
+        let here = Location {
+            segment: 1,
+            offset: 2,
+        };
+        let until = |lease_end| LeaseGrant::until(lease_end);
+        assert_eq!(index.touch(&digest, 5, until(10)), Touch::Absent);
+        let lease_state = LeaseState {
+            access: 5,
+            lease_end: 10,
+            pass: 0,
+        };
+        index.put_small(digest, Extent::example(here), lease_state);
+        let eviction_class = |now| {
+            let mut claims = Vec::new();
+            index.each_shard(|shard| {
+                claims.extend(
+                    shard
+                        .small
+                        .iter()
+                        .map(|entry| entry.lease_state.eviction_class(index.moment(now))),
+                );
+            });
+            claims
+        };
+        assert_eq!(eviction_class(9), [EvictionClass::Leased]);
+        assert_eq!(eviction_class(10), [EvictionClass::Cold]);
+        let renewal = Renewal {
+            digest,
+            unsaved: Unsaved {
+                lease_end: 14,
+                pass: 0,
+            },
+        };
+        assert_eq!(index.touch(&digest, 12, until(14)), Touch::Renewed(renewal));
+        assert_eq!(eviction_class(13), [EvictionClass::Leased]);
+        assert_eq!(eviction_class(14), [EvictionClass::Touched]);
+        index.leases_saved(&[renewal]);
+        // A shorter lease takes nothing away.
+        assert_eq!(index.touch(&digest, 12, until(13)), Touch::Present);
+        assert_eq!(eviction_class(13), [EvictionClass::Leased]);
+        let there = Location {
+            segment: 2,
+            offset: 2,
+        };
+        index.move_small(&digest, there, Extent::example(here));
+        assert_eq!(index.locate(&digest), Some(here));
+        index.move_small(&digest, here, Extent::example(there));
+        assert_eq!(index.locate(&digest), Some(there));
+        assert_eq!(eviction_class(14), [EvictionClass::Cold]);
+        assert!(!index.remove_small_if(&digest, here, |_| true));
+        assert!(!index.remove_small_if(&digest, there, |_| false));
+        assert_eq!(index.counts().totals(), (1, 4));
+        assert!(index.remove_small_if(&digest, there, |_| true));
+        assert_eq!(index.counts().totals(), (0, 0));
+    }
+}

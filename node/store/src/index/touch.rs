@@ -1,0 +1,253 @@
+//! Uses and lease renewals of the blobs in the index.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use weir_cluster::{Digest, blob::Lease};
+
+use super::{Index, Shard, shard_of};
+use crate::{
+    layout::checkpoint::SHARDS,
+    lease_state::{AtomicLeaseState, LeaseGrant, LeaseState, Moment, Renewal, Source, Unsaved},
+};
+
+/// Marks are lost, and the last pass that has reached this node is not known yet.
+const UNKNOWN: u32 = u32::MAX;
+
+/// Most lookups under one lock of a shard: a writer waits for them, and a client may name only
+/// digests of one shard.
+const LOOKUPS_PER_LOCK: usize = 1_024;
+
+/// Result of a use or of a lease renewal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Touch {
+    Absent,
+    Present,
+    /// It is stored, and a crash would forget its lease or its mark.
+    Renewed(Renewal),
+}
+
+impl Touch {
+    pub(crate) fn is_present(self) -> bool {
+        self != Self::Absent
+    }
+
+    /// The renewal that has to be written to disk, if any.
+    pub(crate) fn renewal(self) -> Option<Renewal> {
+        match self {
+            Self::Absent | Self::Present => None,
+            Self::Renewed(renewal) => Some(renewal),
+        }
+    }
+}
+
+impl Index {
+    fn set_lease_floor(&self, end: u32) {
+        self.lease_floor.store(end, Relaxed);
+    }
+
+    /// Restores the lease floor of a checkpoint that was written at `time`. If it had not ended
+    /// by then, the marks that a crash has lost may be lacking still.
+    pub(crate) fn restore_lease_floor(&self, end: u32, time: u32) {
+        self.set_lease_floor(end);
+        if end > time {
+            self.marks_lost_until.store(UNKNOWN, Relaxed);
+        }
+    }
+
+    /// Notes a crash after which older leases and marks are unknown: every blob counts as
+    /// leased for as long as it may have been, and as kept until a retention pass has ended.
+    pub(crate) fn set_crashed(&self, time: u32) {
+        self.crashed.store(time, Relaxed);
+        self.marks_lost_until.store(UNKNOWN, Relaxed);
+        self.set_lease_floor(self.grant(time).least);
+    }
+
+    /// Sets the lease that uploads and reads grant. Older leases stay as they are;
+    /// those that a crash made unknown count as leases of this length.
+    pub(crate) fn set_lease(&self, lease: Lease) {
+        self.lease_seconds.store(lease.seconds, Relaxed);
+        let crashed = self.crashed.load(Relaxed);
+        if crashed > 0 {
+            self.set_lease_floor(self.grant(crashed).least);
+        }
+    }
+
+    /// Lease that an upload or a read grants at that time.
+    pub(crate) fn grant(&self, time: u32) -> LeaseGrant {
+        LeaseGrant::of(time, self.lease_seconds.load(Relaxed))
+    }
+
+    /// Store time until which every blob counts as leased. While marks are lost it moves on.
+    pub(crate) fn lease_floor(&self, now: u32) -> u32 {
+        let floor = self.lease_floor.load(Relaxed);
+        match self.lacks_marks() {
+            true => floor.max(self.grant(now).least),
+            false => floor,
+        }
+    }
+
+    /// Notes that the cluster runs retention passes, so that marks may exist before the first.
+    pub(crate) fn expect_passes(&self) {
+        self.expects_passes.store(true, Relaxed);
+    }
+
+    /// Sets the last retention pass that has reached this node whole: what earlier ones kept
+    /// may be evicted. Returns `true` if that is new.
+    pub(crate) fn set_pass(&self, pass: u32) -> bool {
+        let lost = &self.marks_lost_until;
+        if lost.load(Relaxed) == UNKNOWN {
+            let had_marks = pass > 0 || self.expects_passes.load(Relaxed);
+            lost.store(if had_marks { pass + 1 } else { 0 }, Relaxed);
+        }
+        if pass >= lost.load(Relaxed) {
+            lost.store(0, Relaxed);
+        }
+        self.pass.swap(pass, Relaxed) != pass
+    }
+
+    /// `true` after a crash in which marks were lost, until a pass has renewed them.
+    pub(crate) fn lacks_marks(&self) -> bool {
+        (1..UNKNOWN).contains(&self.marks_lost_until.load(Relaxed))
+    }
+
+    /// `true` if a retention pass has ever kept a blob here.
+    pub(crate) fn has_marks(&self) -> bool {
+        self.has_marks.load(Relaxed)
+    }
+
+    pub(super) fn note_mark(&self, pass: u32) {
+        if pass > 0 {
+            self.has_marks.store(true, Relaxed);
+        }
+    }
+
+    /// Store time and retention pass by which blobs are judged at that time.
+    pub(crate) fn moment(&self, now: u32) -> Moment {
+        let pass = self.pass.load(Relaxed);
+        Moment { now, pass }
+    }
+
+    /// Marks the blob as used, if it is stored, and extends its lease.
+    pub(crate) fn touch(&self, digest: &Digest, now: u32, grant: LeaseGrant) -> Touch {
+        self.change(digest, |lease_state| Unsaved {
+            lease_end: use_blob(lease_state, now, grant),
+            pass: 0,
+        })
+    }
+
+    /// Grants a lease to those of the blobs that are stored: as a use, as the mark of a retention
+    /// pass, or as both. Returns the indices of the others, ascending, and the renewals.
+    ///
+    /// It locks a shard for many blobs at once, since cores that take a lock for each blob spend
+    /// their time passing it between their caches.
+    pub(crate) fn lease_all(
+        &self,
+        digests: &[Digest],
+        lease: Lease,
+        now: u32,
+    ) -> (Vec<u32>, Vec<Renewal>) {
+        self.note_mark(lease.pass);
+        let grant = lease.is_use().then(|| LeaseGrant::of(now, lease.seconds));
+        let change = |lease_state: &AtomicLeaseState| Unsaved {
+            lease_end: grant.map_or(0, |grant| use_blob(lease_state, now, grant)),
+            pass: match lease.pass {
+                0 => 0,
+                pass => lease_state.keep(pass),
+            },
+        };
+        let (mut missing, mut renewed) = (Vec::new(), Vec::new());
+        let by_shard = in_shard_order(digests);
+        let shard_at = |index: &u32| shard_of(&digests[*index as usize].hash);
+        let shards = by_shard.chunk_by(|one, other| shard_at(one) == shard_at(other));
+        for indices in shards.flat_map(|indices| indices.chunks(LOOKUPS_PER_LOCK)) {
+            let shard = self.read(shard_at(&indices[0]));
+            for index in indices {
+                let digest = &digests[*index as usize];
+                match self.change_in(&shard, digest, change) {
+                    Touch::Absent if !digest.is_empty_blob() => missing.push(*index),
+                    here => renewed.extend(here.renewal()),
+                }
+            }
+        }
+        missing.sort_unstable();
+        (missing, renewed)
+    }
+
+    /// Renews a blob that was sent again, if it is stored.
+    pub(crate) fn renew(&self, digest: &Digest, source: Source, now: u32) -> Touch {
+        match source {
+            Source::Put => self.touch(digest, now, self.grant(now)),
+            Source::Adopted(LeaseState {
+                lease_end, pass, ..
+            }) => {
+                self.note_mark(pass);
+                self.change(digest, |lease_state| Unsaved {
+                    lease_end: lease_state.extend_lease(LeaseGrant::until(lease_end)),
+                    pass: lease_state.keep(pass),
+                })
+            }
+        }
+    }
+
+    fn change(&self, digest: &Digest, change: impl FnOnce(&AtomicLeaseState) -> Unsaved) -> Touch {
+        self.change_in(&self.read(shard_of(&digest.hash)), digest, change)
+    }
+
+    fn change_in(
+        &self,
+        shard: &Shard,
+        digest: &Digest,
+        change: impl FnOnce(&AtomicLeaseState) -> Unsaved,
+    ) -> Touch {
+        match self.find_lease_state(shard, digest).map(change) {
+            None => Touch::Absent,
+            Some(unsaved) if unsaved.is_any() => Touch::Renewed(Renewal {
+                digest: *digest,
+                unsaved,
+            }),
+            Some(_) => Touch::Present,
+        }
+    }
+
+    /// Notes that these leases and marks are on disk.
+    pub(crate) fn leases_saved(&self, renewals: &[Renewal]) {
+        for Renewal { digest, unsaved } in renewals {
+            let shard = self.read(shard_of(&digest.hash));
+            if let Some(lease_state) = self.find_lease_state(&shard, digest) {
+                lease_state.saved(*unsaved);
+            }
+        }
+    }
+
+    /// Last use and lease of a blob.
+    pub(crate) fn lease_state(&self, digest: &Digest) -> Option<LeaseState> {
+        let shard = self.read(shard_of(&digest.hash));
+        self.find_lease_state(&shard, digest)
+            .map(AtomicLeaseState::load)
+    }
+}
+
+/// Notes a use of a blob. Returns the end of its lease if that is not on disk yet, else 0.
+fn use_blob(lease_state: &AtomicLeaseState, now: u32, grant: LeaseGrant) -> u32 {
+    lease_state.touch(now);
+    lease_state.extend_lease(grant)
+}
+
+/// Indices of `digests` in the order of their shards, by counting sort.
+fn in_shard_order(digests: &[Digest]) -> Vec<u32> {
+    let mut next = [0; SHARDS];
+    for digest in digests {
+        next[shard_of(&digest.hash)] += 1;
+    }
+    let mut start = 0;
+    for place in &mut next {
+        start += std::mem::replace(place, start);
+    }
+    let mut order = vec![0; digests.len()];
+    for (index, digest) in (0..).zip(digests) {
+        let place = &mut next[shard_of(&digest.hash)];
+        order[*place] = index;
+        *place += 1;
+    }
+    order
+}

@@ -1,0 +1,372 @@
+//! Checkpoint format: a snapshot of the index, so that startup need not read every segment.
+//!
+//! ```text
+//! header: magic u32, version u32, number u64, store time u32, position
+//!         (segment u32, offset u32), lease floor u32, number of sections u32,
+//!         CRC-32C of those u32
+//! section, for each shard: packed keyspace [6] without its namespace, shard u16, bytes of
+//!         small and of large entries u32 each, CRC-32C of those and what follows u32
+//!         small: hash [32] size u24 kind u8 namespace u32 segment u32 offset u32 access u32
+//!                lease u32 retention pass u32
+//!         large: hash [32] size u56 kind u8 namespace u32 access u32 lease u32 retention pass u32
+//! ```
+//!
+//! Version 5 has no retention passes. It is written where none has kept a blob yet, so that a
+//! weir from before them reads it.
+//!
+//! It lists the small blobs that lie before its position; records from there on are
+//! found by a scan. It can be rebuilt from segments and files, but for the last uses and
+//! leases of blobs: a damaged one is ignored, one of another version is refused.
+//! Sections of other kinds of blobs may have other entries.
+//!
+//! Leases that are extended later are in a journal of their own: see `leases`.
+
+use std::{io, path::Path};
+
+use weir_cluster::{
+    Digest, Keyspace,
+    disk::{Disk, DiskFile, read_exact_at},
+};
+
+use super::{
+    Encoding, Extent, FileExtent, Location, SmallKey,
+    key::{number_of, space_of},
+    u32_at, u64_at,
+};
+use crate::{error::UnknownFormat, lease_state::LeaseState};
+
+pub(crate) const PATH: &str = "index.checkpoint";
+
+/// Shards of the index, and sections of a checkpoint: enough that two threads seldom want the same
+/// one. Each holds the blobs of 256 consecutive slots.
+pub(crate) const SHARDS: usize = 64;
+
+const MAGIC: u32 = u32::from_le_bytes(*b"WrIx");
+/// 2: shards go by the first bits of the hash. 3: numbers ascend. 4: sections name
+/// their keyspace. 5: entries name their namespace. 6: and the retention pass that keeps
+/// the blob.
+const VERSION: u32 = 6;
+const WITHOUT_PASSES: u32 = 5;
+const HEADER: usize = 40;
+const SECTION_HEADER: usize = 20;
+const SMALL: usize = 60;
+/// Bits of the size of a large blob; those above it are for its keyspace.
+const LARGE_SIZE: u64 = (1 << 56) - 1;
+const LARGE: usize = 56;
+/// Bytes of a retention pass, the last part of an entry.
+const PASS: usize = 4;
+
+/// Header of a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Head {
+    /// `true` if its entries have retention passes.
+    pub(crate) has_passes: bool,
+    /// Higher than that of every checkpoint before it.
+    pub(crate) number: u64,
+    /// Store time at which it was written.
+    pub(crate) time: u32,
+    /// All records before this place are covered.
+    pub(crate) position: Location,
+    pub(crate) lease_floor: u32,
+    pub(crate) sections: u32,
+}
+
+/// Entries of one shard.
+pub(crate) struct Section {
+    pub(crate) shard: usize,
+    has_passes: bool,
+    small: Vec<u8>,
+    large: Vec<u8>,
+}
+
+/// Encoder of one section. All small blobs must be added before the first large one.
+pub(crate) struct SectionWriter {
+    has_passes: bool,
+    bytes: Vec<u8>,
+    /// End of the small entries in `bytes`.
+    small_end: usize,
+}
+
+/// Upper bound of the length of a checkpoint with so many blobs.
+pub(crate) fn max_len(blobs: u64) -> u64 {
+    (HEADER + SHARDS * SECTION_HEADER) as u64 + blobs * SMALL as u64
+}
+
+/// An intact checkpoint, read section by section.
+pub(crate) struct Reader {
+    file: std::sync::Arc<dyn DiskFile>,
+    pub(crate) head: Head,
+    at: u64,
+    len: u64,
+}
+
+impl Reader {
+    /// Opens the checkpoint; `None` if there is none or it is damaged.
+    pub(crate) fn open(disk: &dyn Disk) -> io::Result<Option<Self>> {
+        let file = match disk.open(Path::new(PATH)) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let len = file.len()?;
+        let Ok(header) = read_exact_at(&*file, HEADER, 0) else {
+            return Ok(None);
+        };
+        let Some(head) = Head::parse(&header)? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            file,
+            head,
+            at: HEADER as u64,
+            len,
+        }))
+    }
+
+    /// The next section; `None` if it is damaged.
+    pub(crate) fn section(&mut self) -> Result<Option<Section>, UnknownFormat> {
+        let Some((header, mut small)) = self.intact_section() else {
+            return Ok(None);
+        };
+        Keyspace::unpack_at(&header, 0)?;
+        let large = small.split_off(u32_at(&header, 8) as usize);
+        let shard = usize::from(u16::from_le_bytes([header[6], header[7]]));
+        let section = Section {
+            shard,
+            has_passes: self.head.has_passes,
+            small,
+            large,
+        };
+        let fits = shard < SHARDS
+            && section.small.len().is_multiple_of(section.entry(SMALL))
+            && section.large.len().is_multiple_of(section.entry(LARGE));
+        Ok(fits.then_some(section))
+    }
+
+    /// Header and entries of the next section, whole by their checksum.
+    fn intact_section(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        let header = read_exact_at(&*self.file, SECTION_HEADER, self.at).ok()?;
+        let len = u64::from(u32_at(&header, 8)) + u64::from(u32_at(&header, 12));
+        self.at += SECTION_HEADER as u64;
+        // Before anything is reserved for it.
+        if len > self.len.checked_sub(self.at)? {
+            return None;
+        }
+        let entries = read_exact_at(&*self.file, len as usize, self.at).ok()?;
+        self.at += len;
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..16]), &entries);
+        (crc == u32_at(&header, 16)).then_some((header, entries))
+    }
+}
+
+impl Section {
+    /// Number of small blobs in it.
+    pub(crate) fn small_len(&self) -> usize {
+        self.small.len() / self.entry(SMALL)
+    }
+
+    /// Bytes of an entry that takes so many with a retention pass.
+    fn entry(&self, bytes: usize) -> usize {
+        entry_bytes(bytes, self.has_passes)
+    }
+
+    pub(crate) fn small(&self) -> impl Iterator<Item = (SmallKey, Extent, LeaseState)> {
+        self.small.chunks_exact(self.entry(SMALL)).map(|entry| {
+            let mut hash = [0; 32];
+            hash.copy_from_slice(&entry[..32]);
+            let key = SmallKey {
+                hash,
+                size_and_kind: u32_at(entry, 32),
+                namespace: u32_at(entry, 36),
+            };
+            let location = Location {
+                segment: u32_at(entry, 40),
+                offset: u32_at(entry, 44),
+            };
+            (
+                key,
+                Extent::plain(location, key.size()),
+                lease_state_at(entry, 48),
+            )
+        })
+    }
+
+    pub(crate) fn large(&self) -> impl Iterator<Item = (Digest, FileExtent, LeaseState)> {
+        self.large
+            .chunks_exact(self.entry(LARGE))
+            .filter_map(|entry| {
+                let mut hash = [0; 32];
+                hash.copy_from_slice(&entry[..32]);
+                let size_and_kind = u64_at(entry, 32);
+                let digest = Digest {
+                    hash,
+                    size: size_and_kind & LARGE_SIZE,
+                    space: space_of((size_and_kind >> 56) as u32, u32_at(entry, 40)),
+                };
+                Some((
+                    digest,
+                    FileExtent::plain(digest.size)?,
+                    lease_state_at(entry, 44),
+                ))
+            })
+    }
+}
+
+fn entry_bytes(with_pass: usize, has_passes: bool) -> usize {
+    match has_passes {
+        true => with_pass,
+        false => with_pass - PASS,
+    }
+}
+
+/// Reads the end of an entry.
+fn lease_state_at(entry: &[u8], at: usize) -> LeaseState {
+    LeaseState {
+        access: u32_at(entry, at),
+        lease_end: u32_at(entry, at + 4),
+        pass: match entry.len() {
+            len if len > at + 8 => u32_at(entry, at + 8),
+            _ => 0,
+        },
+    }
+}
+
+impl Head {
+    pub(crate) fn encode(&self) -> [u8; HEADER] {
+        let mut out = [0; HEADER];
+        out[..4].copy_from_slice(&MAGIC.to_le_bytes());
+        let version = match self.has_passes {
+            true => VERSION,
+            false => WITHOUT_PASSES,
+        };
+        out[4..8].copy_from_slice(&version.to_le_bytes());
+        out[8..16].copy_from_slice(&self.number.to_le_bytes());
+        out[16..20].copy_from_slice(&self.time.to_le_bytes());
+        out[20..24].copy_from_slice(&self.position.segment.to_le_bytes());
+        out[24..28].copy_from_slice(&self.position.offset.to_le_bytes());
+        out[28..32].copy_from_slice(&self.lease_floor.to_le_bytes());
+        out[32..36].copy_from_slice(&self.sections.to_le_bytes());
+        let crc = crc32c::crc32c(&out[..36]);
+        out[36..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Option<Self>, UnknownFormat> {
+        if u32_at(bytes, 0) != MAGIC || u32_at(bytes, 36) != crc32c::crc32c(&bytes[..36]) {
+            return Ok(None);
+        }
+        let has_passes = match u32_at(bytes, 4) {
+            VERSION => true,
+            WITHOUT_PASSES => false,
+            unknown => return Err(UnknownFormat::Version(unknown)),
+        };
+        Ok(Some(Self {
+            has_passes,
+            number: u64_at(bytes, 8),
+            time: u32_at(bytes, 16),
+            position: Location {
+                segment: u32_at(bytes, 20),
+                offset: u32_at(bytes, 24),
+            },
+            lease_floor: u32_at(bytes, 28),
+            sections: u32_at(bytes, 32),
+        }))
+    }
+}
+
+impl SectionWriter {
+    /// Starts a section with capacity for so many entries.
+    pub(crate) fn new(head: &Head, small: usize, large: usize) -> Self {
+        let mut bytes = vec![0; SECTION_HEADER];
+        bytes.reserve(small * SMALL + large * LARGE);
+        Self {
+            has_passes: head.has_passes,
+            bytes,
+            small_end: SECTION_HEADER,
+        }
+    }
+
+    pub(crate) fn add_small(&mut self, key: &SmallKey, extent: Extent, lease_state: LeaseState) {
+        // Entries store neither length nor encoding: another encoding needs another version.
+        let Encoding::Plain = extent.encoding;
+        debug_assert_eq!(self.bytes.len(), self.small_end);
+        let Location { segment, offset } = extent.location;
+        self.bytes.extend_from_slice(&key.hash);
+        self.end_entry(
+            [key.size_and_kind, key.namespace, segment, offset],
+            lease_state,
+        );
+        self.small_end = self.bytes.len();
+    }
+
+    pub(crate) fn add_large(
+        &mut self,
+        digest: &Digest,
+        extent: FileExtent,
+        lease_state: LeaseState,
+    ) {
+        let Encoding::Plain = extent.encoding;
+        let kind = u64::from(number_of(digest.space)) << 56;
+        let size_and_kind = digest.size & LARGE_SIZE | kind;
+        self.bytes.extend_from_slice(&digest.hash);
+        self.bytes.extend_from_slice(&size_and_kind.to_le_bytes());
+        self.end_entry([digest.space.namespace], lease_state);
+    }
+
+    fn end_entry<const N: usize>(&mut self, numbers: [u32; N], lease_state: LeaseState) {
+        let pass = self.has_passes.then_some(lease_state.pass);
+        let lease = [lease_state.access, lease_state.lease_end];
+        for number in numbers.into_iter().chain(lease).chain(pass) {
+            self.bytes.extend_from_slice(&number.to_le_bytes());
+        }
+    }
+
+    pub(crate) fn finish(self, shard: usize) -> Vec<u8> {
+        let mut out = self.bytes;
+        let small = (self.small_end - SECTION_HEADER) as u32;
+        let large = (out.len() - self.small_end) as u32;
+        out[..6].copy_from_slice(&Keyspace::SHARED.pack());
+        out[6..8].copy_from_slice(&(shard as u16).to_le_bytes());
+        out[8..12].copy_from_slice(&small.to_le_bytes());
+        out[12..16].copy_from_slice(&large.to_le_bytes());
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&out[..16]), &out[SECTION_HEADER..]);
+        out[16..20].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_stay_as_they_are_and_those_of_another_version_are_refused() {
+        let position = Location {
+            segment: 3,
+            offset: 4,
+        };
+        let head = Head {
+            has_passes: false,
+            number: 1,
+            time: 2,
+            position,
+            lease_floor: 5,
+            sections: 6,
+        };
+        let mut bytes = head.encode();
+        let numbers = [5, 1, 0, 2, 3, 4, 5, 6].map(u32::to_le_bytes);
+        assert_eq!(bytes[..36], [b"WrIx", numbers.as_flattened()].concat());
+        assert_eq!(Head::parse(&bytes), Ok(Some(head)));
+        let with_passes = Head {
+            has_passes: true,
+            ..head
+        };
+        assert_eq!(with_passes.encode()[4], 6);
+        assert_eq!(Head::parse(&with_passes.encode()), Ok(Some(with_passes)));
+        bytes[4] = 7;
+        assert_eq!(Head::parse(&bytes), Ok(None), "damaged");
+        let crc = crc32c::crc32c(&bytes[..36]);
+        bytes[36..].copy_from_slice(&crc.to_le_bytes());
+        assert_eq!(Head::parse(&bytes), Err(UnknownFormat::Version(7)));
+    }
+}

@@ -1,0 +1,40 @@
+//! CRC-32C of each block of a blob, for records and files alike.
+
+/// Checksums of the blocks of a blob that comes in pieces of any length.
+pub(crate) struct Checksums {
+    block_bytes: usize,
+    done: Vec<u32>,
+    current: u32,
+    filled: usize,
+}
+
+impl Checksums {
+    pub(super) fn new(block_bytes: usize) -> Self {
+        Self {
+            block_bytes,
+            done: Vec::new(),
+            current: 0,
+            filled: 0,
+        }
+    }
+
+    pub(crate) fn update(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let (piece, rest) = bytes.split_at(bytes.len().min(self.block_bytes - self.filled));
+            self.current = crc32c::crc32c_append(self.current, piece);
+            self.filled += piece.len();
+            if self.filled == self.block_bytes {
+                self.done.push(self.current);
+                (self.current, self.filled) = (0, 0);
+            }
+            bytes = rest;
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Vec<u32> {
+        if self.filled > 0 {
+            self.done.push(self.current);
+        }
+        self.done
+    }
+}

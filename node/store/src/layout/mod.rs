@@ -1,0 +1,54 @@
+//! On-disk layout of blobs: every header, trailer and table, and every stored length.
+//!
+//! ```text
+//! segment      header │ record │ record │ … │ table of contents
+//! file         bytes of one large blob │ trailer
+//! checkpoint   header │ one section of entries for each shard of the index
+//! ```
+//!
+//! A digest does not determine how much space a stored blob takes. Other modules get an [`Extent`]
+//! or a [`FileExtent`] from here when a blob is written, scanned or loaded from a checkpoint, keep
+//! it in the index, and pass it back to read the blob. Only for a blob that is not stored yet do
+//! they ask for a length by size: [`upload_len`].
+
+pub(crate) mod checkpoint;
+pub(crate) mod checksums;
+pub(crate) mod contents;
+mod extent;
+mod key;
+pub(crate) mod record;
+pub(crate) mod scan;
+pub(crate) mod segment;
+pub(crate) mod trailer;
+
+use weir_cluster::blob::SMALL_BLOB_BYTES;
+
+pub(crate) use self::{
+    extent::{Encoding, Extent, FileExtent, Location},
+    key::{Prefix, SmallKey, prefix_of},
+};
+
+/// Records start at multiples of this many bytes.
+const ALIGN: u64 = 8;
+
+/// Space that a new blob of `size` bytes needs on disk; `u64::MAX` if no file can hold it.
+pub(crate) fn upload_len(size: u64) -> u64 {
+    match size <= SMALL_BLOB_BYTES {
+        true => record::record_len(size as u32),
+        false => trailer::file_len(size).unwrap_or(u64::MAX),
+    }
+}
+
+/// The little-endian number at `at`.
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    let mut number = [0; 4];
+    number.copy_from_slice(&bytes[at..at + 4]);
+    u32::from_le_bytes(number)
+}
+
+/// The little-endian number at `at`.
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    let mut number = [0; 8];
+    number.copy_from_slice(&bytes[at..at + 8]);
+    u64::from_le_bytes(number)
+}

@@ -1,0 +1,327 @@
+//! Record format of a small blob in a segment: a header, the bytes, zeros up to a
+//! multiple of 8.
+//!
+//! ```text
+//!  0  magic u32   4 version u8   5 zero u8   6 packed keyspace [6]
+//! 12  store time u32   16 size u32   20 crc of the header u32
+//! 24  hash [32]   56 last use u32   60 end of the lease u32   64 zero u64
+//! 72  crc of each 64 KiB of the body u32 …, zeros to 8
+//! ```
+//!
+//! Numbers are little-endian, checksums CRC-32C. The header's checksum covers
+//! all of it but itself.
+
+use std::{io, ops::Range};
+
+use bytes::Bytes;
+use weir_cluster::{
+    Digest, Keyspace,
+    blob::{SMALL_BLOB_BYTES, VerifiedPieces},
+    disk::{DiskFile, read_exact_at},
+};
+
+use super::{ALIGN, Encoding, Extent, Location, checksums::Checksums, u32_at};
+use crate::{
+    error::UnknownFormat,
+    lease_state::{LeaseGrant, LeaseState, Renewal, Source},
+};
+
+/// Bytes of body under one checksum.
+const BLOCK_BYTES: usize = 64 << 10;
+
+pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"WrRc");
+/// 2: with last use and lease. 3: with keyspace.
+const VERSION: u8 = 3;
+const FIXED: usize = 72;
+
+/// The longest header: that of a blob of [`SMALL_BLOB_BYTES`].
+pub(super) const HEADER_MAX: usize = header_len(SMALL_BLOB_BYTES as u32);
+
+/// Parsed header of a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Header {
+    pub(crate) digest: Digest,
+    /// Store time at which the record was written.
+    pub(crate) time: u32,
+    /// Last use and lease at that time.
+    pub(crate) lease_state: LeaseState,
+    /// Checksums of the body's blocks, as they are on disk.
+    crcs: Vec<u8>,
+}
+
+/// A record ready to be written.
+pub(crate) struct NewRecord {
+    pub(crate) digest: Digest,
+    pub(crate) header: Vec<u8>,
+    /// The bytes of the blob, in pieces.
+    pub(crate) body: Vec<Bytes>,
+    pub(crate) source: Source,
+    pub(crate) lease_state: LeaseState,
+}
+
+/// Length of the header of a blob of `size` bytes.
+const fn header_len(size: u32) -> usize {
+    FIXED + ((size as usize).div_ceil(BLOCK_BYTES) * 4).next_multiple_of(ALIGN as usize)
+}
+
+/// Length of the plain record of a blob of `size` bytes.
+pub(super) const fn record_len(size: u32) -> u64 {
+    header_len(size) as u64 + (size as u64).next_multiple_of(ALIGN)
+}
+
+impl NewRecord {
+    /// The mark of a retention pass that the blob comes with, to be written to disk beside the
+    /// record.
+    pub(crate) fn mark(&self) -> Option<Renewal> {
+        Renewal::of_mark(self.digest, self.lease_state)
+    }
+
+    /// Encodes a record, written at `time`, of a blob that is neither empty nor
+    /// above [`SMALL_BLOB_BYTES`].
+    pub(crate) fn new(blob: impl Into<VerifiedPieces>, time: u32, lease_state: LeaseState) -> Self {
+        let blob = blob.into();
+        let (digest, body) = (blob.digest(), blob.into_pieces());
+        debug_assert!((1..=SMALL_BLOB_BYTES).contains(&digest.size));
+        let size = digest.size as u32;
+        let mut header = vec![0; header_len(size)];
+        header[..4].copy_from_slice(&MAGIC.to_le_bytes());
+        header[4] = VERSION;
+        header[6..12].copy_from_slice(&digest.space.pack());
+        header[12..16].copy_from_slice(&time.to_le_bytes());
+        header[16..20].copy_from_slice(&size.to_le_bytes());
+        header[24..56].copy_from_slice(&digest.hash);
+        header[56..60].copy_from_slice(&lease_state.access.to_le_bytes());
+        header[60..64].copy_from_slice(&lease_state.lease_end.to_le_bytes());
+        let mut checksums = Checksums::new(BLOCK_BYTES);
+        body.iter().for_each(|piece| checksums.update(piece));
+        for (place, crc) in header[FIXED..].chunks_mut(4).zip(checksums.finish()) {
+            place.copy_from_slice(&crc.to_le_bytes());
+        }
+        let crc = header_crc(&header);
+        header[20..24].copy_from_slice(&crc.to_le_bytes());
+        Self {
+            digest,
+            header,
+            body,
+            source: Source::Put,
+            lease_state,
+        }
+    }
+
+    /// Encodes the record of a blob that is stored now, where a use grants `grant`.
+    pub(crate) fn of(blob: VerifiedPieces, source: Source, now: u32, grant: LeaseGrant) -> Self {
+        Self {
+            source,
+            ..Self::new(blob, now, source.lease_state(now, grant))
+        }
+    }
+
+    /// Zeros that follow the body.
+    pub(crate) fn padding(&self) -> &'static [u8] {
+        const ZEROS: [u8; ALIGN as usize] = [0; ALIGN as usize];
+        let size = self.digest.size;
+        &ZEROS[..(size.next_multiple_of(ALIGN) - size) as usize]
+    }
+
+    /// Length of the whole record.
+    pub(crate) fn len(&self) -> u64 {
+        record_len(self.digest.size as u32)
+    }
+
+    /// Extent of the record once it is written at `location`.
+    pub(crate) fn extent(&self, location: Location) -> Extent {
+        Extent::plain(location, self.digest.size as u32)
+    }
+}
+
+impl Header {
+    /// Reads the header at the start of `bytes`; `None` if there is no intact one.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Self>, UnknownFormat> {
+        let Some(header) = intact(bytes) else {
+            return Ok(None);
+        };
+        if header[4] != VERSION {
+            return Err(UnknownFormat::Version(header[4].into()));
+        }
+        let space = Keyspace::unpack_at(header, 6)?;
+        let size = u32_at(header, 16);
+        let mut digest = Digest {
+            hash: [0; 32],
+            size: u64::from(size),
+            space,
+        };
+        digest.hash.copy_from_slice(&header[24..56]);
+        Ok(Some(Self {
+            digest,
+            time: u32_at(header, 12),
+            lease_state: LeaseState {
+                access: u32_at(header, 56),
+                lease_end: u32_at(header, 60),
+                pass: 0,
+            },
+            crcs: header[FIXED..].to_vec(),
+        }))
+    }
+
+    /// Extent of the record, if this header is at `location`.
+    pub(super) fn extent(&self, location: Location) -> Extent {
+        Extent::plain(location, self.digest.size as u32)
+    }
+
+    /// Byte range of the body within the record.
+    pub(super) fn body(&self) -> Range<usize> {
+        let start = FIXED + self.crcs.len();
+        start..start + self.digest.size as usize
+    }
+
+    /// `true` if the body matches size and checksums.
+    pub(super) fn matches(&self, body: &[u8]) -> bool {
+        body.len() as u64 == self.digest.size
+            && body
+                .chunks(BLOCK_BYTES)
+                .zip(self.crcs.chunks(4))
+                .all(|(block, crc)| crc32c::crc32c(block).to_le_bytes() == crc)
+    }
+}
+
+/// Reads a blob from its record; `None` if the record is damaged or belongs to another blob.
+pub(crate) fn read(
+    file: &dyn DiskFile,
+    digest: &Digest,
+    extent: Extent,
+) -> io::Result<Option<Bytes>> {
+    let record = read_exact_at(
+        file,
+        extent.stored_len() as usize,
+        extent.location.byte_offset(),
+    )?;
+    Ok(decode(record, digest, extent)?)
+}
+
+/// Like [`read`], for a record that is already in memory.
+pub(crate) fn decode(
+    record: Vec<u8>,
+    digest: &Digest,
+    extent: Extent,
+) -> Result<Option<Bytes>, UnknownFormat> {
+    let body = checked_body(&record, digest)?;
+    Ok(body.map(|body| match extent.encoding {
+        Encoding::Plain => Bytes::from(record).slice(body),
+    }))
+}
+
+/// `true` if `bytes` start with an intact record whose blob hashes to `digest`.
+pub(crate) fn verify(bytes: &[u8], digest: &Digest, extent: Extent) -> bool {
+    let body = checked_body(bytes, digest).ok().flatten();
+    body.is_some_and(|body| match extent.encoding {
+        Encoding::Plain => digest.is_of(&bytes[body]),
+    })
+}
+
+/// Identifies a record that is not in the index; `None` if its header is damaged.
+pub(crate) fn identify(
+    file: &dyn DiskFile,
+    location: Location,
+) -> io::Result<Option<(Digest, Extent)>> {
+    let mut bytes = [0; HEADER_MAX];
+    let len = file.read_at(&mut bytes, location.byte_offset())?;
+    let header = Header::parse(&bytes[..len])?;
+    Ok(header.map(|header| (header.digest, header.extent(location))))
+}
+
+/// Range of the body in `record`, if the record is that of `digest` and its checksums match.
+fn checked_body(record: &[u8], digest: &Digest) -> Result<Option<Range<usize>>, UnknownFormat> {
+    let header = Header::parse(record)?.filter(|header| header.digest == *digest);
+    Ok(header.and_then(|header| {
+        let body = header.body();
+        header.matches(record.get(body.clone())?).then_some(body)
+    }))
+}
+
+/// The header at the start of `bytes`, whole by its checksum.
+fn intact(bytes: &[u8]) -> Option<&[u8]> {
+    let fixed = bytes.get(..FIXED)?;
+    let size = u32_at(fixed, 16);
+    if u32_at(fixed, 0) != MAGIC || size == 0 || u64::from(size) > SMALL_BLOB_BYTES {
+        return None;
+    }
+    let header = bytes.get(..header_len(size))?;
+    (header_crc(header) == u32_at(header, 20)).then_some(header)
+}
+
+fn header_crc(header: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&header[..20]), &header[24..])
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_cluster::{blob::Verified, testing::sample};
+
+    use super::*;
+
+    #[test]
+    fn any_flipped_bit_is_noticed() {
+        for len in [1, 7, 8, 1000, 65_536, 65_537] {
+            let lease_state = LeaseState::used(5, 900);
+            let record = NewRecord::new(Verified::of(sample(1, len)), 77, lease_state);
+            let header = Header::parse(&record.header).unwrap().unwrap();
+            assert_eq!((header.digest, header.time), (record.digest, 77));
+            assert_eq!(header.lease_state, lease_state);
+            assert!(header.matches(&record.body[0]));
+            assert_eq!(record.len() % ALIGN, 0);
+            for bit in 0..record.header.len() * 8 {
+                let mut bytes = record.header.clone();
+                bytes[bit / 8] ^= 1 << (bit % 8);
+                assert_eq!(Header::parse(&bytes), Ok(None), "bit {bit} of {len}");
+            }
+            for at in [0, len / 2, len - 1] {
+                let mut body = record.body.concat();
+                body[at] ^= 0x10;
+                assert!(!header.matches(&body));
+            }
+            assert!(!header.matches(&record.body[0][..len - 1]));
+        }
+    }
+
+    #[test]
+    fn a_header_that_is_cut_off_is_none() {
+        let record = NewRecord::new(Verified::of(sample(2, 200_000)), 0, LeaseState::default());
+        for len in 0..record.header.len() {
+            assert_eq!(Header::parse(&record.header[..len]), Ok(None));
+        }
+    }
+    #[test]
+    fn headers_stay_as_they_are_and_unknown_ones_are_refused() {
+        let blob = Verified::of(Bytes::from_static(b"weir"));
+        let lease_state = LeaseState {
+            access: 3,
+            lease_end: 900,
+            pass: 0,
+        };
+        let record = NewRecord::new(blob, 0x0102, lease_state);
+        let expected = [
+            &b"WrRc\x03\0\x01\x01\0\0\0\0"[..],
+            &[2, 1, 0, 0, 4, 0, 0, 0],
+            &record.header[20..24],
+            &record.digest.hash,
+            &[3, 0, 0, 0, 0x84, 3, 0, 0],
+            &[0; 8],
+            &crc32c::crc32c(b"weir").to_le_bytes(),
+            &[0; 4],
+        ];
+        assert_eq!(record.header, expected.concat());
+        let changed = |at: usize, to: u8| {
+            let mut header = record.header.clone();
+            header[at] = to;
+            let crc = header_crc(&header);
+            header[20..24].copy_from_slice(&crc.to_le_bytes());
+            Header::parse(&header).unwrap_err()
+        };
+        assert_eq!(changed(4, 9), UnknownFormat::Version(9));
+        // Kind, digest function.
+        for (at, to) in [(6, 3), (7, 2)] {
+            let unknown = changed(at, to);
+            assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");
+        }
+    }
+}

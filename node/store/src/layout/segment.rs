@@ -1,0 +1,56 @@
+//! Segment format: a 16-byte header, then [records](super::record), and once the segment is
+//! sealed, its [table of contents](super::contents).
+//!
+//! ```text
+//! 0 magic u32   4 version u32   8 segment number u32   12 CRC-32C of those u32
+//! ```
+
+use super::u32_at;
+
+/// Most bytes that one group commit writes, and so the most that a power cut can tear. It takes a
+/// disk a few milliseconds, so no write waits long behind a large group.
+pub(crate) const GROUP_BYTES: u64 = 8 << 20;
+
+/// Offset of the first record.
+pub(crate) const SEGMENT_HEADER: u64 = 16;
+
+const MAGIC: u32 = u32::from_le_bytes(*b"WrSg");
+/// 2: records have last use and lease. 3: a table of contents at the end. 4: keys name
+/// their keyspace.
+pub(crate) const VERSION: u32 = 4;
+
+/// Format version in the header of a segment; `None` if these bytes are no intact
+/// header.
+pub(crate) fn version_of(bytes: &[u8]) -> Option<u32> {
+    let intact = bytes.len() >= SEGMENT_HEADER as usize
+        && u32_at(bytes, 0) == MAGIC
+        && u32_at(bytes, 12) == crc32c::crc32c(&bytes[..12]);
+    intact.then(|| u32_at(bytes, 4))
+}
+
+/// Encodes the header of a segment.
+pub(crate) fn header(number: u32) -> [u8; SEGMENT_HEADER as usize] {
+    let mut header = [0; SEGMENT_HEADER as usize];
+    header[..4].copy_from_slice(&MAGIC.to_le_bytes());
+    header[4..8].copy_from_slice(&VERSION.to_le_bytes());
+    header[8..12].copy_from_slice(&number.to_le_bytes());
+    let crc = crc32c::crc32c(&header[..12]);
+    header[12..].copy_from_slice(&crc.to_le_bytes());
+    header
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_stay_as_they_are_and_damage_is_detected() {
+        for number in [0, 1, 255, u32::MAX] {
+            assert_eq!(version_of(&header(number)), Some(VERSION));
+        }
+        assert_eq!(header(7)[..12], *b"WrSg\x04\0\0\0\x07\0\0\0");
+        let mut damaged = header(1);
+        damaged[9] ^= 1;
+        assert_eq!(version_of(&damaged), None);
+    }
+}

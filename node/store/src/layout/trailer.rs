@@ -1,0 +1,279 @@
+//! Trailer at the end of a large blob's file: checksums of its blocks, and a
+//! footer.
+//!
+//! The CRC-32C of each 256 KiB comes first, u32 each, then 80 bytes of footer:
+//!
+//! ```text
+//!  0 magic u32   4 version u8   5 zero u8   6 packed keyspace [6]
+//! 12 block bytes u32   16 size u64   24 hash [32]   56 store time u32
+//! 60 last use u32   64 end of the lease u32   68 zero u64
+//! 76 CRC-32C of the checksums and the footer up to here
+//! ```
+//!
+//! Numbers are little-endian.
+
+use std::{io, ops::Range};
+
+use bytes::Bytes;
+use weir_cluster::{
+    Digest, Keyspace,
+    disk::{DiskFile, read_exact_at},
+};
+
+use super::{Encoding, FileExtent, checksums::Checksums, u32_at, u64_at};
+use crate::{error::UnknownFormat, lease_state::LeaseState};
+
+/// Bytes under one checksum.
+const BLOCK_BYTES: u64 = 256 << 10;
+
+const FOOTER: usize = 80;
+const MAGIC: u32 = u32::from_le_bytes(*b"WrFl");
+/// 2: with last use and lease. 3: with keyspace.
+const VERSION: u8 = 3;
+
+/// Parsed trailer of a file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Trailer {
+    pub(crate) digest: Digest,
+    pub(crate) extent: FileExtent,
+    /// Store time at which it was written.
+    pub(crate) time: u32,
+    /// Last use and lease at that time.
+    pub(crate) lease_state: LeaseState,
+    /// Checksum of each block.
+    crcs: Vec<u32>,
+}
+
+/// Checksums for the blocks of a new file.
+pub(crate) fn checksums() -> Checksums {
+    Checksums::new(BLOCK_BYTES as usize)
+}
+
+/// Writes the trailer after the bytes of a new file.
+pub(crate) fn write(
+    file: &dyn DiskFile,
+    digest: &Digest,
+    time: u32,
+    lease_state: LeaseState,
+    checksums: Checksums,
+) -> io::Result<()> {
+    file.write_at(
+        &encode(digest, time, lease_state, &checksums.finish()),
+        digest.size,
+    )
+}
+
+fn encode(digest: &Digest, time: u32, lease_state: LeaseState, crcs: &[u32]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(crcs.len() * 4 + FOOTER);
+    for crc in crcs {
+        out.extend_from_slice(&crc.to_le_bytes());
+    }
+    out.extend_from_slice(&MAGIC.to_le_bytes());
+    out.extend_from_slice(&[VERSION, 0]);
+    out.extend_from_slice(&digest.space.pack());
+    out.extend_from_slice(&(BLOCK_BYTES as u32).to_le_bytes());
+    out.extend_from_slice(&digest.size.to_le_bytes());
+    out.extend_from_slice(&digest.hash);
+    for number in [time, lease_state.access, lease_state.lease_end] {
+        out.extend_from_slice(&number.to_le_bytes());
+    }
+    out.extend_from_slice(&[0; 8]);
+    let crc = crc32c::crc32c(&out);
+    out.extend_from_slice(&crc.to_le_bytes());
+    out
+}
+
+/// Reads the trailer of the blob's file; `None` if it is not intact.
+pub(crate) fn read(file: &dyn DiskFile, digest: &Digest) -> io::Result<Option<Trailer>> {
+    if Some(file.len()?) != file_len(digest.size) {
+        return Ok(None);
+    }
+    let Ok(len) = usize::try_from(len(digest.size)) else {
+        return Ok(None);
+    };
+    let bytes = read_exact_at(file, len, digest.size)?;
+    Ok(parse(&bytes)?.filter(|trailer| trailer.digest == *digest))
+}
+
+fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
+    let Some(len) = bytes.len().checked_sub(FOOTER) else {
+        return Ok(None);
+    };
+    let (crcs, footer) = bytes.split_at(len);
+    let (covered, crc) = bytes.split_at(bytes.len() - 4);
+    if u32_at(footer, 0) != MAGIC || u32_at(crc, 0) != crc32c::crc32c(covered) {
+        return Ok(None);
+    }
+    if footer[4] != VERSION {
+        return Err(UnknownFormat::Version(footer[4].into()));
+    }
+    let space = Keyspace::unpack_at(footer, 6)?;
+    if u64::from(u32_at(footer, 12)) != BLOCK_BYTES {
+        return Ok(None);
+    }
+    let mut digest = Digest {
+        hash: [0; 32],
+        size: u64_at(footer, 16),
+        space,
+    };
+    digest.hash.copy_from_slice(&footer[24..56]);
+    Ok(FileExtent::plain(digest.size).map(|extent| Trailer {
+        digest,
+        extent,
+        time: u32_at(footer, 56),
+        lease_state: LeaseState {
+            access: u32_at(footer, 60),
+            lease_end: u32_at(footer, 64),
+            pass: 0,
+        },
+        crcs: crcs.chunks_exact(4).map(|crc| u32_at(crc, 0)).collect(),
+    }))
+}
+
+impl Trailer {
+    /// The range of the file that holds a part of the blob: whole blocks, since checksums cover
+    /// those.
+    pub(crate) fn stored_range(&self, part: &Range<u64>) -> Range<u64> {
+        let end = part.end.next_multiple_of(BLOCK_BYTES);
+        part.start / BLOCK_BYTES * BLOCK_BYTES..end.min(self.digest.size)
+    }
+
+    /// Extracts a part of the blob from the bytes of its [`Self::stored_range`]; `None` if a
+    /// checksum does not match.
+    pub(crate) fn decode(&self, stored: Vec<u8>, part: &Range<u64>) -> Option<Bytes> {
+        let start = self.stored_range(part).start;
+        let wanted = (part.start - start) as usize..(part.end - start) as usize;
+        let is_intact = self.matches((start / BLOCK_BYTES) as usize, &stored);
+        is_intact.then(|| match self.extent.encoding {
+            Encoding::Plain => Bytes::from(stored).slice(wanted),
+        })
+    }
+
+    /// Reads a part of the blob; `None` if a checksum does not match. Blocks.
+    pub(crate) fn read_part(
+        &self,
+        file: &dyn DiskFile,
+        part: &Range<u64>,
+    ) -> io::Result<Option<Bytes>> {
+        let Range { start, end } = self.stored_range(part);
+        let stored = read_exact_at(file, (end - start) as usize, start)?;
+        Ok(self.decode(stored, part))
+    }
+
+    /// `true` if the checksums match `bytes`, which start at block `first` and end at the end of a
+    /// block or of the blob.
+    fn matches(&self, first: usize, bytes: &[u8]) -> bool {
+        let mut crcs = self.crcs.iter().skip(first);
+        bytes
+            .chunks(BLOCK_BYTES as usize)
+            .all(|block| crcs.next() == Some(&crc32c::crc32c(block)))
+    }
+}
+
+/// Splits a range of a blob at block boundaries.
+pub(crate) fn split_at_blocks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let mut at = range.start;
+    std::iter::from_fn(move || {
+        let end = (at / BLOCK_BYTES + 1)
+            .saturating_mul(BLOCK_BYTES)
+            .min(range.end);
+        let part = at..end;
+        at = end;
+        (!part.is_empty()).then_some(part)
+    })
+}
+
+/// Length of the plain file of a blob of `size` bytes; `None` if no file can be that long.
+pub(super) fn file_len(size: u64) -> Option<u64> {
+    size.checked_add(len(size))
+        .filter(|len| i64::try_from(*len).is_ok())
+}
+
+fn len(size: u64) -> u64 {
+    size.div_ceil(BLOCK_BYTES) * 4 + FOOTER as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trailer_comes_back_and_no_other_bytes_are_one() {
+        let digest = Digest {
+            hash: [9; 32],
+            size: 3 * BLOCK_BYTES + 1,
+            ..Digest::EMPTY
+        };
+        let lease_state = LeaseState::used(4, 900);
+        let bytes = encode(&digest, 5, lease_state, &[1, 2, 3, 4]);
+        assert_eq!(bytes.len() as u64, len(digest.size));
+        let back = parse(&bytes).unwrap().unwrap();
+        assert_eq!(
+            (back.digest, back.time, back.lease_state),
+            (digest, 5, lease_state)
+        );
+        assert_eq!(back.crcs, [1, 2, 3, 4]);
+        for bit in 0..bytes.len() * 8 {
+            let mut flipped = bytes.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(parse(&flipped), Ok(None), "bit {bit}");
+        }
+        for len in 0..bytes.len() {
+            assert_eq!(parse(&bytes[..len]), Ok(None));
+        }
+    }
+
+    #[test]
+    fn trailers_stay_as_they_are_and_unknown_ones_are_refused() {
+        let digest = Digest {
+            hash: [0xab; 32],
+            size: 0x0102,
+            ..Digest::EMPTY
+        };
+        let lease_state = LeaseState {
+            access: 4,
+            lease_end: 900,
+            pass: 0,
+        };
+        let bytes = encode(&digest, 5, lease_state, &[7]);
+        let covered = [
+            &b"\x07\0\0\0WrFl\x03\0\x01\x01\0\0\0\0\0\0\x04\0"[..],
+            &[2, 1, 0, 0, 0, 0, 0, 0],
+            &[0xab; 32],
+            &[5, 0, 0, 0, 4, 0, 0, 0, 0x84, 3, 0, 0],
+            &[0; 8],
+        ]
+        .concat();
+        let sealed = |covered: &[u8]| {
+            let crc = crc32c::crc32c(covered).to_le_bytes();
+            [covered, &crc].concat()
+        };
+        assert_eq!(bytes, sealed(&covered));
+        let changed = |at: usize, to: u8| {
+            let mut covered = covered.clone();
+            covered[4 + at] = to;
+            parse(&sealed(&covered)).unwrap_err()
+        };
+        assert_eq!(changed(4, 9), UnknownFormat::Version(9));
+        for (at, to) in [(6, 3), (7, 2)] {
+            let unknown = changed(at, to);
+            assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");
+        }
+    }
+
+    #[test]
+    fn checksums_do_not_depend_on_the_pieces() {
+        let bytes = weir_cluster::testing::sample(1, 600_000);
+        let expected: Vec<_> = bytes
+            .chunks(BLOCK_BYTES as usize)
+            .map(crc32c::crc32c)
+            .collect();
+        for piece in [1000, 262_144, 300_000, 600_000] {
+            let mut checksums = Checksums::new(BLOCK_BYTES as usize);
+            bytes
+                .chunks(piece)
+                .for_each(|piece| checksums.update(piece));
+            assert_eq!(checksums.finish(), expected, "pieces of {piece}");
+        }
+    }
+}

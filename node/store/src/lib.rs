@@ -1,0 +1,75 @@
+//! Local blob store: segments for small blobs, files for large ones, an index in
+//! memory.
+//!
+//! ```text
+//!  put_batch, small uploads ─▶ queue ─▶ appender ─▶ segments/   one write and
+//!                                          │                    one sync for all
+//!                                          ▼                    that wait
+//!  find_missing ─────────────────────▶ index (memory)
+//!                                          ▲
+//!  large uploads ─▶ tmp/ ─▶ sync ─▶ rename ─▶ files/   a file each
+//! ```
+//!
+//! Guarantees:
+//!
+//! - a blob is in the index only when it is durable (as configured), and a put
+//!   is acknowledged only after that;
+//! - bytes are checked against checksums each time they are read;
+//! - a leased blob is never evicted, and a crash forgets no lease that was
+//!   granted; when nothing else is left, writes are rejected with
+//!   `Error::Exhausted`;
+//! - the first write or sync that fails fences the volume: later writes fail
+//!   with `Error::Fenced`, reads go on;
+//! - while the disk hangs, writes fail in the same way instead of waiting (see `stall`);
+//! - a purged blob is neither served nor stored, whatever its lease (see `purge`);
+//! - the index can be rebuilt from the files alone;
+//! - all replicas are verified once per interval, if one is set (see `scrub`);
+//! - everything is done in the directory that was opened, and the volume is fenced
+//!   when its path leads elsewhere.
+//!
+//! `layout` defines the bytes on disk. `index`, `leases` and `checkpoint` track the blobs, `read`
+//! and `write` move them, `eviction` frees space, and `maintenance` and `scrub` run in the
+//! background. Each part holds the parts below it that it uses; `local_store` connects them.
+//!
+//! Not guaranteed: that two processes can open the same directory.
+
+mod admission;
+mod blocking;
+mod capacity;
+mod checkpoint;
+mod clean_stop;
+mod clock;
+mod config;
+mod error;
+mod eviction;
+mod files;
+pub mod fsck;
+mod index;
+mod layout;
+mod lease_state;
+mod leases;
+mod local_store;
+mod maintenance;
+mod maintenance_queue;
+mod purge;
+mod purged;
+mod quarantine;
+mod read;
+mod recovery;
+mod reset_marks;
+mod scrub;
+mod segments;
+mod stall;
+mod statistics;
+#[cfg(test)]
+mod tests;
+mod volume;
+mod write;
+
+pub use self::{
+    capacity::Capacity,
+    config::{Durability, StoreConfig},
+    error::{OpenError, UnknownFormat},
+    local_store::LocalStore,
+    reset_marks::reset_retention_marks,
+};

@@ -1,0 +1,130 @@
+//! [`BlobStore`] of the local disk: finds, reads and stores blobs for clients.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use weir_cluster::{
+    BlobHash, Digest, Error,
+    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, SMALL_BLOB_BYTES, Verified, put_blob},
+};
+
+use super::LocalStore;
+use crate::{error::closed, index::Touch, lease_state::Source};
+
+#[async_trait]
+impl BlobStore for LocalStore {
+    async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
+        let now = self.clock.now();
+        let (missing, renewed) = self.index.lease_all(digests, lease, now);
+        self.leases.persist(&renewed).await?;
+        if !lease.is_use() {
+            // A fenced volume has written no mark. If the pass counted as having reached it, the
+            // older marks on its disk would keep nothing after a restart.
+            self.volume.check_writable()?;
+        }
+        // A lease renewed after the last checkpoint would be forgotten.
+        if self.volume.is_closed() {
+            return Err(closed());
+        }
+        Ok(missing)
+    }
+
+    async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
+        Ok(match blob.is_of_empty_blob() {
+            true => Some(0),
+            false => self.index.size_of(&blob),
+        })
+    }
+
+    async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
+        let range = range.bytes_of(digest)?;
+        let here = self.touch(&digest);
+        if !here.is_present() {
+            return Err(Error::NotFound(digest));
+        }
+        let renewal = here.renewal();
+        self.leases.queue(renewal.as_slice());
+        self.reader.stream(digest, range).await
+    }
+
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        let touched = digests.iter().map(|digest| self.touch(digest));
+        let renewed: Vec<_> = touched.filter_map(Touch::renewal).collect();
+        self.leases.queue(&renewed);
+        self.reader.read_all(digests).await
+    }
+
+    async fn put(&self, digest: Digest) -> Result<Put, Error> {
+        let here = self.touch(&digest);
+        if here.is_present() {
+            let renewal = here.renewal();
+            self.leases.persist(renewal.as_slice()).await?;
+            return Ok(Put::Present);
+        }
+        self.begin(digest, Source::Put).await
+    }
+
+    async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
+        let (small, large): (Vec<_>, Vec<_>) = blobs
+            .into_iter()
+            .partition(|blob| blob.digest().size <= SMALL_BLOB_BYTES);
+        let appended = match small.is_empty() {
+            true => Ok(()),
+            false => self.small_writer.append(small).await,
+        };
+        let mut large = large.into_iter();
+        let (mut answers, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
+        for digest in digests {
+            answers.push(
+                if digest.size > SMALL_BLOB_BYTES
+                    && let Some(blob) = large.next()
+                {
+                    put_blob(self, blob).await.map(drop)
+                } else if let Err(Error::Exhausted(_)) = appended
+                    && let here = self.touch(&digest)
+                    && here.is_present()
+                {
+                    // It needs no space.
+                    renewed.extend(here.renewal());
+                    Ok(())
+                } else {
+                    appended.clone()
+                },
+            );
+        }
+        if let Err(error) = self.leases.persist(&renewed).await {
+            answers.fill(Err(error));
+        }
+        answers
+    }
+}
+
+impl LocalStore {
+    /// Begins an upload of a blob that is not stored yet.
+    pub(super) async fn begin(&self, digest: Digest, source: Source) -> Result<Put, Error> {
+        self.volume.check_writable()?;
+        if self.purged.contains(&digest) {
+            return Ok(Put::Present);
+        }
+        if source == Source::Put {
+            self.admission
+                .admit_to_share(digest.space.namespace, digest.size)
+                .await?;
+        }
+        let upload = match digest.size <= SMALL_BLOB_BYTES {
+            true => self.small_writer.begin(digest, source).await?,
+            false => self.large_writer.begin(digest, source).await?,
+        };
+        Ok(Put::Upload(upload))
+    }
+
+    /// Marks the blob as used, if it is stored, and renews its lease as the cluster
+    /// has agreed.
+    pub(crate) fn touch(&self, digest: &Digest) -> Touch {
+        let (now, index) = (self.clock.now(), &self.index);
+        match digest.is_empty_blob() {
+            true => Touch::Present,
+            false => index.touch(digest, now, index.grant(now)),
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! [`Inventory`] of the local disk: what repair lists, reads, adopts and drops.
+//!
+//! Beside what [`Inventory`] promises:
+//!
+//! - summaries are counted as blobs come and go and cost the same however many
+//!   there are; listing slots visits only the shards that they lie in;
+//! - a closed or fenced store claims to hold nothing, so that nobody drops a
+//!   copy on its word;
+//! - a small copy that was dropped leaves its record behind. The space comes back
+//!   when the segment holds nothing else any more, or when it is evicted. If the
+//!   node dies before the next checkpoint, the copy is found again; it is offered
+//!   and dropped once more;
+//! - times are whole seconds. A renewal of a lease after the list may be missed for
+//!   as long as the list is old, if the blob had been used just before it: callers
+//!   of `drop_copies` subtract the age of the list from `lease_seconds`.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use weir_cluster::{
+    Digest, Error, Keyspace, Slot,
+    blob::{
+        BlobStore, BlobStream, ByteRange, Held, Inventory, Put, SMALL_BLOB_BYTES, Summaries,
+        Verified, Version, put_verified,
+    },
+    types::{ids::SLOTS, key::ActionKey},
+};
+
+use super::LocalStore;
+use crate::{
+    blocking::blocking,
+    clock::Clock,
+    error::closed,
+    eviction::removal::Remover,
+    index::{Index, Shard},
+    layout::checkpoint::SHARDS,
+    lease_state::{Moment, Source},
+    maintenance_queue::MaintenanceQueue,
+    volume::Volume,
+};
+
+/// Most blobs listed on the async thread: some 100 µs.
+const LISTED_AT_ONCE: u64 = 4_096;
+
+/// Lookups of a replica that an eviction moves meanwhile.
+const DROP_TRIES: u32 = 8;
+
+#[async_trait]
+impl Inventory for LocalStore {
+    fn version(&self) -> Version {
+        self.index.counts().version()
+    }
+
+    fn summaries(&self) -> Summaries {
+        self.index.counts().summaries()
+    }
+
+    async fn list(&self, slots: &[Slot]) -> Result<Vec<Held>, Error> {
+        let wanted = SlotSet::of(slots);
+        let (blobs, _) = self.index.counts().totals();
+        let visited = blobs / SHARDS as u64 * u64::from(wanted.shards.count_ones());
+        if visited <= LISTED_AT_ONCE {
+            return Ok(list(&self.index, &self.clock, &wanted));
+        }
+        let (index, clock) = (self.index.clone(), self.clock.clone());
+        blocking(move || list(&index, &clock, &wanted)).await
+    }
+
+    async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
+        let now = self.clock.now();
+        let idle = |digest: &Digest| match digest.is_empty_blob() {
+            true => Some(0),
+            false => {
+                let lease_state = self.index.lease_state(digest);
+                lease_state.map(|held| now.saturating_sub(held.last_use()))
+            }
+        };
+        let idle = digests.iter().map(idle).collect();
+        match self.volume.is_closed() {
+            true => Err(closed()),
+            false => Ok(idle),
+        }
+    }
+
+    async fn hold(&self, blobs: &[Held]) -> Vec<bool> {
+        let now = self.clock.now();
+        let mut renewed = Vec::new();
+        let mut hold = |blob: &Held| {
+            let source = Source::adopted(blob, now);
+            let here = self.index.renew(&blob.digest, source, now);
+            renewed.extend(here.renewal());
+            here.is_present()
+        };
+        let held = blobs.iter();
+        let held: Vec<bool> = held
+            .map(|blob| blob.digest.is_empty_blob() || hold(blob))
+            .collect();
+        let kept = self.leases.persist(&renewed).await;
+        // After the leases: a store that was closed meanwhile forgets them.
+        match kept.and_then(|()| self.volume.check_writable()) {
+            Ok(()) => held,
+            Err(_) => vec![false; blobs.len()],
+        }
+    }
+
+    fn declines(&self, blob: &Held) -> bool {
+        self.admission.declines(blob)
+    }
+
+    async fn read(&self, digest: Digest) -> Result<BlobStream, Error> {
+        self.reader
+            .stream(digest, ByteRange::ALL.bytes_of(digest)?)
+            .await
+    }
+
+    async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        self.reader.read_all(digests).await
+    }
+
+    async fn adopt(&self, blob: Held) -> Result<Put, Error> {
+        self.begin_adoption(&blob).await
+    }
+
+    async fn adopt_batch(&self, blobs: Vec<(Verified, Held)>) -> Vec<Result<(), Error>> {
+        let now = self.clock.now();
+        let mut answers = vec![Ok(()); blobs.len()];
+        let mut small = Vec::new();
+        let mut places = Vec::new();
+        for (place, (blob, held)) in blobs.into_iter().enumerate() {
+            let held = Held {
+                digest: blob.digest(),
+                ..held
+            };
+            if held.digest.size <= SMALL_BLOB_BYTES {
+                small.push((blob, Source::adopted(&held, now)));
+                places.push(place);
+            } else {
+                answers[place] = match self.begin_adoption(&held).await {
+                    Ok(put) => put_verified(put, blob).await,
+                    Err(error) => Err(error),
+                };
+            }
+        }
+        if !small.is_empty() {
+            let adopted = self.small_writer.adopt_all(small).await;
+            for (place, answer) in places.into_iter().zip(adopted) {
+                answers[place] = answer;
+            }
+        }
+        answers
+    }
+
+    async fn newest_result(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+    ) -> Result<Option<Verified>, Error> {
+        // A store that is out of use does not know of newer ones.
+        self.volume.check_writable()?;
+        while let Some(digest) = self.index.newest_result(space, action) {
+            let read = self.get_batch(&[digest]).await.pop();
+            match read {
+                Some(Ok(bytes)) => return Ok(Some(Verified::of_within(bytes, space))),
+                // It was evicted meanwhile.
+                Some(Err(Error::NotFound(_))) | None => {}
+                Some(Err(error)) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
+        let dropper = Dropper {
+            volume: self.volume.clone(),
+            clock: self.clock.clone(),
+            index: self.index.clone(),
+            maintenance: self.maintenance.clone(),
+            remover: self.remover.clone(),
+        };
+        let blobs = blobs.to_vec();
+        let dropped = blocking(move || dropper.drop_all(&blobs));
+        self.volume.unless_stalled(dropped).await?
+    }
+}
+
+impl LocalStore {
+    /// Begins the transfer of a replica, unless it is stored already.
+    async fn begin_adoption(&self, blob: &Held) -> Result<Put, Error> {
+        let now = self.clock.now();
+        let source = Source::adopted(blob, now);
+        if blob.digest.is_empty_blob() {
+            return Ok(Put::Present);
+        }
+        let here = self.index.renew(&blob.digest, source, now);
+        if here.is_present() {
+            self.leases.persist(here.renewal().as_slice()).await?;
+            return Ok(Put::Present);
+        }
+        self.begin(blob.digest, source).await
+    }
+}
+
+fn list(index: &Index, clock: &Clock, wanted: &SlotSet) -> Vec<Held> {
+    let now = clock.now();
+    let (moment, floor) = (index.moment(now), index.lease_floor(now));
+    let mut held = Vec::new();
+    let visit = |shard: &Shard| {
+        let small = shard.small.iter();
+        let small = small.filter(|entry| wanted.has(Slot::of_hash(&entry.key.hash)));
+        held.extend(small.map(|entry| entry.lease_state.held(entry.digest(), moment, floor)));
+        let large = shard.large.iter();
+        let large = large.filter(|entry| wanted.has(entry.digest.slot()));
+        held.extend(large.map(|entry| entry.lease_state.held(entry.digest, moment, floor)));
+    };
+    index.visit_shards(wanted.shards, visit);
+    held
+}
+
+/// Drops replicas, on a blocking thread.
+struct Dropper {
+    volume: Arc<Volume>,
+    clock: Arc<Clock>,
+    index: Arc<Index>,
+    maintenance: Arc<MaintenanceQueue>,
+    remover: Arc<Remover>,
+}
+
+impl Dropper {
+    fn drop_all(&self, blobs: &[Held]) -> Result<u64, Error> {
+        let (mut dropped, mut segments) = (0, Vec::new());
+        let outcome = blobs.iter().try_for_each(|blob| {
+            self.volume.check_writable()?;
+            let now = self.index.moment(self.clock.now());
+            if blob.digest.size > SMALL_BLOB_BYTES {
+                let gone = self.remover.remove_file(&blob.digest, |lease_state| {
+                    lease_state.is_unchanged_since(blob, now)
+                })?;
+                dropped += u64::from(gone);
+            } else if let Some(segment) = self.drop_small(blob, now) {
+                dropped += 1;
+                segments.push(segment);
+            }
+            Ok(())
+        });
+        self.maintenance.dropped(&segments);
+        // Replicas that were dropped count, whatever failed after them.
+        match outcome {
+            Err(error) if dropped == 0 => Err(error),
+            _ => Ok(dropped),
+        }
+    }
+
+    /// Removes a small replica from the index; returns its segment.
+    fn drop_small(&self, blob: &Held, now: Moment) -> Option<u32> {
+        for _ in 0..DROP_TRIES {
+            let location = self.index.locate(&blob.digest)?;
+            let mut unchanged = true;
+            let gone = self
+                .index
+                .remove_small_if(&blob.digest, location, |lease_state| {
+                    unchanged = lease_state.is_unchanged_since(blob, now);
+                    unchanged
+                });
+            match gone {
+                true => return Some(location.segment),
+                false if !unchanged => return None,
+                // It moved.
+                false => {}
+            }
+        }
+        None
+    }
+}
+
+/// Set of slots, and the index shards that they lie in.
+struct SlotSet {
+    bits: Box<[u64; SLOTS / 64]>,
+    /// A bit for each.
+    shards: u64,
+}
+
+impl SlotSet {
+    fn of(slots: &[Slot]) -> Self {
+        let mut set = Self {
+            bits: Box::new([0; SLOTS / 64]),
+            shards: 0,
+        };
+        for slot in slots {
+            let index = slot.index();
+            set.bits[index / 64] |= 1 << (index % 64);
+            set.shards |= 1 << (index * SHARDS / SLOTS);
+        }
+        set
+    }
+
+    fn has(&self, slot: Slot) -> bool {
+        let index = slot.index();
+        self.bits[index / 64] & (1 << (index % 64)) != 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::shard_of;
+
+    #[test]
+    fn a_slot_lies_in_the_shard_of_its_blobs() {
+        for number in 0..2_000u32 {
+            let digest = Digest::of(&number.to_le_bytes());
+            let set = SlotSet::of(&[digest.slot()]);
+            assert_eq!(set.shards, 1 << shard_of(&digest.hash));
+            assert!(set.has(digest.slot()));
+            assert_eq!(
+                set.bits.iter().map(|bits| bits.count_ones()).sum::<u32>(),
+                1
+            );
+        }
+        let all: Vec<_> = Slot::all().collect();
+        assert_eq!(SlotSet::of(&all).shards, u64::MAX);
+    }
+}

@@ -1,0 +1,279 @@
+//! Opens a store: recovers its state, builds its parts from the bottom up, and starts its threads.
+
+use std::{
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use weir_cluster::{
+    disk::{Disk, open_files::OpenFiles},
+    results::ResultEvents,
+};
+
+use super::LocalStore;
+use crate::{
+    admission::Admission,
+    blocking::ReadPool,
+    checkpoint::Checkpointer,
+    config::StoreConfig,
+    error::OpenError,
+    eviction::{
+        Eviction, candidates::CandidateList, horizon::Horizon, removal::Remover, shares::Shares,
+    },
+    files::OpenFileLimit,
+    maintenance::{Evictor, Maintenance},
+    maintenance_queue::MaintenanceQueue,
+    purge::Eraser,
+    purged::Purged,
+    read::Reader,
+    recovery::{Recovered, recover},
+    scrub::{Replicas, Scrub},
+    segments::queue::Queue,
+    statistics::Statistics,
+    volume::Volume,
+    write::{
+        appender::{Appender, Tail},
+        file::FilePublisher,
+        large::{CONCURRENT_WRITES, LargeWriter},
+        small::SmallWriter,
+    },
+};
+
+impl LocalStore {
+    /// Opens the store in the root directory of `disk`, or creates an empty one. Blocks while it
+    /// reads what was written since the last checkpoint.
+    pub fn open(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Arc<Self>, OpenError> {
+        Self::open_within(config, disk, OpenFiles::of_process())
+    }
+
+    pub(crate) fn open_within(
+        config: StoreConfig,
+        disk: Arc<dyn Disk>,
+        open_files: OpenFiles,
+    ) -> Result<Arc<Self>, OpenError> {
+        config.check()?;
+        let total = disk.total_bytes();
+        let total = total.map_err(OpenError::io("cannot read the size of the volume"))?;
+        let config = config.fitted_to(total);
+        let volume = Arc::new(Volume::new(disk, &config));
+        let recovered = recover(&config, &volume, open_files.segments)?;
+        volume.refresh_limit(recovered.index.checkpoint_len());
+        let large_files = OpenFileLimit::new(open_files.large_blobs);
+        let mut store = Self::assemble(&config, volume, recovered, large_files);
+        *store.threads.get_mut() = store.start_threads(&config)?;
+        Ok(Arc::new(store))
+    }
+
+    fn assemble(
+        config: &StoreConfig,
+        volume: Arc<Volume>,
+        recovered: Recovered,
+        open_files: OpenFileLimit,
+    ) -> Self {
+        let Recovered {
+            time,
+            clock,
+            index,
+            names,
+            segments,
+            leases,
+            quarantine,
+        } = recovered;
+        let statistics = Arc::new(Statistics::from(time));
+        let queue = Arc::new(Queue::new());
+        let purged = Arc::new(Purged::default());
+        let maintenance = Arc::new(MaintenanceQueue::default());
+        let checkpointer = Arc::new(Checkpointer::new(
+            volume.clone(),
+            clock.clone(),
+            index.clone(),
+            leases.clone(),
+        ));
+
+        let reads = ReadPool::new(volume.clone());
+        let reader = Arc::new(Reader {
+            volume: volume.clone(),
+            index: index.clone(),
+            segments: segments.clone(),
+            quarantine: quarantine.clone(),
+            open_files: open_files.clone(),
+            pool: reads.clone(),
+        });
+        let scrub = Arc::new(Scrub::new(Replicas {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            segments: segments.clone(),
+            quarantine: quarantine.clone(),
+            reader: reader.clone(),
+        }));
+
+        let candidates = Arc::new(CandidateList::new(index.clone(), segments.clone()));
+        let horizon = Arc::new(Horizon::default());
+        let shares = Arc::new(Shares::new(
+            config.segment_bytes,
+            volume.clone(),
+            clock.clone(),
+            index.clone(),
+            segments.clone(),
+        ));
+        let remover = Arc::new(Remover {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            statistics: statistics.clone(),
+            names: names.clone(),
+            segments: segments.clone(),
+            queue: queue.clone(),
+            leases: leases.clone(),
+            quarantine: quarantine.clone(),
+            results: ResultEvents::default(),
+        });
+        let eviction = Arc::new(Eviction {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            segments: segments.clone(),
+            candidates: candidates.clone(),
+            horizon: horizon.clone(),
+            shares: shares.clone(),
+            remover: remover.clone(),
+        });
+        let eraser = Arc::new(Eraser {
+            volume: volume.clone(),
+            index: index.clone(),
+            names: names.clone(),
+            segments: segments.clone(),
+            queue: queue.clone(),
+            purged: purged.clone(),
+            maintenance: maintenance.clone(),
+        });
+
+        let admission = Arc::new(Admission {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            purged: purged.clone(),
+            maintenance: maintenance.clone(),
+            candidates: candidates.clone(),
+            shares: shares.clone(),
+            horizon,
+            kept: Mutex::default(),
+        });
+        let small_writer = Arc::new(SmallWriter {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            queue: queue.clone(),
+            leases: leases.clone(),
+            admission: admission.clone(),
+        });
+        let publisher = Arc::new(FilePublisher {
+            durability: config.durability,
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            statistics: statistics.clone(),
+            names: names.clone(),
+            leases: leases.clone(),
+            purged: purged.clone(),
+            maintenance: maintenance.clone(),
+            candidates: candidates.clone(),
+            admission: admission.clone(),
+        });
+        let large_writer = Arc::new(LargeWriter {
+            volume: volume.clone(),
+            index: index.clone(),
+            admission: admission.clone(),
+            publisher,
+            reads,
+            open_files,
+            writes: Arc::new(Semaphore::new(CONCURRENT_WRITES)),
+        });
+
+        Self {
+            volume,
+            clock,
+            index,
+            statistics,
+            names,
+            segments,
+            queue,
+            leases,
+            checkpointer,
+            quarantine,
+            reader,
+            purged,
+            maintenance,
+            candidates,
+            shares,
+            remover,
+            eviction,
+            admission,
+            small_writer,
+            large_writer,
+            eraser,
+            scrub,
+            threads: Mutex::default(),
+        }
+    }
+
+    fn start_threads(&self, config: &StoreConfig) -> Result<Vec<JoinHandle<()>>, OpenError> {
+        let StoreConfig {
+            durability,
+            segment_bytes,
+            ..
+        } = *config;
+        let evictor = Evictor::new(
+            segment_bytes,
+            self.volume.clone(),
+            self.clock.clone(),
+            self.eviction.clone(),
+            self.admission.clone(),
+        );
+        let maintenance = Maintenance {
+            segment_bytes,
+            requests: self.maintenance.clone(),
+            volume: self.volume.clone(),
+            clock: self.clock.clone(),
+            index: self.index.clone(),
+            queue: self.queue.clone(),
+            leases: self.leases.clone(),
+            checkpointer: self.checkpointer.clone(),
+            candidates: self.candidates.clone(),
+            remover: self.remover.clone(),
+            evictor,
+        };
+        let appender = Appender {
+            durability,
+            segment_bytes,
+            volume: self.volume.clone(),
+            clock: self.clock.clone(),
+            index: self.index.clone(),
+            statistics: self.statistics.clone(),
+            segments: self.segments.clone(),
+            queue: self.queue.clone(),
+            leases: self.leases.clone(),
+            purged: self.purged.clone(),
+            maintenance: self.maintenance.clone(),
+            candidates: self.candidates.clone(),
+            tail: Tail::default(),
+        };
+        let (scrub, stall) = (self.scrub.clone(), self.volume.stall.clone());
+        Ok(vec![
+            spawn("store-maintain", move || maintenance.run())?,
+            spawn("store-scrub", move || scrub.run())?,
+            spawn("store-append", move || appender.run())?,
+            spawn("store-watchdog", move || stall.run())?,
+        ])
+    }
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, OpenError> {
+    thread::Builder::new()
+        .name(name.into())
+        .spawn(work)
+        .map_err(OpenError::io("cannot start a thread of the store"))
+}

@@ -1,0 +1,178 @@
+//! Evictor: frees space for writes that wait for it, and remembers when there was
+//! none.
+
+use std::sync::Arc;
+
+use weir_cluster::{Error, types::units::display::bytes_text};
+
+use crate::{
+    admission::Admission,
+    clock::Clock,
+    eviction::{Eviction, policy::Demand},
+    volume::Volume,
+};
+
+/// Seconds for which a vain search for space is not repeated.
+const REFUSAL_SECONDS: u32 = 10;
+
+/// Segments that one round frees beyond what is needed: writes and the close of the store
+/// wait for its end.
+const ROUND_SEGMENTS: u64 = 8;
+
+/// See the [module](self).
+pub(crate) struct Evictor {
+    segment_bytes: u64,
+    volume: Arc<Volume>,
+    clock: Arc<Clock>,
+    eviction: Arc<Eviction>,
+    admission: Arc<Admission>,
+    /// Most bytes that could be freed at the last vain attempt. Valid up to the
+    /// store time `until`, so that writes that need more are refused at little
+    /// cost.
+    evictable: u64,
+    until: u32,
+    /// Replicas last used then or earlier are refused until that store time.
+    refused: Option<(u32, u32)>,
+}
+
+impl Evictor {
+    pub(crate) fn new(
+        segment_bytes: u64,
+        volume: Arc<Volume>,
+        clock: Arc<Clock>,
+        eviction: Arc<Eviction>,
+        admission: Arc<Admission>,
+    ) -> Self {
+        Self {
+            segment_bytes,
+            volume,
+            clock,
+            eviction,
+            admission,
+            evictable: u64::MAX,
+            until: 0,
+            refused: None,
+        }
+    }
+
+    /// Frees space for an upload of `bytes`.
+    pub(super) fn free_for_upload(&mut self, bytes: u64) -> Result<(), Error> {
+        let volume = &self.volume;
+        let Some(most) = volume.limit().checked_sub(bytes) else {
+            return Err(self.admission.no_space(bytes));
+        };
+        let used = volume.used();
+        let need = used.saturating_sub(most);
+        if need == 0 {
+            return Ok(());
+        }
+        let want = used.saturating_sub(most.min(volume.high_water()));
+        // Blobs used at the last moment have stayed: then the writer asks again.
+        match self.evict(need, want)? >= need || self.volume.used() <= most {
+            true => Ok(()),
+            false => Err(self.admission.no_space(bytes)),
+        }
+    }
+
+    /// Frees space for a replica, below the high-water mark and from blobs used
+    /// before it only. Where there are none, the replica would be the next to be
+    /// evicted: from here on it is declined.
+    pub(super) fn free_for_replica(&mut self, bytes: u64, last_use: u32) -> Result<(), Error> {
+        let volume = &self.volume;
+        let refused = || {
+            Error::Exhausted(format!(
+                "no free space for {bytes} bytes without evicting more recently used blobs"
+            ))
+        };
+        let Some(most) = volume.high_water().checked_sub(bytes) else {
+            return Err(refused());
+        };
+        let want = volume.used().saturating_sub(most);
+        if want == 0 {
+            return Ok(());
+        }
+        let now = self.clock.now();
+        if let Some((latest, until)) = self.refused
+            && last_use <= latest
+            && now < until
+        {
+            return Err(refused());
+        }
+        let want = Demand {
+            bytes: want,
+            before: last_use,
+        };
+        let evicted = self.eviction.evict(want.bytes, want)?;
+        if evicted.freed > 0 {
+            (self.evictable, self.until) = (u64::MAX, 0);
+        }
+        // Uploads may have taken the space meanwhile: then the writer asks again.
+        if evicted.evictable >= want.bytes || volume.used() <= most {
+            return Ok(());
+        }
+        self.eviction.horizon.raise(last_use);
+        self.refused = Some((last_use, now.saturating_add(REFUSAL_SECONDS)));
+        Err(refused())
+    }
+
+    /// Frees space for an upload of an instance that is over its share, from such instances
+    /// alone.
+    pub(super) fn free_of_shares(&self, bytes: u64) -> Result<(), Error> {
+        let volume = &self.volume;
+        let most = volume.high_water().saturating_sub(bytes);
+        let want = volume.used().saturating_sub(most);
+        match self.eviction.evict_over_shares(want)? || volume.used() <= most {
+            true => Ok(()),
+            false => Err(volume.refuse(
+                Some(bytes),
+                format!(
+                    "no space for {}: this node is full, and this instance has more than its \
+                     share, all of which is kept or was uploaded, looked up or read within the \
+                     setting `lease`; give it a larger share in the access rules, or try again \
+                     later",
+                    bytes_text(bytes)
+                ),
+            )),
+        }
+    }
+
+    /// Evicts towards the high-water mark, before a write has to wait. Returns `true` if
+    /// another round should follow. A failure is reported to the next write that asks.
+    pub(super) fn free_ahead(&mut self) -> bool {
+        let volume = &self.volume;
+        let want = volume.used().saturating_sub(volume.high_water());
+        let evictable = self.evict(0, want).unwrap_or(0);
+        (self.round_bytes()..want).contains(&evictable)
+    }
+
+    fn round_bytes(&self) -> u64 {
+        ROUND_SEGMENTS * self.segment_bytes
+    }
+
+    /// Evicts a round of `want` bytes, if at least `need` can go; returns how many could.
+    fn evict(&mut self, need: u64, want: u64) -> Result<u64, Error> {
+        let known = self.clock.now() < self.until;
+        if want == 0 || (known && self.evictable < need) {
+            return Ok(0);
+        }
+        let demand = |bytes| Demand {
+            bytes,
+            before: u32::MAX,
+        };
+        let round = want.min(need.saturating_add(self.round_bytes()));
+        let evicted = match self.eviction.evict(need, demand(round)) {
+            // On a full disk only what goes as a whole helps, and that may come later.
+            Err(Error::Exhausted(_)) if round < want => self.eviction.evict(need, demand(want))?,
+            evicted => evicted?,
+        };
+        let until = self.clock.now().saturating_add(REFUSAL_SECONDS);
+        (self.evictable, self.until) = match evicted.evictable < need {
+            true => (evicted.evictable, until),
+            false => (u64::MAX, 0),
+        };
+        if evicted.freed > 0 {
+            tracing::debug!(bytes = evicted.freed, "evicted blobs");
+        }
+        Ok(evicted.evictable)
+    }
+}

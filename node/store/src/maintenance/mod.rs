@@ -1,0 +1,112 @@
+//! Maintenance thread: frees space for waiting writes, removes empty segments, rewrites those with
+//! purged blobs, writes checkpoints, and periodically checks that the volume is still mounted.
+
+mod evictor;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+pub(crate) use self::evictor::Evictor;
+use crate::{
+    checkpoint::Checkpointer,
+    clock::Clock,
+    eviction::{candidates::CandidateList, removal::Remover},
+    index::Index,
+    leases::Leases,
+    maintenance_queue::{EvictionScope, MaintenanceQueue},
+    segments::queue::Queue,
+    volume::Volume,
+};
+
+/// Segments after which a checkpoint is written, so that opening scans at most
+/// about so many.
+const CHECKPOINT_SEGMENTS: u64 = 8;
+
+/// A checkpoint is written after this many times its own size was appended:
+/// at most a fifth of what is written are checkpoints.
+const CHECKPOINT_SHARE: u64 = 4;
+
+/// Bytes of renewed leases after which a checkpoint is written, or its own size
+/// if that is more.
+const LEASE_BYTES: u64 = 16 << 20;
+
+/// State of the maintenance thread.
+pub(crate) struct Maintenance {
+    pub(crate) segment_bytes: u64,
+    pub(crate) requests: Arc<MaintenanceQueue>,
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) remover: Arc<Remover>,
+    pub(crate) evictor: Evictor,
+}
+
+impl Maintenance {
+    /// Runs until the queue of requests is stopped.
+    pub(crate) fn run(mut self) {
+        let mut written_at = 0;
+        while let Some(waiting) = self.requests.take() {
+            // This fences a volume that is gone; the steps below notice that.
+            let _ = self.volume.check_root();
+            self.volume.refresh_limit(self.index.checkpoint_len());
+            // Sorts new candidates in, even while nothing has to be evicted.
+            drop(self.candidates.order());
+            self.remove_emptied();
+            for request in waiting {
+                let (bytes, evictor) = (request.bytes, &mut self.evictor);
+                // The writer may be gone.
+                let _ = request.answer.send(match request.scope {
+                    EvictionScope::Any => evictor.free_for_upload(bytes),
+                    EvictionScope::UsedBefore(last_use) => {
+                        evictor.free_for_replica(bytes, last_use)
+                    }
+                    EvictionScope::OverShare => evictor.free_of_shares(bytes),
+                });
+            }
+            for (number, reply) in self.requests.take_rewrites() {
+                let _ = reply.send(self.remover.rewrite_segment(number));
+            }
+            if self.evictor.free_ahead() {
+                self.requests.wake();
+            }
+            if self.volume.fenced().is_none() {
+                // At most one write per second.
+                let now = self.clock.now();
+                if std::mem::replace(&mut written_at, now) < now {
+                    self.leases.write_queued();
+                }
+                if self.is_checkpoint_due() {
+                    self.checkpointer.write_current(&self.queue);
+                }
+            }
+        }
+    }
+
+    fn remove_emptied(&self) {
+        let dropped = self.requests.take_dropped();
+        if dropped.is_empty() {
+            return;
+        }
+        // A failure has fenced the volume and was logged there.
+        if let Ok(active) = self.remover.remove_emptied(&dropped) {
+            self.requests.defer_dropped(active);
+        }
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
+        let len = self.index.checkpoint_len();
+        let segments = match self
+            .leases
+            .checkpoint_due(self.clock.now(), len.max(LEASE_BYTES))
+        {
+            true => 0,
+            false => CHECKPOINT_SEGMENTS.max(len * CHECKPOINT_SHARE / self.segment_bytes),
+        };
+        self.requests.take_segments_begun(segments)
+    }
+}

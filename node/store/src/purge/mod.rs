@@ -1,0 +1,83 @@
+//! Purges: blobs that the store neither serves nor stores, and their erasure from the disk.
+//!
+//! A purge takes effect immediately, in memory ([`Purged`]). [`Eraser::erase`] then
+//! removes the bytes from the files, and is the only code that knows where they may be.
+//!
+//! ```text
+//! files/        the blob's file, in each namespace       removed
+//! quarantine/   damaged copies                           removed
+//! tmp/          uploads under way                        removed; the upload stores nothing
+//! segments/     live, dead and damaged records           the segment is rewritten without them
+//! ```
+//!
+//! The store keeps no record of purges: its owner sets them at each start. Erasure can be
+//! interrupted at any point and repeated.
+//!
+//! Writers check for a purge where they commit: the appender when it plans a group, a large upload
+//! under the lock of its name. Erasure waits for both before it searches.
+
+mod files;
+mod segments;
+
+use std::{path::Path, sync::Arc};
+
+use weir_cluster::{Error, blob::SMALL_BLOB_BYTES};
+
+use crate::{
+    files::{FileNames, sync_directory},
+    index::Index,
+    maintenance_queue::MaintenanceQueue,
+    purged::Purged,
+    segments::{Segments, queue::Queue},
+    volume::Volume,
+};
+
+/// Removes purged blobs from the index and the disk.
+pub(crate) struct Eraser {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) names: Arc<FileNames>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) purged: Arc<Purged>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
+}
+
+impl Eraser {
+    /// Removes all purged blobs from the disk. Blocks.
+    pub(crate) fn erase(&self) -> Result<(), Error> {
+        self.volume.check_writable()?;
+        self.names.wait_for_changes();
+        let first_clean = self.queue.seal()?;
+        // Writes that had passed their check may have added some since.
+        self.remove_from_index();
+        let purges = self.purged.snapshot();
+        // Files first: on a full disk they make space for the rewriting of segments.
+        self.erase_files(&purges)?;
+        self.erase_segments(&purges, first_clean)?;
+        self.volume.check_root()
+    }
+
+    /// Removes all purged blobs from the index; `true` if it had any.
+    pub(crate) fn remove_from_index(&self) -> bool {
+        let (index, purges) = (&self.index, self.purged.snapshot());
+        let mut is_any_found = false;
+        for digest in purges.iter().flat_map(|hash| index.with_hash(hash)) {
+            is_any_found = true;
+            if digest.size > SMALL_BLOB_BYTES {
+                self.remove_file_from_index(&digest, || self.purged.contains(&digest));
+            } else if let Some(location) = index.locate(&digest) {
+                // If it is being moved right now, the call from `erase` finds it at its new place.
+                index.remove_small_if(&digest, location, |_| self.purged.contains(&digest));
+            }
+        }
+        is_any_found
+    }
+
+    /// Makes the removals in a directory durable.
+    fn sync_removals(&self, directory: &Path) -> Result<(), Error> {
+        let doing = "cannot sync the removal of a purged blob";
+        sync_directory(&*self.volume.disk, directory)
+            .map_err(|error| self.volume.failed(doing, &error))
+    }
+}

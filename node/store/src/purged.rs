@@ -1,0 +1,63 @@
+//! The set of purged hashes, which writers check before they commit. See [`crate::purge`].
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+use weir_cluster::{Digest, results::stored_inlines_purged, types::key::BlobKind};
+
+use crate::layout::record::NewRecord;
+
+/// Hashes of purged blobs, by any digest function.
+pub(crate) type PurgedHashes = BTreeSet<[u8; 32]>;
+
+/// The purges in force in a store.
+#[derive(Default)]
+pub(crate) struct Purged {
+    purges: ArcSwap<PurgedHashes>,
+    /// Temporary files that lack bytes because of a purge. They must not be published, even if
+    /// the purge is lifted before the upload ends. A blocking mutex: held for one set operation.
+    voided_uploads: Mutex<HashSet<PathBuf>>,
+}
+
+impl Purged {
+    pub(crate) fn set(&self, hashes: PurgedHashes) {
+        self.purges.store(Arc::new(hashes));
+    }
+
+    /// Like [`Self::load`], for a caller that keeps the set for long.
+    pub(crate) fn snapshot(&self) -> Arc<PurgedHashes> {
+        self.purges.load_full()
+    }
+
+    pub(crate) fn load(&self) -> Guard<Arc<PurgedHashes>> {
+        self.purges.load()
+    }
+
+    pub(crate) fn contains(&self, digest: &Digest) -> bool {
+        self.load().contains(&digest.hash)
+    }
+
+    pub(crate) fn void_upload(&self, path: &Path) {
+        self.voided_uploads.lock().insert(path.to_owned());
+    }
+
+    /// `true` if an upload was voided, which is forgotten then.
+    pub(crate) fn take_voided(&self, path: &Path) -> bool {
+        self.voided_uploads.lock().remove(path)
+    }
+}
+
+/// `true` if a record must not be written.
+pub(crate) fn covers(purges: &PurgedHashes, record: &NewRecord) -> bool {
+    !purges.is_empty()
+        && (purges.contains(&record.digest.hash)
+            || (record.digest.space.kind == BlobKind::ActionResult
+                && stored_inlines_purged(&record.body.concat().into(), |hash| {
+                    purges.contains(hash)
+                })))
+}

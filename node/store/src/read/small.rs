@@ -1,0 +1,63 @@
+//! Reads of small blobs from segments. Every record is checked against its
+//! checksums; a damaged one is quarantined, so that repair brings the blob again.
+
+use bytes::Bytes;
+use weir_cluster::{Digest, Error};
+
+use super::Reader;
+use crate::{
+    layout::{Location, record},
+    quarantine::Defect,
+};
+
+/// Most lookups of a blob that keeps moving. Each move is an eviction of its segment.
+const LOOKUPS_MAX: u32 = 8;
+
+impl Reader {
+    /// Reads a whole blob if its record is in the page cache. Also `None` if anything is wrong
+    /// with it: [`Self::read_small`] finds out what.
+    pub(super) fn read_cached(&self, digest: &Digest) -> Option<Bytes> {
+        let extent = self.index.extent(digest)?;
+        let segment = self.segments.get(extent.location.segment)?;
+        let mut stored = vec![0; extent.stored_len() as usize];
+        let is_cached = segment.read_cached(&mut stored, extent.location.byte_offset());
+        is_cached.then(|| record::decode(stored, digest, extent).ok()?)?
+    }
+
+    /// Reads a whole blob from its segment. Blocks.
+    pub(super) fn read_small(&self, digest: &Digest) -> Result<Bytes, Error> {
+        for _ in 0..LOOKUPS_MAX {
+            let Some(extent) = self.index.extent(digest) else {
+                return Err(Error::NotFound(*digest));
+            };
+            let location = extent.location;
+            let Some(segment) = self.segments.get(location.segment) else {
+                continue;
+            };
+            let file = self.segments.file(&segment);
+            return match file.and_then(|file| record::read(&*file, digest, extent)) {
+                // Its segment was evicted before the file was opened.
+                Err(_) if self.index.locate(digest) != Some(location) => continue,
+                Ok(Some(bytes)) => Ok(bytes),
+                Ok(None) => Err(self.quarantine.small(digest, location, &Defect::CHECKSUM)),
+                Err(error) => Err(self
+                    .quarantine
+                    .small(digest, location, &Defect::Unread(error))),
+            };
+        }
+        Err(Error::Internal(format!(
+            "{digest} is in a segment that is gone"
+        )))
+    }
+
+    /// Indices of `digests` in the order of the blobs on disk.
+    pub(super) fn in_disk_order(&self, digests: &[Digest]) -> Vec<usize> {
+        let mut order: Vec<(Option<Location>, usize)> = digests
+            .iter()
+            .map(|digest| self.index.locate(digest))
+            .zip(0..)
+            .collect();
+        order.sort_unstable();
+        order.into_iter().map(|(_, index)| index).collect()
+    }
+}

@@ -1,0 +1,446 @@
+//! Recovery at the start: rebuilds the index from checkpoint, segments and files.
+//!
+//! The disk is the truth. A write that was cut off is dropped, a damaged record
+//! is set aside and costs itself only. Whatever becomes visible here is synced
+//! first: after the death of the process alone, the kernel may still hold it
+//! in memory only.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    io,
+    path::Path,
+    sync::Arc,
+};
+
+use weir_cluster::{
+    Digest,
+    disk::{DiskFile, is_process_limit},
+};
+
+use crate::{
+    clean_stop,
+    clock::{Clock, INITIAL_TIME, TIME_MAX},
+    config::StoreConfig,
+    error::{OpenError, UnknownFormat},
+    files::{self, FileNames},
+    index::{Index, SmallEntry},
+    layout::{
+        FileExtent, Location,
+        checkpoint::{self, Head},
+        prefix_of,
+        scan::{ScanItem, Scanned, Verify, is_unwritten, scan},
+        segment::{self, SEGMENT_HEADER},
+        trailer,
+    },
+    lease_state::LeaseState,
+    leases::{JournalState, Leases},
+    quarantine::Quarantine,
+    segments::{self, Segment, Segments},
+    volume::Volume,
+};
+
+/// Findings of a recovery besides the blobs.
+#[derive(Debug, Default)]
+struct Findings {
+    /// Newest store time that was written down.
+    time: u32,
+    /// Records and files that are damaged.
+    bad: u64,
+    /// Extent and lease of large blobs, from the checkpoint. The files decide
+    /// which blobs exist.
+    large: HashMap<Digest, (FileExtent, LeaseState)>,
+    /// Records whose times a client may have made up, with these.
+    doubtful: Vec<(Digest, u32, LeaseState)>,
+}
+
+/// The parts of a store that recovery restores from the disk.
+pub(crate) struct Recovered {
+    /// Store time at which `clock` started.
+    pub(crate) time: u32,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) names: Arc<FileNames>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) quarantine: Arc<Quarantine>,
+}
+
+/// Recovers the store on a volume, or creates an empty one. At most `open_segments` segments keep
+/// their file open.
+pub(crate) fn recover(
+    config: &StoreConfig,
+    volume: &Arc<Volume>,
+    open_segments: usize,
+) -> Result<Recovered, OpenError> {
+    let index = Arc::new(Index::new());
+    let names = Arc::new(FileNames::new());
+    let segments = Arc::new(Segments::new(volume.disk.clone(), open_segments));
+    let quarantine = Arc::new(Quarantine::new(
+        volume.clone(),
+        index.clone(),
+        names.clone(),
+    ));
+    let journal = JournalState::new();
+    let recovery = Recovery {
+        volume,
+        index: &index,
+        segments: &segments,
+        quarantine: &quarantine,
+    };
+    recovery.create_directories()?;
+    let time = recovery.run(&journal, config.segment_bytes)?;
+    let clock = Arc::new(Clock::from(time));
+    let leases = Arc::new(Leases {
+        durability: config.durability,
+        segment_bytes: config.segment_bytes,
+        volume: volume.clone(),
+        clock: clock.clone(),
+        index: index.clone(),
+        state: journal,
+    });
+    Ok(Recovered {
+        time,
+        clock,
+        index,
+        names,
+        segments,
+        leases,
+        quarantine,
+    })
+}
+
+struct Recovery<'a> {
+    volume: &'a Volume,
+    index: &'a Index,
+    segments: &'a Segments,
+    quarantine: &'a Quarantine,
+}
+
+impl Recovery<'_> {
+    /// Creates missing directories of the store.
+    fn create_directories(&self) -> Result<(), OpenError> {
+        let disk = &*self.volume.disk;
+        for dir in [
+            segments::DIR,
+            files::DIR,
+            files::TEMP_DIR,
+            files::QUARANTINE_DIR,
+        ] {
+            disk.create_dir(Path::new(dir))
+                .map_err(OpenError::io("cannot create the store's directories"))?;
+        }
+        disk.sync_dir(Path::new(""))
+            .map_err(OpenError::io("cannot create the store's directories"))
+    }
+
+    /// Fills the index and opens the lease journal. Returns the store time to continue from.
+    fn run(&self, journal: &JournalState, segment_bytes: u64) -> Result<u32, OpenError> {
+        let mut findings = Findings::default();
+        self.sweep_uploads()?;
+        let found = self.find_segments()?;
+        let head = self.load_checkpoint(&found, &mut findings)?;
+        let newest = found.keys().next_back().copied();
+        clean_stop::remove(&*self.volume.disk)
+            .map_err(OpenError::io("cannot mark the store as open"))?;
+        for (number, len) in found {
+            let newest = newest == Some(number);
+            self.recover_segment(number, len, newest, head.as_ref(), &mut findings)?;
+        }
+        self.recover_files(&mut findings)?;
+        let number = head.as_ref().map(|head| head.number);
+        let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
+        findings.time = findings.time.max(restored.time);
+        if self.index.counts().totals().0 == 0 || !findings.doubtful.is_empty() {
+            findings.time = findings.time.max(INITIAL_TIME);
+        }
+        self.restore_doubtful(&findings);
+        match head {
+            _ if !restored.complete => self.index.set_crashed(findings.time),
+            Some(head) => self.index.restore_lease_floor(head.lease_floor, head.time),
+            None => {}
+        }
+        if findings.bad > 0 {
+            tracing::error!(bad = findings.bad, "damaged blobs found in the store");
+        }
+        Ok(findings.time)
+    }
+
+    /// Gives doubtful records their last use and lease. They do not move the store time: one
+    /// that claims to be from later counts as written now.
+    fn restore_doubtful(&self, findings: &Findings) {
+        let now = findings.time;
+        for (digest, time, claimed) in &findings.doubtful {
+            let ahead = time.saturating_sub(now);
+            let lease_state = LeaseState {
+                access: claimed.last_use().min(now),
+                lease_end: claimed.lease_end.saturating_sub(ahead).min(TIME_MAX),
+                pass: 0,
+            };
+            self.index
+                .restore_lease(&prefix_of(&digest.hash), lease_state);
+        }
+    }
+
+    /// Removes files of uploads that never ended.
+    fn sweep_uploads(&self) -> Result<(), OpenError> {
+        let disk = &*self.volume.disk;
+        let dir = Path::new(files::TEMP_DIR);
+        let left = disk
+            .list(dir)
+            .map_err(OpenError::io("cannot list unfinished uploads"))?;
+        for entry in left {
+            disk.remove(&dir.join(entry.name))
+                .map_err(OpenError::io("cannot remove an unfinished upload"))?;
+        }
+        Ok(())
+    }
+
+    /// The lengths of the segments, by number.
+    fn find_segments(&self) -> Result<BTreeMap<u32, u64>, OpenError> {
+        let disk = &*self.volume.disk;
+        let listed = disk
+            .list(Path::new(segments::DIR))
+            .map_err(OpenError::io("cannot list the segments"))?;
+        let mut found = BTreeMap::new();
+        for entry in listed {
+            let Some(number) = segments::number_of(&entry.name) else {
+                tracing::warn!(name = entry.name, "foreign file in the store");
+                continue;
+            };
+            let file = disk
+                .open(&segments::path(number))
+                .map_err(OpenError::io("cannot open a segment"))?;
+            check_version(&*file)?;
+            self.segments.skip_to(number.saturating_add(1));
+            found.insert(number, entry.len);
+        }
+        Ok(found)
+    }
+
+    /// Fills the index from the checkpoint; `None` if all segments must be scanned.
+    fn load_checkpoint(
+        &self,
+        found: &BTreeMap<u32, u64>,
+        findings: &mut Findings,
+    ) -> Result<Option<Head>, OpenError> {
+        let Some(mut reader) = checkpoint::Reader::open(&*self.volume.disk)
+            .map_err(OpenError::io("cannot read the checkpoint"))?
+        else {
+            return Ok(None);
+        };
+        let lens: HashMap<u32, u64> = found.clone().into_iter().collect();
+        for _ in 0..reader.head.sections {
+            let Some(section) = reader.section()? else {
+                tracing::error!("the checkpoint is damaged; reading all segments instead");
+                return Ok(None);
+            };
+            // Entries of segments that were evicted since then are skipped.
+            let held = section.small().filter(|(_, extent, _)| {
+                lens.get(&extent.location.segment)
+                    .is_some_and(|len| extent.range().end <= *len)
+            });
+            let held =
+                held.map(|(key, extent, lease_state)| SmallEntry::new(key, extent, lease_state));
+            self.index.fill(section.shard, section.small_len(), held);
+            for (digest, extent, lease_state) in section.large() {
+                findings.large.insert(digest, (extent, lease_state));
+            }
+        }
+        findings.time = reader.head.time;
+        // Numbers up to its position were given, also if that segment is gone. One that is
+        // given again would have records that the checkpoint seems to cover.
+        let Location { segment, offset } = reader.head.position;
+        let next = segment.saturating_add(u32::from(offset > 0));
+        self.segments.skip_to(next);
+        Ok(Some(reader.head))
+    }
+
+    /// Indexes the records that the checkpoint does not cover.
+    fn recover_segment(
+        &self,
+        number: u32,
+        len: u64,
+        newest: bool,
+        head: Option<&Head>,
+        findings: &mut Findings,
+    ) -> Result<(), OpenError> {
+        let start = match head.map(|head| head.position) {
+            Some(position) if number < position.segment => len,
+            Some(position) if number == position.segment => position.byte_offset(),
+            _ => 0,
+        };
+        let start = start.max(SEGMENT_HEADER);
+        let file = self.volume.disk.open(&segments::path(number));
+        let file = file.map_err(OpenError::io("cannot open a segment"))?;
+        let end = match start < len {
+            true => self.scan_segment(number, &*file, start, newest, findings)?,
+            false => start,
+        };
+        if end == SEGMENT_HEADER {
+            return self
+                .volume
+                .disk
+                .remove(&segments::path(number))
+                .map_err(OpenError::io("cannot remove an empty segment"));
+        }
+        self.volume.add(end);
+        let segment = Segment::new(number, end, end);
+        self.segments.insert(Arc::new(segment), file);
+        Ok(())
+    }
+
+    /// Indexes the records from `start`; returns where the segment ends.
+    ///
+    /// A write that was cut off can only be at the end of the newest segment, as
+    /// each was synced before the next began. Anything else that is no record is
+    /// damage: it is reported and left where it is, and what cannot be read now is
+    /// never cut off, since it may hold records.
+    fn scan_segment(
+        &self,
+        number: u32,
+        file: &dyn DiskFile,
+        start: u64,
+        newest: bool,
+        findings: &mut Findings,
+    ) -> Result<u64, OpenError> {
+        let mut found = Vec::new();
+        let mut damage = Vec::new();
+        let scanned = scan(file, number, start, Verify::Checksums, |item| match item {
+            ScanItem::Record {
+                extent,
+                digest,
+                time,
+                lease_state,
+                is_doubtful,
+            } => {
+                if is_doubtful {
+                    findings.doubtful.push((digest, time, lease_state));
+                    found.push((digest, extent, LeaseState::default()));
+                } else {
+                    findings.time = findings.time.max(time);
+                    found.push((digest, extent, lease_state));
+                }
+            }
+            ScanItem::Damaged { .. } => damage.push(item),
+        })
+        .map_err(OpenError::io("cannot read a segment"))?;
+        if newest {
+            damage.retain(|item| match item {
+                ScanItem::Damaged { offset, .. } => !scanned.may_be_cut(*offset),
+                ScanItem::Record { .. } => false,
+            });
+        }
+        let Scanned {
+            mut end,
+            tail,
+            unreadable,
+            sealed,
+        } = scanned;
+        let len = file.len().map_err(OpenError::io("cannot read a segment"))?;
+        let torn = !unreadable && !sealed && (newest || is_unwritten(file, end).unwrap_or(false));
+        if !torn {
+            damage.extend(tail);
+            end = len;
+        } else if len > end {
+            file.set_len(end)
+                .map_err(OpenError::io("cannot cut a segment off"))?;
+        }
+        file.sync()
+            .map_err(OpenError::io("cannot sync a segment"))?;
+        for item in damage {
+            if let ScanItem::Damaged { offset, digest } = item {
+                findings.bad += 1;
+                let place = format!("segment {number} offset {offset}");
+                self.quarantine.note(digest, &place);
+            }
+        }
+        for (digest, extent, lease_state) in found {
+            self.index.put_small(digest, extent, lease_state);
+        }
+        Ok(end)
+    }
+
+    fn recover_files(&self, findings: &mut Findings) -> Result<(), OpenError> {
+        for first in 0..=u8::MAX {
+            let directory = files::directory(first);
+            let listed = match self.volume.disk.list(&directory) {
+                Ok(listed) => listed,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(OpenError::io("cannot list the files")(error)),
+            };
+            // A rename that was not synced must not be lost later.
+            self.volume
+                .disk
+                .sync_dir(&directory)
+                .map_err(OpenError::io("cannot sync a blob directory"))?;
+            for entry in listed {
+                let Some(digest) = files::digest_of(&entry.name)? else {
+                    tracing::warn!(name = entry.name, "foreign file in the store");
+                    continue;
+                };
+                self.recover_file(digest, entry.len, findings)?;
+            }
+        }
+        self.volume
+            .disk
+            .sync_dir(Path::new(files::DIR))
+            .map_err(OpenError::io("cannot sync a blob directory"))
+    }
+
+    fn recover_file(
+        &self,
+        digest: Digest,
+        len: u64,
+        findings: &mut Findings,
+    ) -> Result<(), OpenError> {
+        if let Some((extent, lease_state)) = findings.large.remove(&digest)
+            && extent.stored_len() == len
+        {
+            self.index.put_large(digest, extent, lease_state);
+            self.volume.add(len);
+            return Ok(());
+        }
+        let opened = self.volume.disk.open(&files::path(&digest));
+        let trailer = opened.and_then(|file| trailer::read(&*file, &digest));
+        match trailer {
+            Ok(Some(trailer)) => {
+                findings.time = findings.time.max(trailer.time);
+                self.index
+                    .put_large(digest, trailer.extent, trailer.lease_state);
+                self.volume.add(len);
+            }
+            Ok(None) => {
+                findings.bad += 1;
+                self.quarantine.move_file(&digest, "trailer is damaged");
+            }
+            Err(error) if is_process_limit(&error) => {
+                return Err(OpenError::io("cannot open a file")(error));
+            }
+            Err(error) => {
+                if let Some(unknown) = UnknownFormat::of(&error) {
+                    return Err(unknown.into());
+                }
+                findings.bad += 1;
+                self.quarantine.move_file(&digest, &error.to_string());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Rejects segments of an unknown format version; damage is left to the scan.
+fn check_version(file: &dyn DiskFile) -> Result<(), OpenError> {
+    let mut header = [0; SEGMENT_HEADER as usize];
+    match file.read_at(&mut header, 0) {
+        Ok(len) => match segment::version_of(&header[..len]) {
+            Some(version) if version != segment::VERSION => {
+                Err(UnknownFormat::Version(version).into())
+            }
+            _ => Ok(()),
+        },
+        Err(error) => {
+            tracing::error!(%error, "cannot read the header of a segment");
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Scrubbing: a background thread verifies all replicas at rest.
+//!
+//! A pass reads each record that the index leads to, and each file, from the disk
+//! and not from the kernel's memory, and hashes it. What does not match is
+//! quarantined as on any other read, which wakes repair to fetch it again.
+//!
+//! Promised:
+//!
+//! - a pass begins once per interval and is spread over it, unless the store is
+//!   too large for that at the rest it keeps to (see [`throttle`]);
+//! - a pass goes on after a restart at the segment or file that it had come to,
+//!   give or take what was verified since that was last written down;
+//! - blobs that come during a pass are left to the next: they were verified
+//!   when they were written.
+//!
+//! Without an interval, and unless asked to, it does nothing.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
+use weir_cluster::peer::ScrubReport;
+
+use self::pass::Pass;
+pub(crate) use self::pass::Replicas;
+
+mod pass;
+mod records;
+mod state;
+mod throttle;
+
+/// Interval between two checks whether a pass is due.
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+
+/// Requests to the scrub thread, and its progress.
+pub(crate) struct Scrub {
+    replicas: Replicas,
+    // A blocking mutex: held to leave and take requests, never across an await.
+    requests: Mutex<Requests>,
+    changed: Condvar,
+    progress: watch::Sender<ScrubReport>,
+}
+
+#[derive(Default)]
+struct Requests {
+    interval: Option<Duration>,
+    /// `true` to begin a pass at once.
+    begin: bool,
+    /// `true` if they were changed since they were taken.
+    changed: bool,
+    /// Set at the end: `true` to save the progress.
+    stopped: Option<bool>,
+}
+
+/// Reason why the thread wakes up.
+enum Wake {
+    Work {
+        interval: Option<Duration>,
+        begin: bool,
+    },
+    Stop {
+        save: bool,
+    },
+}
+
+impl Scrub {
+    pub(crate) fn new(replicas: Replicas) -> Self {
+        Self {
+            replicas,
+            requests: Mutex::default(),
+            changed: Condvar::new(),
+            progress: watch::Sender::new(ScrubReport::default()),
+        }
+    }
+
+    /// Sets the time in which all replicas are verified once; `None` for never.
+    pub(crate) fn set_interval(&self, interval: Option<Duration>) {
+        let mut requests = self.requests.lock();
+        requests.changed |= requests.interval != interval;
+        requests.interval = interval;
+        self.changed.notify_one();
+    }
+
+    /// Starts a pass now.
+    pub(crate) fn begin(&self) {
+        let mut requests = self.requests.lock();
+        requests.begin = true;
+        requests.changed = true;
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn report(&self) -> ScrubReport {
+        let damaged = self.replicas.quarantine.total();
+        let report = self.progress.borrow().clone();
+        ScrubReport { damaged, ..report }
+    }
+
+    /// Watch channel of the progress.
+    #[cfg(test)]
+    pub(crate) fn progress(&self) -> watch::Receiver<ScrubReport> {
+        self.progress.subscribe()
+    }
+
+    /// Stops the thread; with `save` it saves its progress.
+    pub(crate) fn stop(&self, save: bool) {
+        self.requests.lock().stopped = Some(save);
+        self.changed.notify_one();
+    }
+
+    /// Waits for so long, or until a request comes.
+    fn take(&self, rest: Duration) -> Wake {
+        let until = Instant::now() + rest;
+        let mut requests = self.requests.lock();
+        loop {
+            if let Some(save) = requests.stopped {
+                return Wake::Stop { save };
+            }
+            let left = until.saturating_duration_since(Instant::now());
+            if requests.changed || left.is_zero() {
+                requests.changed = false;
+                return Wake::Work {
+                    interval: requests.interval,
+                    begin: std::mem::take(&mut requests.begin),
+                };
+            }
+            self.changed.wait_for(&mut requests, left);
+        }
+    }
+
+    /// Runs until it is stopped.
+    pub(crate) fn run(&self) {
+        let mut pass = Pass::resume(&self.replicas);
+        let mut rest = Duration::ZERO;
+        loop {
+            self.progress.send_if_modified(|report| {
+                let now = pass.report();
+                let modified = *report != now;
+                *report = now;
+                modified
+            });
+            match self.take(rest) {
+                Wake::Stop { save } => {
+                    if save {
+                        pass.save();
+                    }
+                    return;
+                }
+                Wake::Work { interval, begin } => rest = self.work(&mut pass, interval, begin),
+            }
+        }
+    }
+
+    /// Takes one step, if there is one; returns the pause after it.
+    fn work(&self, pass: &mut Pass<'_>, interval: Option<Duration>, begin: bool) -> Duration {
+        // Nothing can be quarantined there, and repair brings all of it anew elsewhere.
+        if self.replicas.volume.fenced().is_some() {
+            return CHECK_EVERY;
+        }
+        let now = self.replicas.clock.now();
+        if begin {
+            pass.begin(now, true);
+        } else if !pass.is_running() {
+            let Some(interval) = interval else {
+                return CHECK_EVERY;
+            };
+            let due = pass.due(interval);
+            if now < due {
+                return CHECK_EVERY.min(Duration::from_secs(u64::from(due - now)));
+            }
+            pass.begin(now, false);
+        } else if interval.is_none() && !pass.is_on_demand() {
+            return CHECK_EVERY;
+        }
+        let began = Instant::now();
+        let bytes = pass.step();
+        let step = throttle::Step {
+            took: began.elapsed(),
+            bytes,
+            of_bytes: self.replicas.volume.used(),
+        };
+        throttle::rest(step, interval.filter(|_| !pass.is_on_demand()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weir_cluster::{blob::put_bytes, disk::RealDisk, testing::sample};
+
+    use super::*;
+    use crate::{LocalStore, StoreConfig};
+
+    /// Also prints the speed of one core; `--nocapture`.
+    #[tokio::test]
+    #[expect(clippy::print_stdout, reason = "a figure for whoever asks for it")]
+    async fn a_pass_reads_every_copy_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(RealDisk::new(dir.path()));
+        let config = StoreConfig {
+            segment_bytes: 4 << 20,
+            ..StoreConfig::default()
+        };
+        let store = LocalStore::open(config, disk).unwrap();
+        for seed in 0..800 {
+            put_bytes(&*store, sample(seed, 40_000)).await.unwrap();
+        }
+        for seed in 800..804 {
+            put_bytes(&*store, sample(seed, 8 << 20)).await.unwrap();
+        }
+        let mut pass = Pass::resume(&store.scrub.replicas);
+        pass.begin(store.clock.now(), true);
+        let (began, mut read) = (cpu_seconds(), 0);
+        while pass.is_running() {
+            read += pass.step();
+        }
+        let report = pass.report();
+        assert_eq!((report.verified_blobs, report.passes), (804, 1));
+        assert_eq!(report.verified_bytes, store.report().bytes);
+        let mib = read as f64 / f64::from(1 << 20);
+        let per_second = mib / (cpu_seconds() - began);
+        println!("verified {mib:.0} MiB at {per_second:.0} MiB/s of one core");
+    }
+
+    /// Time that this thread has run, whatever else the machine does.
+    fn cpu_seconds() -> f64 {
+        let times = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+        let nanoseconds: f64 = times.split(' ').next().unwrap().parse().unwrap();
+        nanoseconds / 1e9
+    }
+}

@@ -1,0 +1,343 @@
+//! Scrub pass: reads and hashes all replicas, a step at a time.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use weir_cluster::{
+    Digest, Error, blob::STREAM_BUFFER_BYTES, disk::read_exact_at, peer::ScrubReport,
+    types::hasher::Hasher,
+};
+
+use super::{
+    records::{MISMATCH, take_group, verify_one},
+    state::{Cursor, State},
+};
+use crate::{
+    clock::Clock,
+    index::{Index, shard_of},
+    layout::{Extent, checkpoint::SHARDS, record},
+    quarantine::{Defect, Quarantine},
+    read::{Reader, large::OpenFile},
+    segments::{Segment, Segments},
+    volume::Volume,
+};
+
+/// Interval between two saves of the progress.
+const SAVE_EVERY: Duration = Duration::from_secs(60);
+
+/// The replicas that a pass verifies, and the means to read and quarantine them.
+pub(crate) struct Replicas {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) reader: Arc<Reader>,
+}
+
+/// See the [module](self).
+pub(super) struct Pass<'a> {
+    replicas: &'a Replicas,
+    state: State,
+    /// Records of the segment that is being read, in order.
+    records: Option<Records>,
+    /// Files of one shard, in order.
+    files: VecDeque<Digest>,
+    /// The file that is being read.
+    file: Option<OpenCopy>,
+    saved: Instant,
+    /// `true` if the state differs from what was saved.
+    dirty: bool,
+}
+
+struct Records {
+    segment: u32,
+    waiting: VecDeque<(Extent, Digest)>,
+}
+
+struct OpenCopy {
+    digest: Digest,
+    open: OpenFile,
+    hasher: Hasher,
+    at: u64,
+}
+
+impl<'a> Pass<'a> {
+    /// Continues the pass of the last process.
+    pub(super) fn resume(replicas: &'a Replicas) -> Self {
+        Self {
+            replicas,
+            state: State::load(&*replicas.volume.disk),
+            records: None,
+            files: VecDeque::new(),
+            file: None,
+            saved: Instant::now(),
+            dirty: false,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.state.running
+    }
+
+    pub(super) fn is_on_demand(&self) -> bool {
+        self.state.on_demand
+    }
+
+    /// Store time at which the next pass is due.
+    pub(super) fn due(&self, interval: Duration) -> u32 {
+        let seconds = u32::try_from(interval.as_secs()).unwrap_or(u32::MAX);
+        // Store time may have gone back a little in a crash.
+        let now = self.replicas.clock.now();
+        let began = self.state.began.map(|began| began.min(now));
+        began.map_or(0, |began| began.saturating_add(seconds))
+    }
+
+    pub(super) fn begin(&mut self, now: u32, on_demand: bool) {
+        self.records = None;
+        self.files.clear();
+        self.file = None;
+        self.state = State {
+            passes: self.state.passes,
+            began: Some(now),
+            running: true,
+            on_demand,
+            cursor: Cursor::default(),
+            until: self.replicas.segments.next(),
+            blobs: 0,
+            bytes: 0,
+        };
+        self.dirty = true;
+    }
+
+    pub(super) fn report(&self) -> ScrubReport {
+        ScrubReport {
+            running: self.state.running,
+            verified_blobs: self.state.blobs,
+            verified_bytes: self.state.bytes,
+            damaged: self.replicas.quarantine.total(),
+            passes: self.state.passes,
+        }
+    }
+
+    /// Verifies the next bytes; returns their number.
+    pub(super) fn step(&mut self) -> u64 {
+        let bytes = if self.file.is_some() {
+            self.read_file()
+        } else if let Some(digest) = self.files.pop_front() {
+            self.open(digest);
+            0
+        } else if self.records.is_some() {
+            self.verify_records()
+        } else {
+            self.find_next();
+            0
+        };
+        if self.dirty && self.saved.elapsed() >= SAVE_EVERY {
+            self.save();
+        }
+        bytes
+    }
+
+    /// Saves the progress.
+    pub(super) fn save(&mut self) {
+        let volume = &self.replicas.volume;
+        if !self.dirty || volume.fenced().is_some() || volume.check_root().is_err() {
+            return;
+        }
+        self.saved = Instant::now();
+        match self.state.save(&*volume.disk) {
+            Ok(()) => self.dirty = false,
+            Err(error) => {
+                let error = volume.failed("cannot save the progress of scrubbing", &error);
+                tracing::warn!(%error, "the scrub pass will start over after a restart");
+            }
+        }
+    }
+
+    /// Finds the next segment or files; ends the pass if there are none.
+    fn find_next(&mut self) {
+        match self.state.cursor {
+            Cursor::Segments(done) => {
+                self.find_records(done);
+                if self.records.is_none() {
+                    self.state.cursor = Cursor::Files([0; 32]);
+                }
+            }
+            Cursor::Files(done) => {
+                self.find_files(done);
+                if self.files.is_empty() {
+                    self.state.running = false;
+                    self.state.on_demand = false;
+                    self.state.passes += 1;
+                    self.dirty = true;
+                    self.save();
+                }
+            }
+        }
+    }
+
+    fn find_records(&mut self, done: u32) {
+        let next = self.replicas.segments.after(done);
+        let next = next.filter(|segment| segment.number < self.state.until);
+        self.records = next.map(|segment| {
+            let blobs = self
+                .replicas
+                .segments
+                .blobs_in(&self.replicas.index, &segment);
+            let waiting = blobs.iter().map(|blob| (blob.extent, blob.digest()));
+            Records {
+                segment: segment.number,
+                waiting: waiting.collect(),
+            }
+        });
+    }
+
+    fn find_files(&mut self, done: [u8; 32]) {
+        for shard in shard_of(&done)..SHARDS {
+            let mut found = Vec::new();
+            self.replicas.index.visit_shards(1 << shard, |shard| {
+                let digests = shard.large.iter().map(|entry| entry.digest);
+                found.extend(digests.filter(|digest| digest.hash > done));
+            });
+            if !found.is_empty() {
+                found.sort_unstable();
+                self.files = found.into();
+                return;
+            }
+        }
+    }
+
+    /// Verifies records that lie next to each other.
+    fn verify_records(&mut self) -> u64 {
+        let Some(next) = &mut self.records else {
+            return 0;
+        };
+        let segment = self.replicas.segments.get(next.segment);
+        let group = match segment {
+            Some(_) => take_group(&mut next.waiting),
+            // The segment was evicted, and eviction verifies the blobs that it
+            // moves.
+            None => Vec::new(),
+        };
+        let is_done = next.waiting.is_empty() || segment.is_none();
+        let number = next.segment;
+        let mut read = 0;
+        if let Some(segment) = segment {
+            read = self.verify_group(&segment, &group);
+        }
+        if is_done {
+            self.records = None;
+            self.state.cursor = Cursor::Segments(number);
+            self.dirty = true;
+        }
+        read
+    }
+
+    fn verify_group(&mut self, segment: &Arc<Segment>, group: &[(Extent, Digest)]) -> u64 {
+        let (Some((first, _)), Some((last, _))) = (group.first(), group.last()) else {
+            return 0;
+        };
+        let (start, end) = (first.range().start, last.range().end);
+        let file = match self.replicas.segments.file(segment) {
+            Ok(file) => file,
+            Err(error) => {
+                let defect = Defect::Unread(error);
+                for (extent, digest) in group {
+                    self.replicas
+                        .quarantine
+                        .small(digest, extent.location, &defect);
+                }
+                return 0;
+            }
+        };
+        let file = &*file;
+        file.uncache(start, end - start);
+        // A block that cannot be read costs only the records that it is in.
+        let span = read_exact_at(file, (end - start) as usize, start).ok();
+        for (extent, digest) in group {
+            let verified = match &span {
+                Some(span) => {
+                    let at = (extent.range().start - start) as usize;
+                    record::verify(&span[at..], digest, *extent)
+                        .then_some(())
+                        .ok_or(MISMATCH)
+                }
+                None => verify_one(file, digest, *extent),
+            };
+            match verified {
+                Ok(()) => self.count(digest),
+                Err(defect) => {
+                    self.replicas
+                        .quarantine
+                        .small(digest, extent.location, &defect);
+                }
+            }
+        }
+        file.uncache(start, end - start);
+        end - start
+    }
+
+    fn open(&mut self, digest: Digest) {
+        match OpenFile::open(self.replicas.reader.clone(), &digest) {
+            Ok(open) => {
+                self.file = Some(OpenCopy {
+                    digest,
+                    open,
+                    hasher: Hasher::new(digest.space.function),
+                    at: 0,
+                });
+            }
+            Err(error) => self.finish_file(&digest, Some(&error)),
+        }
+    }
+
+    /// Verifies the next piece of the open file.
+    fn read_file(&mut self) -> u64 {
+        let Some(mut copy) = self.file.take() else {
+            return 0;
+        };
+        let digest = copy.digest;
+        let end = (copy.at + STREAM_BUFFER_BYTES as u64).min(digest.size);
+        copy.open.uncache(copy.at..end);
+        let bytes = match copy.open.read(copy.at..end) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                self.finish_file(&digest, Some(&error));
+                return end - copy.at;
+            }
+        };
+        copy.hasher.update(&bytes);
+        copy.open.uncache(copy.at..end);
+        copy.at = end;
+        if end < digest.size {
+            self.file = Some(copy);
+        } else if copy.hasher.finish() == digest.hash {
+            self.count(&digest);
+            self.finish_file(&digest, None);
+        } else {
+            let error = copy.open.quarantine(&Defect::HASH);
+            self.finish_file(&digest, Some(&error));
+        }
+        bytes.len() as u64
+    }
+
+    fn count(&mut self, digest: &Digest) {
+        self.state.blobs += 1;
+        self.state.bytes += digest.size;
+    }
+
+    /// Moves the cursor past a file. One that has gone or was quarantined was
+    /// logged already.
+    fn finish_file(&mut self, digest: &Digest, error: Option<&Error>) {
+        match error {
+            None | Some(Error::NotFound(_) | Error::Corrupt(_) | Error::Fenced(_)) => {}
+            Some(error) => tracing::warn!(%digest, %error, "cannot verify a file now"),
+        }
+        self.state.cursor = Cursor::Files(digest.hash);
+        self.dirty = true;
+    }
+}

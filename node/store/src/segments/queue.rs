@@ -1,0 +1,164 @@
+//! Queue of jobs for the appender, in order of arrival.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use weir_cluster::Error;
+
+use crate::{
+    error::closed,
+    layout::{Location, record::NewRecord, segment::GROUP_BYTES},
+    volume::Reservation,
+};
+
+/// Jobs with new blobs that may wait; more wait before they are queued. A group of
+/// this many is far more than a sync needs to pay off.
+const QUEUE_LEN: usize = 1024;
+
+/// Job of the appender.
+pub(crate) enum Job {
+    /// New blobs: one answer for the lot.
+    Put {
+        records: Vec<NewRecord>,
+        reservation: Reservation,
+        answer: oneshot::Sender<Result<(), Error>>,
+        /// Counts against the length of the queue.
+        permit: OwnedSemaphorePermit,
+    },
+    /// Blobs that survive the eviction of their segment and move to a new one.
+    Copy {
+        records: Vec<(NewRecord, Location)>,
+        answer: oneshot::Sender<Result<(), Error>>,
+    },
+    /// Asks for the position up to which all records are durable and in the index.
+    DurablePosition {
+        answer: oneshot::Sender<Result<Location, Error>>,
+    },
+    /// Seals the active segment. The answer is the number of the next one.
+    Seal {
+        answer: oneshot::Sender<Result<u32, Error>>,
+    },
+}
+
+/// Queue of the appender.
+pub(crate) struct Queue {
+    // A blocking mutex: held to push and to take, never across an await.
+    waiting: Mutex<Waiting>,
+    arrived: Condvar,
+    permits: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    jobs: VecDeque<Job>,
+    stopped: bool,
+}
+
+impl Queue {
+    pub(crate) fn new() -> Self {
+        Self {
+            waiting: Mutex::default(),
+            arrived: Condvar::new(),
+            permits: Arc::new(Semaphore::new(QUEUE_LEN)),
+        }
+    }
+
+    /// Waits until the queue has space for one more job.
+    pub(crate) async fn permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let permit = self.permits.clone().acquire_owned().await;
+        permit.map_err(|_| closed())
+    }
+
+    /// Queues new records; returns when they are durable and in the index.
+    pub(crate) async fn put(
+        &self,
+        records: Vec<NewRecord>,
+        reservation: Reservation,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<(), Error> {
+        let (answer, answered) = oneshot::channel();
+        self.push(Job::Put {
+            records,
+            reservation,
+            answer,
+            permit,
+        });
+        answered.await.map_err(|_| closed())?
+    }
+
+    /// Appends the records of existing blobs again, each with its old location. Blocks.
+    pub(crate) fn copy(&self, records: Vec<(NewRecord, Location)>) -> Result<(), Error> {
+        self.submit(|answer| Job::Copy { records, answer })
+    }
+
+    /// The position before which all records are durable and in the index. Blocks.
+    pub(crate) fn durable_position(&self) -> Result<Location, Error> {
+        self.submit(|answer| Job::DurablePosition { answer })
+    }
+
+    /// Seals the active segment and returns the number of the next one. Blocks.
+    pub(crate) fn seal(&self) -> Result<u32, Error> {
+        self.submit(|answer| Job::Seal { answer })
+    }
+
+    fn submit<T>(
+        &self,
+        job: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Job,
+    ) -> Result<T, Error> {
+        let (reply, replied) = oneshot::channel();
+        self.push(job(reply));
+        replied.blocking_recv().map_err(|_| closed())?
+    }
+
+    /// Queues a job. If the appender has stopped, the job's sender is dropped.
+    fn push(&self, job: Job) {
+        let mut waiting = self.waiting.lock();
+        if !waiting.stopped {
+            waiting.jobs.push_back(job);
+            self.arrived.notify_one();
+        }
+    }
+
+    /// Stops the appender; with `drain` after all waiting jobs are done.
+    pub(crate) fn stop(&self, drain: bool) {
+        let mut waiting = self.waiting.lock();
+        waiting.stopped = true;
+        if !drain {
+            waiting.jobs.clear();
+        }
+        self.permits.close();
+        self.arrived.notify_one();
+    }
+
+    /// The next group, in order of arrival; `None` at the end.
+    pub(crate) fn take(&self) -> Option<Vec<Job>> {
+        let mut waiting = self.waiting.lock();
+        while waiting.jobs.is_empty() {
+            if waiting.stopped {
+                return None;
+            }
+            self.arrived.wait(&mut waiting);
+        }
+        let mut group = Vec::new();
+        let mut bytes = 0;
+        while let Some(job) = waiting.jobs.front() {
+            bytes += job.bytes();
+            if !group.is_empty() && bytes > GROUP_BYTES {
+                break;
+            }
+            group.extend(waiting.jobs.pop_front());
+        }
+        Some(group)
+    }
+}
+
+impl Job {
+    fn bytes(&self) -> u64 {
+        match self {
+            Self::Put { records, .. } => records.iter().map(NewRecord::len).sum(),
+            Self::Copy { records, .. } => records.iter().map(|(record, _)| record.len()).sum(),
+            Self::DurablePosition { .. } | Self::Seal { .. } => 0,
+        }
+    }
+}

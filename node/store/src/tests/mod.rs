@@ -1,0 +1,99 @@
+//! Tests of the whole store.
+
+use std::sync::Arc;
+
+use tempfile::TempDir;
+use weir_cluster::{
+    blob::{BlobStore, Lease, put_bytes},
+    disk::{Disk, RealDisk},
+    testing::{conformance, sample},
+};
+
+use super::{Capacity, LocalStore, StoreConfig, eviction::policy::Demand};
+
+mod contents;
+mod crash;
+mod eviction;
+mod faults;
+mod fsck;
+mod functions;
+mod inventory;
+mod layers;
+mod leases;
+mod model;
+mod open_files;
+mod purge;
+mod ranges;
+mod results;
+mod retention;
+mod scrub;
+mod space;
+mod stall;
+mod unknown;
+mod volume;
+mod year;
+
+/// Seconds after which a lease is over, what is granted on top included.
+const LEASE_OVER: u32 = Lease::SHORT.seconds / 4 * 5 + 10;
+
+impl LocalStore {
+    /// Evicts as maintenance does; returns the bytes freed.
+    pub(super) fn evict(&self, want: u64) -> u64 {
+        let eviction = self.eviction.clone();
+        let want = Demand {
+            bytes: want,
+            before: u32::MAX,
+        };
+        let evicting = std::thread::spawn(move || eviction.evict(0, want).unwrap().freed);
+        evicting.join().unwrap()
+    }
+
+    pub(super) fn write_checkpoint(&self) {
+        let (checkpointer, queue) = (self.checkpointer.clone(), self.queue.clone());
+        let writing = std::thread::spawn(move || checkpointer.write_current(&queue));
+        writing.join().unwrap();
+    }
+}
+
+/// A store so small that segments fill up.
+pub(super) fn small() -> StoreConfig {
+    StoreConfig {
+        capacity: Capacity::Bytes(64 << 20),
+        segment_bytes: 64 << 10,
+        ..StoreConfig::default()
+    }
+}
+
+pub(super) fn real_disk(dir: &TempDir) -> Arc<dyn Disk> {
+    Arc::new(RealDisk::new(dir.path()))
+}
+
+#[tokio::test]
+async fn keeps_what_every_store_keeps() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = LocalStore::open(small(), real_disk(&dir)).unwrap();
+    conformance::check(&*store).await;
+    conformance::check_inventory(&*store).await;
+    store.close();
+}
+
+#[tokio::test]
+async fn what_was_stored_is_there_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut digests = Vec::new();
+    for round in 0..4u64 {
+        let store = LocalStore::open(small(), real_disk(&dir)).unwrap();
+        let missing = store.find_missing(&digests, Lease::SHORT).await.unwrap();
+        assert!(missing.is_empty(), "round {round}: {missing:?}");
+        for (digest, read) in digests.iter().zip(store.get_batch(&digests).await) {
+            assert_eq!(weir_cluster::Digest::of(&read.unwrap()), *digest);
+        }
+        for (seed, len) in [(0, 1), (1, 5_000), (2, 70_000), (3, 1 << 20), (4, 3 << 20)] {
+            let bytes = sample(1_000 * round + seed, len);
+            digests.push(put_bytes(&*store, bytes).await.unwrap());
+        }
+        if round % 2 == 0 {
+            store.close();
+        }
+    }
+}

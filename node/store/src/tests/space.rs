@@ -1,0 +1,76 @@
+//! Protects: a store starts on a volume of any size, and names the real cause when it has no room.
+
+use std::{path::Path, sync::Arc};
+
+use weir_cluster::{
+    blob::{Lease, put_bytes},
+    disk::Disk,
+    testing::{SimDisk, sample},
+};
+
+use super::small;
+use crate::{Capacity, LocalStore, StoreConfig};
+
+/// Uploads until one is rejected; returns why.
+async fn fill(store: &LocalStore, first_seed: u64) -> String {
+    for seed in first_seed..first_seed + 1_000 {
+        if let Err(error) = put_bytes(store, sample(seed, 20_000)).await {
+            assert_eq!(store.report().why, error.to_string());
+            return error.to_string();
+        }
+    }
+    panic!("the store never fills");
+}
+
+#[tokio::test]
+async fn a_share_of_a_volume_of_any_size_is_accepted() {
+    const TIB: u64 = 1 << 40;
+    let share = |volume| Capacity::default().on(volume);
+    for (volume, capacity) in [
+        (20 << 20, share(20 << 20)),
+        (30 * TIB, share(30 * TIB)),
+        (u64::MAX, 1_024 * TIB),
+    ] {
+        let disk = SimDisk::new();
+        disk.set_capacity(volume);
+        let store = LocalStore::open(StoreConfig::default(), Arc::new(disk)).unwrap();
+        assert_eq!(store.report().capacity_bytes, capacity);
+        assert!(StoreConfig::default().largest_blob_bytes(volume) > 2 << 20);
+        put_bytes(&*store, sample(1, 2 << 20)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_disk_that_another_program_filled_is_named_as_the_cause() {
+    let disk = SimDisk::new();
+    disk.set_capacity(16 << 20);
+    let config = StoreConfig {
+        capacity: Capacity::default(),
+        ..small()
+    };
+    let store = LocalStore::open(config, Arc::new(disk.clone())).unwrap();
+    let other = disk.create(Path::new("other.log")).unwrap();
+    other.allocate(15 << 20).unwrap();
+    let why = fill(&store, 0).await;
+    assert!(why.starts_with("no space on the disk"), "{why}");
+    assert!(why.contains("other files take 15"), "{why}");
+    assert!(!why.contains("lease") && !why.contains("capacity"), "{why}");
+}
+
+/// P6: a lease that was granted holds, whatever the setting becomes.
+#[tokio::test]
+async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
+    let config = StoreConfig {
+        capacity: Capacity::Bytes(1 << 20),
+        ..small()
+    };
+    let store = LocalStore::open(config, Arc::new(SimDisk::new())).unwrap();
+    fill(&store, 0).await;
+    store.set_lease(Lease::of(5));
+    store.clock.advance(3_600 + 1_200);
+    let why = fill(&store, 1_000).await;
+    // They were granted for 3 h and a quarter more.
+    assert!(why.contains("the next ends in 2h 2"), "{why}");
+    store.clock.advance(2 * 3_600 + 1_800);
+    put_bytes(&*store, sample(2_000, 20_000)).await.unwrap();
+}

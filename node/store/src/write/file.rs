@@ -1,0 +1,261 @@
+//! File of a large upload: written under a temporary name, sealed with a trailer,
+//! synced, renamed.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use tokio::sync::OwnedSemaphorePermit;
+use weir_cluster::{
+    Digest, Error,
+    blob::{Stage, Staged},
+    disk::DiskFile,
+};
+
+use crate::{
+    admission::Admission,
+    clock::Clock,
+    config::Durability,
+    eviction::candidates::CandidateList,
+    files::{self, FileNames},
+    index::Index,
+    layout::{FileExtent, checksums::Checksums, trailer},
+    lease_state::{LeaseState, Renewal, Source},
+    leases::Leases,
+    maintenance_queue::MaintenanceQueue,
+    purged::Purged,
+    statistics::Statistics,
+    volume::{Reservation, Volume},
+};
+
+/// Bytes reserved ahead of those that have arrived. So a client that declares a
+/// large blob and goes away evicts little, and blocks little space. To reserve so
+/// much takes far less time than to write it.
+pub(crate) const STEP_BYTES: u64 = 16 << 20;
+
+/// Reserves space for the files of uploads, seals them, and adds them to the store.
+pub(crate) struct FilePublisher {
+    pub(crate) durability: Durability,
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) statistics: Arc<Statistics>,
+    pub(crate) names: Arc<FileNames>,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) purged: Arc<Purged>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) admission: Arc<Admission>,
+}
+
+/// Digest, extent and reserved space of an upload.
+pub(crate) struct NewFile {
+    pub(crate) digest: Digest,
+    pub(crate) extent: FileExtent,
+    /// Bytes of the file that are reserved, from its beginning.
+    pub(crate) reserved: u64,
+    /// Reservation of these bytes.
+    pub(crate) reservation: Reservation,
+    pub(crate) source: Source,
+    /// Counts the file among those that are open.
+    pub(crate) _permit: OwnedSemaphorePermit,
+}
+
+/// Open temporary file of an upload, with the hash and checksums of its bytes so
+/// far.
+pub(crate) struct FileWriter {
+    file: Arc<dyn DiskFile>,
+    stage: Stage,
+    checksums: Checksums,
+    // Last: the file is closed before it is removed.
+    temporary: TemporaryFile,
+}
+
+/// Temporary file, removed when this is dropped before it was published.
+struct TemporaryFile {
+    publisher: Arc<FilePublisher>,
+    path: PathBuf,
+    /// Reserved until the file is removed; none once it is published.
+    new: Option<NewFile>,
+}
+
+impl FileWriter {
+    pub(super) fn begin(publisher: Arc<FilePublisher>, new: NewFile) -> Result<Self, Error> {
+        let volume = publisher.volume.clone();
+        volume.check_root()?;
+        let (digest, reserved) = (new.digest, new.reserved);
+        let path = publisher.names.temporary_for(&digest);
+        let created = volume.disk.create(&path);
+        let file = created.map_err(|error| volume.failed("cannot create a file", &error))?;
+        let temporary = TemporaryFile {
+            publisher,
+            path,
+            new: Some(new),
+        };
+        file.allocate(reserved)
+            .map_err(|error| volume.failed("cannot reserve space for a file", &error))?;
+        volume.file_created();
+        Ok(Self {
+            file,
+            stage: Stage::new(digest),
+            checksums: trailer::checksums(),
+            temporary,
+        })
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let TemporaryFile {
+            publisher,
+            new,
+            path,
+        } = &mut self.temporary;
+        let volume = &publisher.volume;
+        let at = self.stage.received();
+        self.stage.update(bytes)?;
+        self.checksums.update(bytes);
+        volume.check_writable()?;
+        if let Some(new) = new {
+            if publisher.purged.contains(&new.digest) {
+                publisher.purged.void_upload(path);
+                return Ok(());
+            }
+            publisher.reserve(new, &*self.file, self.stage.received())?;
+        }
+        let written = self.file.write_at(bytes, at);
+        written.map_err(|error| volume.failed("cannot write a file", &error))
+    }
+
+    /// Bytes received so far.
+    pub(super) fn received(&self) -> u64 {
+        self.stage.received()
+    }
+
+    /// Work that makes durable what was received, while more is written.
+    pub(super) fn sync(&self) -> impl FnOnce() -> Result<(), Error> + Send + 'static {
+        let (file, publisher) = (self.file.clone(), self.temporary.publisher.clone());
+        move || publisher.sync(&*file)
+    }
+
+    /// Verifies the hash, makes the file durable, and then visible.
+    pub(super) fn commit(self) -> Result<(), Error> {
+        let Self {
+            file,
+            stage,
+            checksums,
+            mut temporary,
+        } = self;
+        let staged = stage.finish()?;
+        let publisher = temporary.publisher.clone();
+        let Some(new) = &mut temporary.new else {
+            return Err(Error::Internal("an upload was published twice".into()));
+        };
+        let lease_state = publisher.seal(new, &*file, checksums)?;
+        drop(file);
+        publisher.publish(&mut temporary, &staged, lease_state)
+    }
+}
+
+impl FilePublisher {
+    /// Reserves space for the first `end` bytes, in steps. Blocks while others are
+    /// evicted.
+    fn reserve(&self, new: &mut NewFile, file: &dyn DiskFile, end: u64) -> Result<(), Error> {
+        while new.reserved < end {
+            let step = STEP_BYTES.min(new.extent.stored_len() - new.reserved);
+            let reservation = self.admission.admit(step, new.source);
+            let reservation = futures::executor::block_on(reservation);
+            // The space that this upload now gives back does not end the refusal.
+            let reservation = reservation.inspect_err(|_| self.volume.go_on_refusing())?;
+            new.reservation.merge(reservation);
+            new.reserved += step;
+            file.allocate(new.reserved).map_err(|error| {
+                self.volume
+                    .failed("cannot reserve space for a file", &error)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Writes the trailer and syncs the file; returns last use and lease.
+    fn seal(
+        &self,
+        new: &mut NewFile,
+        file: &dyn DiskFile,
+        checksums: Checksums,
+    ) -> Result<LeaseState, Error> {
+        let (volume, digest) = (&self.volume, new.digest);
+        volume.check_writable()?;
+        self.reserve(new, file, new.extent.stored_len())?;
+        let now = self.clock.now();
+        let lease_state = new.source.lease_state(now, self.index.grant(now));
+        trailer::write(file, &digest, now, lease_state, checksums)
+            .map_err(|error| volume.failed("cannot write a file", &error))?;
+        self.sync(file)?;
+        Ok(lease_state)
+    }
+
+    /// Makes a file durable, as configured.
+    fn sync(&self, file: &dyn DiskFile) -> Result<(), Error> {
+        if self.durability == Durability::Fsync {
+            file.sync()
+                .map_err(|error| self.volume.fence("cannot sync a file", &error))?;
+        }
+        Ok(())
+    }
+
+    /// Gives the file its name and adds the blob to the index, unless another upload
+    /// has stored it meanwhile, or it is purged.
+    fn publish(
+        &self,
+        temporary: &mut TemporaryFile,
+        staged: &Staged,
+        lease_state: LeaseState,
+    ) -> Result<(), Error> {
+        let Some(new) = &temporary.new else {
+            return Err(Error::Internal("an upload was published twice".into()));
+        };
+        let (digest, extent) = (staged.digest(), new.extent);
+        let volume = &self.volume;
+        let mut name = self.names.lock(&digest);
+        volume.check_writable()?;
+        if self.purged.contains(&digest) {
+            return Ok(());
+        }
+        if self.purged.take_voided(&temporary.path) {
+            let why = io::Error::other("it was purged for a part of its upload; upload it again");
+            return Err(Error::io(format!("cannot store blob {digest}"), why));
+        }
+        let now = self.clock.now();
+        let here = self.index.renew(&digest, new.source, now);
+        if here.is_present() {
+            drop(name);
+            return self.leases.persist_blocking(here.renewal().as_slice());
+        }
+        files::publish(&*volume.disk, &temporary.path, staged, &mut name)
+            .map_err(|error| volume.failed("cannot name a file", &error))?;
+        if let Some(mut new) = temporary.new.take() {
+            new.reservation.keep(u64::MAX);
+        }
+        self.index.put_large(digest, extent, lease_state);
+        self.leases.wrote(now, lease_state.lease_end);
+        self.statistics.add_written(now, extent.stored_len());
+        self.candidates.add_file(&digest, lease_state);
+        self.maintenance.wake();
+        drop(name);
+        // The trailer has no mark of a retention pass.
+        let mark = Renewal::of_mark(digest, lease_state);
+        self.leases.persist_blocking(mark.as_slice())
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if self.new.is_none() {
+            return;
+        }
+        self.publisher.purged.take_voided(&self.path);
+        // Best effort: what stays in this directory is swept at the next start.
+        if let Err(error) = self.publisher.volume.disk.remove(&self.path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot remove an unfinished upload");
+        }
+    }
+}
