@@ -95,7 +95,7 @@ pub(super) async fn run(
     tally.finish(empty)
 }
 
-/// The refs in an exported folder, by what names them.
+/// The refs in an exported directory, by key.
 pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef>> {
     let list = match fs::read(dir.join(REFS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -205,8 +205,8 @@ impl Export {
         let mut parts = answer.map_err(admin_client::explain)?.into_inner();
         for blob in missing {
             let path = object(&self.dir, &blob);
-            let folder = path.parent().context("a blob is in a directory")?;
-            fs::create_dir_all(folder)?;
+            let directory = path.parent().context("a blob is in a directory")?;
+            fs::create_dir_all(directory)?;
             let temporary = path.with_extension("part");
             let mut file = BufWriter::new(File::create(&temporary)?);
             let mut sum = Hasher::new(blob.space.function);

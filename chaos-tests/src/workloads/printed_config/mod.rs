@@ -19,6 +19,7 @@ use crate::{
     harness::{
         fleet::{Fleet, Options},
         program,
+        support::one_node,
     },
     workloads::client::fill,
 };
@@ -115,14 +116,6 @@ pub fn check_killed_node(trial: &Trial, bazel: &Tool) -> Result<()> {
     cache.fleet.kill(0);
     let script = format!("echo changed > suffix\n{}", bazel.build);
     developer.run(&script).map(drop)
-}
-
-fn one_node(tls: bool) -> Options {
-    Options {
-        nodes: 1,
-        tls,
-        ..Options::plain()
-    }
 }
 
 /// A node, and the token of CI once there is one.
