@@ -50,6 +50,7 @@ nav:
 - Operate:
   - operations/cluster.md
   - operations/retention.md
+  - operations/storage.md
   - operations/monitoring.md
   - operations/alerts.md
   - operations/backup.md
@@ -99,3 +100,5 @@ nav:
     - adr/0025-each-node-fetches-the-keys-of-issuers.md
     - adr/0026-turborepo-and-nx-below-kv.md
     - adr/0027-release-build-time.md
+    - adr/0028-compression-in-the-background.md
+    - adr/0029-chunks-are-ordinary-blobs.md

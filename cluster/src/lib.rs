@@ -3,7 +3,7 @@
 //! Modules build on each other in one order, which `tests/layering.rs` checks. From the
 //! bottom up: [`types`] (basic types), `entropy` and `blocking`, [`journal`],
 //! [`blob`], [`ring`], [`state`], [`action_records`], [`placement`], [`membership`], [`peer`],
-//! [`replication`], [`action_cache`], [`raft`], [`repair`], [`retention`].
+//! [`replication`], [`chunking`], [`action_cache`], [`raft`], [`repair`], [`retention`].
 //!
 //! There are three kinds of code:
 //!
@@ -24,6 +24,7 @@ pub mod action_cache;
 pub mod action_records;
 pub mod blob;
 mod blocking;
+pub mod chunking;
 pub mod disk;
 mod entropy;
 #[cfg(any(test, feature = "testing"))]

@@ -27,6 +27,7 @@ const FOLDERS: &[&str] = &[
     "membership",
     "peer",
     "replication",
+    "chunking",
     "action_cache",
     "raft",
     "repair",

@@ -280,6 +280,29 @@ tests:
 - interval: 1m
   input_series:
   - *up
+  - {series: 'weir_data_bytes{kind="retained_stored"}', values: 270x70}
+  - {series: 'weir_store_high_water_bytes', values: 300x70}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 1h
+    exp_samples: [{labels: '{alertname="WeirRulesKeepTooMuch"}', value: 1}]
+
+# Logical sizes may exceed the disks.
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_retention_bytes{rule="pins"}', values: 9000x70}
+  - {series: 'weir_data_bytes{kind="logical"}', values: 27000x70}
+  - {series: 'weir_data_bytes{kind="retained_stored"}', values: 200x70}
+  - {series: 'weir_store_high_water_bytes', values: 300x70}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 1h
+    exp_samples: []
+
+- interval: 1m
+  input_series:
+  - *up
   - {series: 'weir_raft_reserve_lacking_bytes', values: 4096x10}
   promql_expr_test:
   - expr: *firing

@@ -211,8 +211,11 @@ groups:
 
   - alert: WeirRulesKeepTooMuch
     expr: |
-      # 3 is the setting `replicas`.
-      3 * sum by (cluster) (max by (cluster, rule) (weir_retention_bytes{rule!="no rule"}))
+      (
+        max by (cluster) (weir_data_bytes{kind="retained_stored"})
+        # For nodes of a release without that metric. 3 is the setting `replicas`.
+        or 3 * sum by (cluster) (max by (cluster, rule) (weir_retention_bytes{rule!="no rule"}))
+      )
       / sum by (cluster) (weir_store_high_water_bytes) > 0.8
     for: 1h
     labels: {severity: warning}

@@ -179,6 +179,30 @@ fn large(c: &mut Criterion) {
     group.finish();
 }
 
+fn compressed(c: &mut Criterion) {
+    let runtime = Runtime::new().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(&dir, Durability::Fsync);
+    let mut group = c.benchmark_group("compressed");
+    group.sample_size(10);
+    for (name, len) in [("get 64 MiB", 64 << 20), ("get 300 KiB", 300 << 10)] {
+        // Three random bits in each byte.
+        let bytes: Bytes = fresh(len).iter().map(|byte| byte & 7).collect();
+        let digest = runtime.block_on(put_bytes(&*store, bytes)).unwrap();
+        runtime.block_on(store.compress_now()).unwrap();
+        group.throughput(Throughput::Bytes(digest.size));
+        group.bench_function(name, |b| {
+            b.iter(|| {
+                runtime.block_on(async {
+                    let stream = store.get(digest, ByteRange::ALL).await.unwrap();
+                    collect(stream).await.unwrap()
+                })
+            });
+        });
+    }
+    group.finish();
+}
+
 fn million(c: &mut Criterion) {
     const BLOBS: u64 = 1_000_000;
     let runtime = Runtime::new().unwrap();
@@ -253,6 +277,7 @@ criterion_group!(
     machine,
     small,
     large,
+    compressed,
     million
 );
 criterion_main!(benches);

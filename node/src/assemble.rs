@@ -20,6 +20,7 @@
 mod client_port;
 mod cluster;
 mod full_stores;
+mod peer_bytes;
 mod peer_port;
 mod raft_files;
 mod raft_lifecycle;

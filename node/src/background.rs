@@ -9,12 +9,13 @@ use tokio::sync::{mpsc, watch};
 use weir_cluster::{
     Digest, NodeId,
     blob::Lease,
+    disk::Disk,
     peer::{Peers, VolumeState},
     placement::view::View,
     raft::Consensus,
     repair::{INTERVAL, Repair, RepairParts},
     replication::Replicated,
-    state::Command,
+    state::{ClusterVersion, Command},
     task::spawn,
 };
 
@@ -37,6 +38,8 @@ pub(crate) struct BackgroundParts {
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) view: watch::Receiver<Arc<View>>,
+    /// Keeps the list of purged chunks through restarts.
+    pub(crate) purges_directory: Arc<dyn Disk>,
 }
 
 /// Starts the background tasks; they end with the runtime. Returns repair, and the
@@ -47,7 +50,16 @@ pub(crate) fn start(
 ) -> (Arc<Repair>, mpsc::Sender<Digest>) {
     let (offered, offers) = mpsc::channel(OFFERS_WAITING);
     let consensus = Arc::clone(&parts.consensus);
-    purges::start(parts.me, Arc::clone(&parts.store), Arc::clone(&consensus));
+    let lists = purges::ChunkLists {
+        blobs: replicated.clone(),
+        directory: parts.purges_directory,
+    };
+    purges::start(
+        parts.me,
+        Arc::clone(&parts.store),
+        Arc::clone(&consensus),
+        lists,
+    );
     // Taken once, here; a second call for the same gateway would receive nothing.
     let lacking = replicated
         .take_lacking()
@@ -120,7 +132,7 @@ async fn request_passes_while_full(store: Arc<LocalStore>, consensus: Arc<dyn Co
 }
 
 /// Applies the cluster's settings for leases and scrubbing to the store, and tells it what
-/// retention passes keep.
+/// retention passes keep and when it may compress.
 async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
     let mut states = consensus.state();
     let mut access = None;
@@ -140,6 +152,9 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
             }
             store.set_retention_pass(pass.copied().unwrap_or(0));
             store.set_kept_text(kept_text(&state.retention));
+        }
+        if state.version >= ClusterVersion::COMPRESSION {
+            store.enable_compression();
         }
         store.set_scrub_interval(Duration::from_secs(settings.scrub_seconds.into()));
         store.set_lease(Lease::of(settings.lease_seconds));

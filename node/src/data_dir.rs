@@ -74,6 +74,8 @@ pub(crate) const STATE: &str = "state";
 pub const REMOVED: &str = "removed";
 /// Folder of the traffic history.
 pub const HISTORY: &str = "history";
+/// Directory of the latest list of purged chunks.
+pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from issuers of tokens.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
 /// Folder with what a node knew of clusters that it has left.
@@ -146,6 +148,7 @@ impl DataDir {
             BLOBS,
             ISSUER_KEYS,
             LEFT,
+            PURGES,
         ];
         let is_expected = |name: &str| ours.contains(&name) || is_part_of_empty_volume(name);
         let foreign = entries.find_map(|entry| {

@@ -132,6 +132,7 @@ impl Listeners {
         let connections = connections_per_client_port(config);
         let clients = clients.map(|address| {
             let port = client(address).with_tls(&config.tls, tls);
+            let port = port.with_gzip(listen.gzip_ports.contains(&address.port()));
             Listener::bind(port.with_connections(connections))
         });
         Ok(Self {

@@ -35,6 +35,16 @@ pub fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
     })
 }
 
+/// `api.chunk_above_bytes` of the node that wrote an archive, from cluster version 7 on.
+pub const CHUNK_ABOVE_BYTES: usize = 2 << 20;
+
+/// URI and blob of a life's chunked ref, from cluster version 7 on.
+pub fn chunked_ref(life: &str) -> (String, Bytes) {
+    let uri = format!("urn:formats:{life}:chunked");
+    let blob = content(&uri, 5 << 19);
+    (uri, blob)
+}
+
 /// Archives a data directory.
 pub fn pack(trial: &Trial, data: &Path, archive: &Path) -> Result<()> {
     tar(trial, data, archive, &["--create", "--sparse", "."])

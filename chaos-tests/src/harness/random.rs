@@ -13,6 +13,18 @@ pub fn bytes(seed: u64, count: usize) -> Vec<u8> {
     bytes
 }
 
+/// Bytes that depend only on the seed, and compress to a little more than half their size.
+pub fn compressible(seed: u64, count: usize) -> Vec<u8> {
+    const RUN: usize = 256;
+    let mut doubled = Vec::with_capacity(count + 1);
+    for run in bytes(seed, count.div_ceil(2)).chunks(RUN) {
+        doubled.extend_from_slice(run);
+        doubled.extend_from_slice(run);
+    }
+    doubled.truncate(count);
+    doubled
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,8 +14,9 @@ use weir_proto::{
 use crate::{
     harness::{fleet::Node, random, runtime::single_threaded},
     workloads::load::{
-        connection::{Answer, Connection},
+        connection::{Answer, Connection, upload_name},
         content::Digest,
+        verify,
     },
 };
 
@@ -57,6 +58,19 @@ impl BlockingClient {
         let told = self.runtime.block_on(self.node.batch_update(&blobs))?;
         told.into_iter().try_for_each(|told| told)?;
         Ok(name)
+    }
+
+    /// Uploads a blob of any size as a stream.
+    pub fn write(&self, data: Bytes) -> Answer<Digest> {
+        let name = Digest::of(&data);
+        let upload = upload_name(name, rand::random());
+        self.runtime.block_on(self.node.write(&upload, data, 0))?;
+        Ok(name)
+    }
+
+    /// Reads a blob of any size, and checks its digest.
+    pub fn download(&self, name: Digest) -> Answer<Bytes> {
+        self.runtime.block_on(verify::whole(&self.node, name))
     }
 
     /// Reads one blob, and insists on its bytes.
@@ -145,5 +159,26 @@ pub fn fill(url: &str, seed: u64) -> Result<u64> {
             }
         }
         Ok(stored)
+    })
+}
+
+/// Uploads so many MiB of incompressible blobs, which makes a full store evict others. What is
+/// rejected while leases hold is sent again, as builds do.
+pub fn displace(url: &str, seed: u64, mib: u64) -> Result<()> {
+    single_threaded()?.block_on(async {
+        let node = Connection::at(0, url, FILL_LIMIT)?;
+        for number in 0..mib {
+            let data = Bytes::from(random::bytes(seed << 32 | number, 1 << 20));
+            let blob = [(Digest::of(&data), data)];
+            let mut tries = 0;
+            while let Some(Err(refusal)) = node.batch_update(&blob).await?.pop() {
+                tries += 1;
+                if refusal.code != Code::ResourceExhausted || tries > 120 {
+                    return Err(refusal.into());
+                }
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+        }
+        Ok(())
     })
 }

@@ -112,12 +112,23 @@ fn a_full_cache_ends_no_build() {
 /// One of the pushes goes through a node that has refused nothing.
 #[test]
 fn a_push_is_answered_after_a_large_blob_was_refused() {
-    Trial::run("nearly-full", LIMIT, |trial| {
+    push_after_a_rejected_upload("nearly-full", false);
+}
+
+/// The chunks of a large blob are accepted one by one until a node is full.
+#[test]
+fn a_push_is_answered_after_chunks_have_filled_a_node() {
+    push_after_a_rejected_upload("full-of-chunks", true);
+}
+
+fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
+    Trial::run(name, LIMIT, move |trial| {
         let options = Options {
             nodes: 2,
             settings: vec![
                 "store.segment_bytes=1048576".into(),
                 "store.capacity=67108864".into(),
+                format!("api.chunking={chunking}"),
             ],
             cluster: vec!["replicas=1".into(), "write_quorum=1".into()],
             may_fill: true,
@@ -129,10 +140,10 @@ fn a_push_is_answered_after_a_large_blob_was_refused() {
         let skipped = Digest::of(b"never uploaded");
         let code = clients[0].push("urn:a", skipped).map_err(|it| it.code);
         ensure!(code == Err(Code::NotFound), "with room: {code:?}");
-        // Each node has room for one.
+        // Each node has space for one whole blob, and both together for the chunks of three.
         let code = single_threaded()?.block_on(async {
             let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
-            for seed in 0..3 {
+            for seed in 0..4 {
                 let data = Bytes::from(random::bytes(seed, 40 << 20));
                 let name = format!("uploads/u/blobs/{}/{}", Digest::of(&data).hex(), data.len());
                 if let Err(refusal) = node.write(&name, data, 0).await {

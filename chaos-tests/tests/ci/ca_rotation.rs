@@ -57,7 +57,8 @@ struct SlowUpload {
 impl SlowUpload {
     fn begin(url: &str, seed: u64) -> Result<Self> {
         const PIECE: usize = 1 << 20;
-        const PIECES: usize = 24;
+        // Too small to be chunked: chunks go to other nodes in short calls, not in one stream.
+        const PIECES: usize = 15;
         let data = sample(seed, PIECES * PIECE);
         let name = upload_name(Digest::of(&data), seed);
         let piece = |index: usize| WriteRequest {

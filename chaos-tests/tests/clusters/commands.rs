@@ -263,7 +263,10 @@ fn operators_look_before_they_change_and_are_told_what_a_change_does() {
         says(&operator.runs(&change)?, "lease: 3h -> 1h")?;
         let settings = operator.document(&["settings"])?;
         ensure!(settings["repair.rate"] == "20MiB", "{settings}");
-        says(&operator.runs(&["settings"])?, "repair.rate        20MiB")?;
+        says(
+            &operator.runs(&["settings"])?,
+            "repair.rate             20MiB",
+        )?;
         operator.refuses(&["settings", "set", "zonk=1"], "expected one of")?;
 
         let scrub = operator.document(&["scrub", "n1"])?;

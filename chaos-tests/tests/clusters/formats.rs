@@ -11,11 +11,13 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
     harness::{
-        archives::{LIVES, SNAPSHOT_ENTRIES, content, pack, refs, unpack},
+        archives::{
+            CHUNK_ABOVE_BYTES, LIVES, SNAPSHOT_ENTRIES, chunked_ref, content, pack, refs, unpack,
+        },
         fleet::{Fleet, Options},
         program,
         support::{ask, one_node},
@@ -23,6 +25,7 @@ use weir_chaos_tests::{
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
+use weir_cluster::state::ClusterVersion;
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
 
 /// Bounds for a hang.
@@ -85,7 +88,8 @@ fn result(life: &str) -> (Digest, ActionResult) {
 fn archive(trial: &Trial) -> Result<PathBuf> {
     let mut options = one_node(false);
     let snapshots = format!("raft.snapshot_entries={SNAPSHOT_ENTRIES}");
-    options.settings.push(snapshots);
+    let threshold = format!("api.chunk_above_bytes={CHUNK_ABOVE_BYTES}");
+    options.settings.extend([snapshots, threshold]);
     let mut fleet = Fleet::on_loopback(trial, options)?;
     let rules = trial.dir().join("access.toml");
     fs::write(&rules, ACCESS)?;
@@ -98,6 +102,11 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     until("a snapshot of refs", COMMAND_LIMIT, || {
         Ok(fs::read_dir(data.join("raft/snapshots"))?.next())
     })??;
+    if env::var_os(WRITE_VARIABLE).is_some() {
+        // More than the one file can save, so records in segments are compressed too.
+        fleet.wait_saved(0, CHUNK_ABOVE_BYTES as u64)?;
+        fleet.wait_compressed()?;
+    }
     fleet.stop(0)?;
     fleet.start_all(&[0])?;
     fill(&fleet, killed)?;
@@ -112,6 +121,8 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
     for (uri, blob) in refs(life) {
         client.push(&uri, client.upload(blob)?)?;
     }
+    let (uri, blob) = chunked_ref(life);
+    client.push(&uri, client.write(blob)?)?;
     let (action, result) = result(life);
     client.store_result(action, result)?;
     client.put_value(life, content(life, 100_000))?;
@@ -132,6 +143,13 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         let blob = client.upload(content("new", 100));
         Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
     })?;
+    let version = fleet.status(node)?["cluster_version"].as_u64();
+    let has_chunks = version.context("no cluster version")? >= ClusterVersion::CHUNKING.0.into();
+    let mut chunked = Vec::new();
+    for (uri, blob) in LIVES.map(chunked_ref).into_iter().filter(|_| has_chunks) {
+        ensure!(client.download(client.fetch(&uri)?)? == blob, "{uri}");
+        chunked.push(Digest::of(&blob));
+    }
     for life in LIVES {
         for (uri, blob) in refs(life) {
             ensure!(client.read(client.fetch(&uri)?)? == blob, "{uri}");
@@ -153,5 +171,6 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     }
     // A stop would wait for its connection.
     drop(client);
-    fleet.stop(node)
+    fleet.stop(node)?;
+    fleet.ensure_chunked(&[node], &chunked)
 }

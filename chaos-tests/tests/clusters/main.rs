@@ -6,6 +6,7 @@
 
 mod access;
 mod addresses;
+mod chunked_blobs;
 mod commands;
 mod compatibility;
 mod dev;
@@ -16,4 +17,5 @@ mod formats;
 mod joining;
 mod observability;
 mod pins;
+mod savings;
 mod tls;

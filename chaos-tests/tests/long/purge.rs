@@ -29,7 +29,7 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// In each secret, and nowhere else.
+/// In each secret, and nowhere else. The rest of a secret is random, so nodes store it uncompressed.
 const MARKER: &str = "MADE-UP-SECRET";
 
 /// The files below a directory that contain the marker.
@@ -151,7 +151,11 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         ask(&fleet, 0, &["scrub", "--now", "--wait"])?;
         fleet.wait_settled()?;
         fleet.stop_all(&[0, 1, 2])?;
-        fleet.fsck(&[0, 1, 2])?;
+        // A search for the marker would miss a compressed copy.
+        let held = fleet.blobs(&[0, 1, 2])?.concat();
+        for secret in [&short, &long].map(|secret| Digest::of(secret)) {
+            ensure!(held.iter().all(|blob| blob.hash != secret.hash), "{secret}");
+        }
         for data in &data {
             let found = files_with_marker(data)?;
             ensure!(found.is_empty(), "{found:?}");

@@ -15,13 +15,11 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         random,
-        runtime::single_threaded,
         wait::until,
     },
     workloads::{
         buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
-        client::BlockingClient,
-        load::{connection::Connection, content::Digest},
+        client::{BlockingClient, displace},
     },
 };
 
@@ -36,30 +34,9 @@ const BLOB: usize = 1 << 20;
 /// Number of times that other builds fill the cluster, unless `WEIR_FILLINGS` is set.
 const FILLINGS: u64 = 3;
 
-/// Uploads other things until they would have filled a node, as builds do: what is refused
-/// while leases hold is sent again.
+/// Uploads other things until they would have filled a node.
 pub(crate) fn fill(url: &str, round: u64) -> Result<()> {
-    single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, STEP_LIMIT)?;
-        for number in 0..CAPACITY / BLOB as u64 {
-            let data = Bytes::from(random::bytes(round << 32 | number, BLOB));
-            let blob = [(Digest::of(&data), data)];
-            let mut tries = 0;
-            while let Some(refusal) = node
-                .batch_update(&blob)
-                .await?
-                .into_iter()
-                .find_map(Result::err)
-            {
-                tries += 1;
-                if refusal.code != Code::ResourceExhausted || tries > 120 {
-                    bail!(refusal);
-                }
-                tokio::time::sleep(Duration::from_millis(250)).await;
-            }
-        }
-        Ok(())
-    })
+    displace(url, round, CAPACITY >> 20)
 }
 
 #[test]

@@ -6,8 +6,18 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    harness::{fleet::Options, last_release, next_version, program, wait::until},
-    workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
+    checkers::invariants::levels::disk_bytes,
+    harness::{
+        fleet::{Fleet, Options},
+        last_release, next_version, program, random,
+        support::{ask, one_node},
+        wait::until,
+    },
+    workloads::{
+        busy_cluster::{BUILD_LIMIT, BusyCluster},
+        client::BlockingClient,
+        load::content::Digest,
+    },
 };
 
 /// A trial builds a program, and starts nine nodes one after the other.
@@ -137,6 +147,74 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
             shut_out_older_program(&mut cluster, &present)?;
         }
         cluster.finish()
+    });
+}
+
+/// Sizes of a blob in a segment, of one in a file, and of one above `api.chunk_above_bytes`.
+const SIZES: [usize; 3] = [500_000, 2 << 20, 17 << 20];
+
+/// Uploads a compressible blob of each of the [`SIZES`] to the first node.
+fn upload_each_size(fleet: &Fleet, seed: u64) -> Result<Vec<Digest>> {
+    let client = BlockingClient::of(fleet.node(0))?;
+    let upload = |size| client.write(random::compressible(seed ^ size as u64, size).into());
+    Ok(SIZES.into_iter().map(upload).collect::<Result<_, _>>()?)
+}
+
+fn download_all(fleet: &Fleet, blobs: &[Digest]) -> Result<()> {
+    let client = BlockingClient::of(fleet.node(0))?;
+    Ok((blobs.iter()).try_for_each(|blob| client.download(*blob).map(drop))?)
+}
+
+#[test]
+fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_it() {
+    Trial::run("upgrade-storage", LIMIT, |trial| {
+        let present = program::weir(trial)?;
+        let options = Options {
+            program: Some(last_release::program(trial)?),
+            ..one_node(false)
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let restart = |fleet: &mut Fleet, program: Option<&Path>| {
+            fleet.stop(0)?;
+            fleet.set_program(0, program);
+            fleet.start_all(&[0])
+        };
+        let mut blobs = upload_each_size(&fleet, 1)?;
+        restart(&mut fleet, Some(&present))?;
+        blobs.extend(upload_each_size(&fleet, 2)?);
+
+        trial.step("a new cluster gets its blobs later, and compresses all of them meanwhile");
+        let options = Options {
+            folder: "new",
+            ..one_node(false)
+        };
+        let new = Fleet::on_loopback(trial, options)?;
+        upload_each_size(&new, 2)?;
+        new.wait_saved(0, 0)?;
+        new.wait_compressed()?;
+        ensure!(fleet.saved_bytes(0)? == 0, "compressed before finalize");
+
+        trial.step("the last release reads everything");
+        fleet.stop(0)?;
+        fleet.set_program(0, None);
+        let held = fleet.blobs(&[0])?.remove(0);
+        ensure!(blobs.iter().all(|blob| held.contains(blob)), "{held:?}");
+        fleet.start_all(&[0])?;
+        download_all(&fleet, &blobs)?;
+
+        trial.step("finalize");
+        restart(&mut fleet, Some(&present))?;
+        let files = fleet.node(0).data().join("blobs/files");
+        let before = disk_bytes(&files);
+        ask(&fleet, 0, &["finalize"])?;
+        until("old files to shrink", SAFE_LIMIT, || {
+            Ok((disk_bytes(&files) < before * 2 / 3).then_some(()))
+        })?;
+        let later = upload_each_size(&fleet, 3)?;
+        fleet.wait_compressed()?;
+        download_all(&fleet, &[&blobs[..], &later].concat())?;
+        fleet.stop(0)?;
+        fleet.ensure_chunked(&[0], &later[2..])
     });
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   services ─► PurgeFilter ─► MeteredStore ─┐
-//!   RetentionTask ───────────────────────────┼─► dyn ClusterBlobs ─► (layers) ─► Replicated
+//!   RetentionTask ───────────────────────────┼─► dyn ClusterBlobs ─► Chunked ─► Replicated
 //!   RetentionAdmin ──────────────────────────┘
 //! ```
 //!
@@ -28,15 +28,17 @@
 //! - the action cache, whose records are small, have their own keyspace and quorum, and are never
 //!   marked. The outputs that a record names are checked through this interface;
 //! - the erasure of purged blobs, which each store does by hash. The search for a purged blob and
-//!   for its refs uses this interface; a layer that stores it under other hashes must have those
-//!   purged too.
+//!   for its refs uses this interface; the chunking layer finds the chunks to erase with it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{BlobStore, BlobStream};
+use super::{BlobStore, BlobStream, ChunkList};
 use crate::{Digest, Error, NodeId};
 
 /// All blobs of a cluster: a [`BlobStore`], and the operations that retention needs.
@@ -57,6 +59,9 @@ pub trait ClusterBlobs: BlobStore {
 
     /// Reports on the copy of each owner of a blob, and of every other node that holds one.
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus>;
+
+    /// The lists of those blobs that are stored as chunks. They take 0.02 % of the blobs' size.
+    async fn stored_as(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error>;
 
     /// Opens a blob as a stream. [`Error::NotFound`] only if it is certainly absent.
     async fn peek(&self, blob: Digest) -> Result<BlobStream, Error>;

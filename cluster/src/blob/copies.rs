@@ -7,8 +7,8 @@ pub struct Copies {
     pub unseen: Vec<u32>,
     /// Readable, but below the write quorum while a responding node has no copy.
     pub repairable: Vec<u32>,
-    /// `true` if any blob was confirmed by less than a write quorum.
-    pub is_degraded: bool,
+    /// `true` if any blob that was seen was confirmed by less than a write quorum.
+    pub has_scarce: bool,
 }
 
 impl Copies {
@@ -16,9 +16,14 @@ impl Copies {
     #[must_use]
     pub fn lacking(unseen: Vec<u32>) -> Self {
         Self {
-            is_degraded: !unseen.is_empty(),
             unseen,
-            repairable: Vec::new(),
+            ..Self::default()
         }
+    }
+
+    /// `true` if any blob was confirmed by less than a write quorum.
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        self.has_scarce || !self.unseen.is_empty()
     }
 }

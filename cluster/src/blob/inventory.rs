@@ -11,7 +11,9 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{BlobStore, BlobStream, Put, Verified};
+use super::{
+    BlobStore, BlobStream, Frame, FrameStream, Put, Verified, plain_frames, plain_frames_batch,
+};
 use crate::{
     Digest, Error, Keyspace, Slot,
     types::{
@@ -100,6 +102,16 @@ pub trait Inventory: BlobStore {
     /// As [`BlobStore::get_batch`], without using the blobs.
     async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>>;
 
+    /// As [`BlobStore::get_frames`], without using the blob.
+    async fn read_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        Ok(plain_frames(self.read(digest).await?))
+    }
+
+    /// As [`BlobStore::get_frames_batch`], without using the blobs.
+    async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        plain_frames_batch(self.read_batch(digests).await)
+    }
+
     /// As [`BlobStore::put`], for a copy that keeps its age and lease.
     async fn adopt(&self, blob: Held) -> Result<Put, Error>;
 
@@ -147,7 +159,7 @@ impl Summaries {
 pub fn fingerprint(digest: &Digest) -> u64 {
     let mut bytes = [0; 8];
     let from = match digest.space.kind {
-        BlobKind::Cas => 8,
+        BlobKind::Cas | BlobKind::ChunkList => 8,
         // Versions of a result differ only behind their action's key.
         BlobKind::ActionResult => 16,
     };

@@ -12,28 +12,32 @@
 //! - bytes that come out under a digest hash to it, also for a range;
 //! - only [`stage::Verified`] bytes, or an upload that matched, are ever stored;
 //! - when `put` has returned OK the blob is durable as the store is configured;
-//! - a failed or dropped upload leaves nothing behind.
+//! - a failed or dropped upload leaves nothing behind, other than chunks.
 
 use std::pin::Pin;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, TryStreamExt};
 
 use crate::{BlobHash, Digest, Error, Keyspace};
 
+mod chunk_list;
 mod cluster;
 mod copies;
 mod copy_stream;
+mod frame;
 mod gather;
 pub mod inventory;
 pub mod listing;
 pub mod stage;
 
+pub use chunk_list::{ChunkList, ListRecord};
 pub(crate) use cluster::batches_by_size;
 pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence};
 pub use copies::Copies;
 pub use copy_stream::{CopyError, copy_stream};
+pub use frame::{FRAME_BYTES, Frame, FrameStream};
 pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
@@ -104,6 +108,16 @@ pub trait BlobStore: Send + Sync + 'static {
     /// limit; one answer per digest, in order.
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>>;
 
+    /// As [`Self::get`] of the whole blob, but compressed frames stay compressed.
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        Ok(plain_frames(self.get(digest, ByteRange::ALL).await?))
+    }
+
+    /// As [`Self::get_batch`], but compressed frames stay compressed.
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        plain_frames_batch(self.get_batch(digests).await)
+    }
+
     /// Begins an upload.
     async fn put(&self, digest: Digest) -> Result<Put, Error>;
 
@@ -135,9 +149,21 @@ pub trait Upload: Send {
     /// buffer. After an error the upload is over.
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error>;
 
+    /// As [`Self::write`], with the same bytes also as `frames`. An upload to another node sends
+    /// those instead.
+    async fn write_compressed(&mut self, buffer: Bytes, _frames: &[Frame]) -> Result<(), Error> {
+        self.write(buffer).await
+    }
+
     /// Ends the upload: all bytes were handed over. When it returns OK the
     /// bytes matched and the blob is durable and visible.
     async fn commit(self: Box<Self>) -> Result<(), Error>;
+
+    /// Asks the upload, before its first byte, to record its progress in the cluster under this
+    /// name. `false` if it cannot: only a chunked upload stores anything before its end.
+    fn record_progress(&mut self, _name: &str) -> bool {
+        false
+    }
 }
 
 impl ByteRange {
@@ -182,6 +208,19 @@ impl Lease {
     pub const fn is_use(self) -> bool {
         self.seconds > 0 || self.pass == 0
     }
+}
+
+/// The buffers of a stream as plain frames.
+#[must_use]
+pub fn plain_frames(stream: BlobStream) -> FrameStream {
+    Box::pin(stream.map_ok(Frame::Plain))
+}
+
+/// Each blob of a batch as one plain frame.
+#[must_use]
+pub fn plain_frames_batch(blobs: Vec<Result<Bytes, Error>>) -> Vec<Result<Vec<Frame>, Error>> {
+    let frames = |bytes: Bytes| Vec::from_iter((!bytes.is_empty()).then_some(Frame::Plain(bytes)));
+    blobs.into_iter().map(|blob| blob.map(frames)).collect()
 }
 
 /// Reads a stream into memory. For blobs whose size the caller has bounded.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Gathered;
 use crate::{
     Digest, Error, Keyspace,
-    types::{error::Mismatch, hasher::Hasher, key::RECORD_HEAD_BYTES},
+    types::{error::Mismatch, hasher::Hasher, key::HEAD_BYTES},
 };
 
 /// Hasher for the bytes of an upload.
@@ -16,8 +16,8 @@ pub struct Stage {
     digest: Digest,
     hasher: Hasher,
     received: u64,
-    /// The first bytes, which are in the hash of a record of the action cache.
-    head: [u8; RECORD_HEAD_BYTES],
+    /// The first bytes, which are in the hash of a record.
+    head: [u8; HEAD_BYTES],
 }
 
 /// A [`Stage`] that keeps the bytes, for a small blob. It hashes them as they come, so that
@@ -55,7 +55,7 @@ impl Stage {
             digest,
             hasher: Hasher::new(digest.space.function),
             received: 0,
-            head: [0; RECORD_HEAD_BYTES],
+            head: [0; HEAD_BYTES],
         }
     }
 

@@ -1,10 +1,15 @@
 //! Batches of small blobs on the server side: verification and response messages.
 
 use bytes::Bytes;
-use weir_proto::cluster::{GetBatchResponse, get_batch_response};
+use prost::Message;
+use weir_proto::cluster::{GetBatchResponse, get_batch_response::Item};
 
-use super::codec::error::item_code;
-use crate::{Digest, Error, blob::Verified, blocking};
+use super::codec::{error::item_code, frame::frames_message};
+use crate::{
+    Digest, Error,
+    blob::{Frame, Verified},
+    blocking,
+};
 
 /// Bytes of blobs in one message of the answer to a batch read.
 const RESPONSE_BYTES: usize = 4 << 20;
@@ -31,27 +36,57 @@ pub(super) async fn verify(
     hashed.map_err(|error| Error::Internal(format!("hashing: {error}")))
 }
 
-/// Splits the answer to a batch read into messages of bounded size.
-pub(super) fn messages_of(blobs: Vec<Result<Bytes, Error>>) -> Vec<GetBatchResponse> {
+/// Decompresses a batch that was received as frames, and checks its hashes. The caller has
+/// bounded the sizes in the digests.
+pub(super) async fn verify_frames(
+    digests: Vec<Digest>,
+    blobs: Vec<Vec<Frame>>,
+) -> Result<Vec<Result<Verified, Error>>, Error> {
+    let check = |(digest, frames)| Verified::check(digest, Frame::join(digest, frames)?);
+    let checked = blocking::run(move || digests.into_iter().zip(blobs).map(check).collect());
+    let interrupted = |error| Error::Internal(format!("hashing: {error}"));
+    checked.await.map_err(interrupted)
+}
+
+/// The entry of a plain blob in the response to a batch read.
+pub(super) fn plain_item(data: Bytes) -> Item {
+    Item {
+        data,
+        ..Item::default()
+    }
+}
+
+/// The entry of a blob as it is stored.
+pub(super) fn frames_item(frames: Vec<Frame>) -> Item {
+    Item {
+        frames: Some(frames_message(frames)),
+        ..Item::default()
+    }
+}
+
+/// Splits the response to a batch read into messages of bounded size.
+pub(super) fn messages_of<T>(
+    blobs: Vec<Result<T, Error>>,
+    item_of: fn(T) -> Item,
+) -> Vec<GetBatchResponse> {
     let mut messages = Vec::new();
     let mut message = GetBatchResponse::default();
     let mut bytes = 0;
     for blob in blobs {
         let code = item_code(&blob);
-        let (data, text) = match blob {
-            Ok(data) => (data, String::new()),
-            Err(error) => (Bytes::new(), error.to_string()),
+        let failed = |error: Error| Item {
+            code,
+            message: error.to_string(),
+            ..Item::default()
         };
-        if bytes + data.len() > RESPONSE_BYTES && !message.items.is_empty() {
+        let item = blob.map_or_else(failed, item_of);
+        let len = item.encoded_len();
+        if bytes + len > RESPONSE_BYTES && !message.items.is_empty() {
             messages.push(std::mem::take(&mut message));
             bytes = 0;
         }
-        bytes += data.len();
-        message.items.push(get_batch_response::Item {
-            code,
-            data,
-            message: text,
-        });
+        bytes += len;
+        message.items.push(item);
     }
     messages.push(message);
     messages

@@ -6,18 +6,20 @@
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Request, Status, Streaming};
-use weir_proto::cluster::{GetBatchRequest, GetRequest, peer_client::PeerClient};
+use weir_proto::cluster::{
+    GetBatchRequest, GetRequest, get_batch_response::Item, peer_client::PeerClient,
+};
 
 use super::{
     coalesce::Coalescer,
     codec::{
         MAX_MESSAGE_BYTES,
         error::{error_of, item_error},
+        frame::{frame_of, frames_of},
     },
     deadline::{QUESTION_DEADLINE, with_deadline},
     dial::{Channel, Dial},
@@ -26,7 +28,7 @@ use super::{
 };
 use crate::{
     Digest, Epoch, Error, Keyspace, NodeId,
-    blob::{BlobStream, Lease, Verified},
+    blob::{Frame, FrameStream, Lease, Verified},
     state::ClusterState,
     types::digest::pack,
 };
@@ -39,7 +41,8 @@ pub(super) enum Traffic {
 }
 
 /// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
-type Writes = Coalescer<(NodeId, Epoch, Keyspace), Verified, Result<(), Error>>;
+/// A blob with frames is sent as those.
+type Writes = Coalescer<(NodeId, Epoch, Keyspace), (Verified, Vec<Frame>), Result<(), Error>>;
 
 /// Client of all other nodes, at the addresses that the node table gives.
 #[derive(Clone)]
@@ -165,7 +168,7 @@ impl GrpcPeers {
         to: NodeId,
         deadline: Duration,
         message: GetRequest,
-    ) -> Result<BlobStream, Error> {
+    ) -> Result<FrameStream, Error> {
         let opened = self.call(
             to,
             Traffic::Blobs,
@@ -178,7 +181,10 @@ impl GrpcPeers {
             loop {
                 match with_deadline(deadline, to, next_of(to, &mut answers)).await {
                     Ok(Some(answer)) if answer.data.is_empty() => {}
-                    Ok(Some(answer)) => return Some((Ok(answer.data), Some(answers))),
+                    Ok(Some(answer)) => {
+                        let frame = frame_of(answer.data, answer.uncompressed_bytes);
+                        return Some((Ok(frame), Some(answers)));
+                    }
                     Ok(None) => return None,
                     Err(error) => return Some((Err(error), None)),
                 }
@@ -188,16 +194,18 @@ impl GrpcPeers {
     }
 
     /// Reads whole blobs, with one answer for each, or the error of the whole call.
-    pub(super) async fn batch(
+    /// `request` has the options; its digests are filled in here.
+    pub(super) async fn batch<T>(
         &self,
         to: NodeId,
         deadline: Duration,
         digests: &[Digest],
-        repair: bool,
-    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        request: GetBatchRequest,
+        blob_of: fn(Item) -> T,
+    ) -> Result<Vec<Result<T, Error>>, Error> {
         let message = GetBatchRequest {
             digests: pack(digests).into(),
-            repair,
+            ..request
         };
         let read = async {
             let opened = self.call(
@@ -214,7 +222,7 @@ impl GrpcPeers {
                         return Err(miscounted(to, blobs.len() + 1, digests.len()));
                     };
                     blobs.push(match item.code {
-                        0 => Ok(item.data),
+                        0 => Ok(blob_of(item)),
                         code => Err(item_error(to, *digest, code, item.message)),
                     });
                 }
@@ -226,6 +234,28 @@ impl GrpcPeers {
             true => Ok(blobs),
             false => Err(miscounted(to, blobs.len(), digests.len())),
         }
+    }
+
+    /// As [`Self::batch`], for blobs as they are stored.
+    pub(super) async fn frames_batch(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+        digests: &[Digest],
+        repair: bool,
+    ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
+        let request = GetBatchRequest {
+            repair,
+            frames: true,
+            ..GetBatchRequest::default()
+        };
+        let blob_of = |item: Item| match item.frames {
+            Some(frames) => frames_of(frames),
+            None if item.data.is_empty() => Vec::new(),
+            // From a node of an earlier version.
+            None => vec![Frame::Plain(item.data)],
+        };
+        self.batch(to, deadline, digests, request, blob_of).await
     }
 }
 

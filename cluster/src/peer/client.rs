@@ -31,7 +31,8 @@ use crate::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     action_records::{self, ResultEvent, ResultPage},
     blob::{
-        BlobStore, BlobStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified, Version,
+        BlobStore, BlobStream, Frame, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
+        Version,
     },
     state::ResultFilter,
     types::{digest::pack, key::ActionKey},
@@ -42,6 +43,18 @@ impl Peers for GrpcPeers {
     fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore> {
         let peers = self.clone();
         Arc::new(RemoteStore { peers, node, epoch })
+    }
+
+    async fn put_compressed(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Vec<Result<(), Error>> {
+        let peers = self.clone();
+        RemoteStore { peers, node, epoch }
+            .put_coalesced(blobs)
+            .await
     }
 
     async fn idle(
@@ -206,8 +219,10 @@ impl Peers for GrpcPeers {
             offset: 0,
             length: digest.size,
             repair: true,
+            frames: true,
         };
-        self.stream(to, REPAIR_DEADLINE, message).await
+        let frames = self.stream(to, REPAIR_DEADLINE, message).await?;
+        Ok(Frame::decompress_stream(digest, frames))
     }
 
     async fn read_batch(
@@ -215,7 +230,8 @@ impl Peers for GrpcPeers {
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
-        self.batch(to, REPAIR_DEADLINE, digests, true).await
+        let blobs = self.frames_batch(to, REPAIR_DEADLINE, digests, true);
+        Frame::join_batch(digests, blobs.await?).await
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {

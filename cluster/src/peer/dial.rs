@@ -12,7 +12,7 @@ use futures::{
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-pub use self::renewal::{RenewableChannel, Renewal};
+pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 use self::resolver::Resolver;
 use super::http2::{BETWEEN_NODES, FRAME_BYTES};
 

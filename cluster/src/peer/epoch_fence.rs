@@ -36,8 +36,8 @@ use tokio::sync::watch;
 use crate::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, Held, Inventory, Lease, Listing, OfferVerdict, Put,
-        SlotQuery, Summaries, Upload, Verified, Version, listing,
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Listing,
+        OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, listing,
     },
     placement::view::{self, View},
     types::key::ActionKey,
@@ -149,6 +149,14 @@ impl<S: BlobStore + ?Sized> BlobStore for EpochFenced<S> {
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         self.store.get_batch(digests).await
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.store.get_frames(digest).await
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.store.get_frames_batch(digests).await
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {

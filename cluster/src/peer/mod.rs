@@ -37,7 +37,10 @@ pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
 #[doc(hidden)]
 pub use report::Usage;
-pub use report::{CertificateReport, RepairReport, Report, ScrubReport, StoreUsage, VolumeState};
+pub use report::{
+    Census, CertificateReport, CompressionRatio, RepairReport, Report, ScrubReport, StoreUsage,
+    VolumeState,
+};
 pub use traffic::Traffic;
 
 use std::sync::Arc;
@@ -49,7 +52,8 @@ use crate::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     action_records::{ResultEvent, ResultPage},
     blob::{
-        BlobStore, BlobStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified, Version,
+        BlobStore, BlobStream, Frame, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
+        Version,
     },
     state::ResultFilter,
     types::key::ActionKey,
@@ -60,6 +64,18 @@ use crate::{
 pub trait Peers: Send + Sync + 'static {
     /// The store of a node, for requests under this epoch. Each of its verbs is one call.
     fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore>;
+
+    /// As [`BlobStore::put_batch`] on the store of a node, with each blob also as frames, which
+    /// the network carries instead. Needs cluster version 7.
+    async fn put_compressed(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Vec<Result<(), Error>> {
+        let blobs = blobs.into_iter().map(|(blob, _)| blob).collect();
+        self.store(to, epoch).put_batch(blobs).await
+    }
 
     /// As [`crate::blob::Inventory::idle`], in one message. Answered only by a
     /// node that is at this epoch: no copy has moved for another one there.
@@ -121,11 +137,12 @@ pub trait Peers: Send + Sync + 'static {
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error>;
 
-    /// As [`crate::blob::Inventory::read`].
+    /// As [`crate::blob::Inventory::read`]. Frames travel as they are stored, and are
+    /// decompressed here: a damaged one is [`Error::Corrupt`].
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error>;
 
     /// As [`crate::blob::Inventory::read_batch`], in one message: one answer for each
-    /// digest, or the error of the whole call.
+    /// digest, or the error of the whole call. Frames travel as for [`Self::read`].
     async fn read_batch(
         &self,
         to: NodeId,

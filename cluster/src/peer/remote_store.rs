@@ -4,24 +4,30 @@ use std::future::ready;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Streaming};
 use weir_proto::cluster::{
-    FindMissingRequest, GetRequest, PutBatchRequest, PutRequest, PutResponse, SizeOfRequest,
-    peer_client::PeerClient, put_request,
+    FindMissingRequest, GetBatchRequest, GetRequest, PutBatchRequest, PutRequest, PutResponse,
+    SizeOfRequest, peer_client::PeerClient, put_request,
 };
 
 use super::{
     call::{GrpcPeers, Traffic, cut_short, miscounted, next_of},
-    codec::error::item_error,
+    codec::{
+        error::item_error,
+        frame::{frame_fields, frames_message},
+    },
     deadline::{STEP_DEADLINE, with_deadline},
     dial::Channel,
 };
 use crate::{
     BlobHash, Digest, Epoch, Error, NodeId,
-    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Upload, Verified},
+    blob::{
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, STREAM_BUFFER_BYTES,
+        Upload, Verified,
+    },
     types::digest::pack,
 };
 
@@ -67,12 +73,35 @@ impl BlobStore for RemoteStore {
             offset: range.offset,
             length: range.length,
             repair: false,
+            frames: false,
+        };
+        let frames = self.peers.stream(self.node, STEP_DEADLINE, message).await?;
+        // All of them are plain.
+        Ok(frames.map_ok(|frame| frame_fields(frame).0).boxed())
+    }
+
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        let (peers, plain) = (&self.peers, GetBatchRequest::default());
+        let read = peers.batch(self.node, STEP_DEADLINE, digests, plain, |item| item.data);
+        let failed = |error| vec![Err(error); digests.len()];
+        read.await.unwrap_or_else(failed)
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let message = GetRequest {
+            digest: pack(&[digest]).into(),
+            offset: 0,
+            length: digest.size,
+            repair: false,
+            frames: true,
         };
         self.peers.stream(self.node, STEP_DEADLINE, message).await
     }
 
-    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
-        let read = self.peers.batch(self.node, STEP_DEADLINE, digests, false);
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let read = self
+            .peers
+            .frames_batch(self.node, STEP_DEADLINE, digests, false);
         let failed = |error| vec![Err(error); digests.len()];
         read.await.unwrap_or_else(failed)
     }
@@ -111,13 +140,24 @@ impl BlobStore for RemoteStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-        let Some(first) = blobs.first() else {
+        let blobs = blobs.into_iter().map(|blob| (blob, Vec::new()));
+        self.put_coalesced(blobs.collect()).await
+    }
+}
+
+impl RemoteStore {
+    /// Stores blobs. Those that have frames are sent as these.
+    pub(super) async fn put_coalesced(
+        &self,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Vec<Result<(), Error>> {
+        let Some((first, _)) = blobs.first() else {
             return Vec::new();
         };
         let (this, key) = (self.clone(), (self.node, self.epoch, first.digest().space));
         let sizes = blobs
             .iter()
-            .map(|blob| blob.digest().size + size_of::<Digest>() as u64);
+            .map(|(blob, _)| blob.digest().size + size_of::<Digest>() as u64);
         let (count, bytes) = (blobs.len(), sizes.sum());
         let written = self
             .peers
@@ -127,9 +167,7 @@ impl BlobStore for RemoteStore {
             .await
             .unwrap_or_else(|error| vec![Err(error); count])
     }
-}
 
-impl RemoteStore {
     /// One call of FindMissing; `true` for each blob that is missing.
     async fn look_up(self, digests: Vec<Digest>, lease: Lease) -> Result<Vec<bool>, Error> {
         let message = FindMissingRequest {
@@ -157,13 +195,27 @@ impl RemoteStore {
     }
 
     /// One call of PutBatch.
-    async fn write(self, blobs: Vec<Verified>) -> Result<Vec<Result<(), Error>>, Error> {
-        let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
-        let message = PutBatchRequest {
+    async fn write(
+        self,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Result<Vec<Result<(), Error>>, Error> {
+        let digests: Vec<_> = blobs.iter().map(|(blob, _)| blob.digest()).collect();
+        let mut message = PutBatchRequest {
             epoch: self.epoch.0,
             digests: pack(&digests).into(),
-            data: blobs.into_iter().map(Verified::into_bytes).collect(),
+            ..PutBatchRequest::default()
         };
+        let mut frames = blobs.iter().flat_map(|(_, frames)| frames);
+        if frames.any(Frame::is_compressed) {
+            let encode = |(blob, frames): (Verified, Vec<_>)| match frames.is_empty() {
+                true => frames_message(vec![Frame::Plain(blob.into_bytes())]),
+                false => frames_message(frames),
+            };
+            message.frames = blobs.into_iter().map(encode).collect();
+        } else {
+            let data = blobs.into_iter().map(|(blob, _)| blob.into_bytes());
+            message.data = data.collect();
+        }
         let call = self.peers.call(
             self.node,
             Traffic::Blobs,
@@ -218,6 +270,19 @@ impl Upload for RemoteUpload {
             let data = buffer.split_to(buffer.len().min(STREAM_BUFFER_BYTES));
             let message = PutRequest {
                 data,
+                ..PutRequest::default()
+            };
+            with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_compressed(&mut self, _: Bytes, frames: &[Frame]) -> Result<(), Error> {
+        for frame in frames {
+            let (data, uncompressed_bytes) = frame_fields(frame.clone());
+            let message = PutRequest {
+                data,
+                uncompressed_bytes,
                 ..PutRequest::default()
             };
             with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;

@@ -5,13 +5,25 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Traffic;
+pub use crate::types::census::Census;
 use crate::{NodeId, state::ClusterVersion};
 
 /// Status report of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
     pub blobs: u64,
+    /// Bytes of the blobs on disk.
     pub bytes: u64,
+    /// What `bytes` would be without compression; 0 from a release that does not compress.
+    pub uncompressed_bytes: u64,
+    /// Bytes that the compressor has not examined yet.
+    pub uncompressed_backlog_bytes: u64,
+    /// Bytes of the uploads that this node has cut into chunks since the start.
+    pub chunked_upload_bytes: u64,
+    /// Of those, the bytes of chunks that were not stored yet.
+    pub chunked_upload_new_bytes: u64,
+    /// The last census that this node has taken as leader.
+    pub census: Option<Census>,
     pub capacity_bytes: u64,
     pub volume: VolumeState,
     /// Reason why the volume refuses uploads or is out of use; empty if it does
@@ -52,6 +64,70 @@ pub struct Report {
     pub traffic: Traffic,
     /// None if clients connect without TLS.
     pub certificate: Option<CertificateReport>,
+}
+
+impl Report {
+    /// Adds the compressor's figures to the report of a store.
+    ///
+    /// Uploads are written raw and shrink later, so the time until the store is full, which follows
+    /// from the bytes written, grows by the store's compression ratio.
+    #[must_use]
+    pub fn with_compression(mut self, saved_bytes: u64, backlog_bytes: u64) -> Self {
+        self.uncompressed_bytes = self.bytes.saturating_add(saved_bytes);
+        self.uncompressed_backlog_bytes = backlog_bytes;
+        let ratio = CompressionRatio::of([&self]);
+        let full_in = self.usage.full_in_seconds;
+        self.usage.full_in_seconds = full_in.map(|seconds| ratio.expand(seconds));
+        self
+    }
+
+    /// Bytes that compression saves on this node.
+    #[must_use]
+    pub fn compression_saved_bytes(&self) -> u64 {
+        self.uncompressed_bytes.saturating_sub(self.bytes)
+    }
+}
+
+/// The mean compression of some stores, for estimates. Blobs that still wait for the compressor
+/// count as incompressible, so an estimate of disk space errs on the high side.
+#[derive(Clone, Copy, Debug)]
+pub struct CompressionRatio {
+    stored: u64,
+    uncompressed: u64,
+}
+
+impl CompressionRatio {
+    #[must_use]
+    pub fn of<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Self {
+        let (mut stored, mut saved) = (0_u64, 0_u64);
+        for report in reports {
+            stored = stored.saturating_add(report.bytes);
+            saved = saved.saturating_add(report.compression_saved_bytes());
+        }
+        // Empty stores have a ratio of one.
+        let stored = stored.max(1);
+        Self {
+            stored,
+            uncompressed: stored.saturating_add(saved),
+        }
+    }
+
+    /// The disk space that so many uncompressed bytes take.
+    #[must_use]
+    pub fn shrink(self, bytes: u64) -> u64 {
+        scale(bytes, self.stored, self.uncompressed)
+    }
+
+    /// The uncompressed bytes that fit into so much disk space.
+    #[must_use]
+    pub fn expand(self, bytes: u64) -> u64 {
+        scale(bytes, self.uncompressed, self.stored)
+    }
+}
+
+fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = u128::from(value) * u128::from(numerator) / u128::from(denominator);
+    scaled.try_into().unwrap_or(u64::MAX)
 }
 
 /// The certificate that a node shows to clients.
@@ -174,4 +250,36 @@ pub struct ScrubReport {
     pub damaged: u64,
     /// Passes finished, ever.
     pub passes: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store(bytes: u64) -> Report {
+        Report {
+            bytes,
+            ..Report::default()
+        }
+    }
+
+    #[test]
+    fn a_node_that_reports_no_compression_counts_as_uncompressed() {
+        let ratio = CompressionRatio::of([&store(100).with_compression(400, 0), &store(300)]);
+        assert_eq!((ratio.shrink(1_000), ratio.expand(1_000)), (500, 2_000));
+        assert_eq!(ratio.expand(u64::MAX), u64::MAX);
+        let empty = CompressionRatio::of([&store(0)]);
+        assert_eq!((empty.shrink(7), empty.expand(7)), (7, 7));
+    }
+
+    #[test]
+    fn a_store_that_compresses_fills_later() {
+        for (raw, expected) in [(Some(60), Some(180)), (Some(0), Some(0)), (None, None)] {
+            let mut report = store(100);
+            report.usage.full_in_seconds = raw;
+            let report = report.with_compression(200, 5);
+            assert_eq!(report.usage.full_in_seconds, expected);
+            assert_eq!((report.bytes, report.uncompressed_bytes), (100, 300));
+        }
+    }
 }

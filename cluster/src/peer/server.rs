@@ -6,7 +6,7 @@
 //!   was removed, is refused before anything else is read;
 //! - no write slips behind a finished handoff: all go through the epoch fence
 //!   (`epoch_fence`);
-//! - bytes are verified here, whoever sent them;
+//! - bytes are verified here, whoever sent them, and decompressed only to their declared size;
 //! - messages, batches and uploads under way are bounded.
 
 use std::{ops::Deref, pin::Pin, sync::Arc};
@@ -26,10 +26,11 @@ use weir_proto::cluster::{
 
 use super::{
     EpochFenced, Foreground, Report,
-    batch::{messages_of, verify},
+    batch::{frames_item, messages_of, plain_item, verify, verify_frames},
     codec::{
         self, MAX_MESSAGE_BYTES,
         error::{item_code, status_of},
+        frame::{frame_fields, frame_of, frames_of},
         report::report_message,
     },
     identity,
@@ -38,14 +39,16 @@ use super::{
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
     action_records::{self, ResultEvents},
-    blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, Verified, batch_outcome},
+    blob::{
+        BlobStore, ByteRange, Inventory, Lease, Put, Upload, Verified, batch_outcome, plain_frames,
+    },
     membership::{CheckIn, Start},
     placement::view::View,
 };
 
-/// Bytes of blobs in the answer to one batch; senders ask for a quarter of it.
+/// Bytes of blobs in one batch that is read or decompressed; senders ask for a quarter of it.
 const BATCH_BYTES: u64 = 16 << 20;
-/// Digests in one batch read.
+/// Digests in such a batch.
 const BATCH_DIGESTS: usize = 64 << 10;
 
 /// Function that makes the node's status report.
@@ -144,18 +147,22 @@ impl PeerService {
         self.local.size_of(blob).await
     }
 
-    async fn begin(&self, start: Option<PutRequest>) -> Result<Put, Error> {
+    async fn begin(&self, start: Option<PutRequest>) -> Result<(Digest, Put), Error> {
         let start = start.and_then(|message| message.start);
         let start = start.ok_or_else(|| Error::Invalid("an upload begins with start".into()))?;
         let digest = codec::digest(&start.digest)?;
         self.foreground.bump();
-        self.store(start.epoch).put(digest).await
+        Ok((digest, self.store(start.epoch).put(digest).await?))
     }
 
     async fn store_batch(&self, request: PutBatchRequest) -> Result<Vec<Result<(), Error>>, Error> {
         let digests = codec::digests(&request.digests)?;
-        if digests.len() != request.data.len() {
-            let (digests, blobs) = (digests.len(), request.data.len());
+        let blobs = match request.frames.len() {
+            0 => request.data.len(),
+            blobs => blobs,
+        };
+        if digests.len() != blobs {
+            let digests = digests.len();
             return Err(Error::Invalid(format!(
                 "{digests} digests for {blobs} blobs"
             )));
@@ -163,7 +170,14 @@ impl PeerService {
         self.foreground.bump();
         let mut answers: Vec<Result<(), Error>> = Vec::with_capacity(digests.len());
         let mut good = Vec::with_capacity(digests.len());
-        for checked in verify(digests, request.data).await? {
+        let checked = if request.frames.is_empty() {
+            verify(digests, request.data).await?
+        } else {
+            check_batch_size(&digests)?;
+            let blobs = request.frames.into_iter().map(frames_of);
+            verify_frames(digests, blobs.collect()).await?
+        };
+        for checked in checked {
             answers.push(checked.map(|blob| good.push(blob)));
         }
         let stored = self.store(request.epoch).put_batch(good).await;
@@ -181,35 +195,46 @@ impl PeerService {
 
     async fn read_batch(&self, request: GetBatchRequest) -> Result<Vec<GetBatchResponse>, Error> {
         let digests = codec::digests(&request.digests)?;
-        let bytes = digests
-            .iter()
-            .fold(0, |sum: u64, d| sum.saturating_add(d.size));
-        if digests.len() > BATCH_DIGESTS || bytes > BATCH_BYTES {
-            return Err(Error::Invalid(format!(
-                "a batch is limited to {BATCH_DIGESTS} blobs and {BATCH_BYTES} bytes, requested \
-                 {} blobs and {bytes} bytes",
-                digests.len()
-            )));
+        check_batch_size(&digests)?;
+        if !request.repair {
+            self.foreground.bump();
         }
-        let blobs = match request.repair {
-            true => self.local.read_batch(&digests).await,
-            false => {
-                self.foreground.bump();
-                self.local.get_batch(&digests).await
-            }
-        };
-        Ok(messages_of(blobs))
+        let local = &self.local;
+        Ok(match (request.repair, request.frames) {
+            (true, true) => messages_of(local.read_frames_batch(&digests).await, frames_item),
+            (true, false) => messages_of(local.read_batch(&digests).await, plain_item),
+            (false, true) => messages_of(local.get_frames_batch(&digests).await, frames_item),
+            (false, false) => messages_of(local.get_batch(&digests).await, plain_item),
+        })
     }
+}
+
+/// Rejects a batch whose blobs would take too much memory.
+fn check_batch_size(digests: &[Digest]) -> Result<(), Error> {
+    let sizes = digests.iter().map(|digest| digest.size);
+    let bytes = sizes.fold(0, u64::saturating_add);
+    if digests.len() > BATCH_DIGESTS || bytes > BATCH_BYTES {
+        return Err(Error::Invalid(format!(
+            "a batch is limited to {BATCH_DIGESTS} blobs and {BATCH_BYTES} bytes, requested {} \
+             blobs and {bytes} bytes",
+            digests.len()
+        )));
+    }
+    Ok(())
 }
 
 /// Takes an upload to its end.
 async fn receive(
+    digest: Digest,
     mut upload: Box<dyn Upload>,
     mut messages: Streaming<PutRequest>,
 ) -> Result<PutResponse, Status> {
     while let Some(message) = messages.message().await? {
         if !message.data.is_empty() {
-            let written = upload.write(message.data).await;
+            let frame = frame_of(message.data, message.uncompressed_bytes);
+            let plain = frame.into_plain(digest).await;
+            let plain = plain.map_err(|error| status_of(&error))?;
+            let written = upload.write(plain).await;
             written.map_err(|error| status_of(&error))?;
         }
         if message.commit {
@@ -258,17 +283,22 @@ impl peer_server::Peer for PeerService {
                 offset: request.offset,
                 length: request.length,
             };
-            match request.repair {
-                true => self.local.read(digest).await,
-                false => {
-                    self.foreground.bump();
-                    self.local.get(digest, range).await
-                }
+            if !request.repair {
+                self.foreground.bump();
+            }
+            match (request.repair, request.frames) {
+                (true, true) => self.local.read_frames(digest).await,
+                (true, false) => self.local.read(digest).await.map(plain_frames),
+                (false, true) => self.local.get_frames(digest).await,
+                (false, false) => self.local.get(digest, range).await.map(plain_frames),
             }
         };
-        let buffers = opened.await.map_err(|error| status_of(&error))?;
-        let answers = buffers.map(|buffer| match buffer {
-            Ok(data) => Ok(GetResponse { data }),
+        let frames = opened.await.map_err(|error| status_of(&error))?;
+        let answers = frames.map(|frame| match frame.map(frame_fields) {
+            Ok((data, uncompressed_bytes)) => Ok(GetResponse {
+                data,
+                uncompressed_bytes,
+            }),
             Err(error) => Err(status_of(&error)),
         });
         Ok(Response::new(answers.boxed()))
@@ -290,7 +320,7 @@ impl peer_server::Peer for PeerService {
         let mut messages = self.authorize(request)?;
         let start = messages.message().await?;
         let begun = self.begin(start).await;
-        let put = begun.map_err(|error| status_of(&error))?;
+        let (digest, put) = begun.map_err(|error| status_of(&error))?;
         let first = PutResponse {
             present: matches!(put, Put::Present),
             stored: false,
@@ -301,7 +331,7 @@ impl peer_server::Peer for PeerService {
         };
         // Driven by whoever drains the answers: when the peer goes away they
         // are dropped, and the upload with them.
-        let last = stream::once(receive(upload, messages));
+        let last = stream::once(receive(digest, upload, messages));
         Ok(Response::new(first.chain(last).boxed()))
     }
 

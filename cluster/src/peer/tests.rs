@@ -1,5 +1,7 @@
 //! The protocol between nodes, over real connections on loopback.
 
+mod frames;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

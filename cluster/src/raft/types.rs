@@ -52,6 +52,9 @@ impl fmt::Display for Proposal {
             Command::PurgeBlob { .. } => "purge a blob",
             Command::LiftPurges { .. } => "lift purges",
             Command::BlobsErased { .. } => "blobs erased",
+            Command::BeginChunkSearch => "begin chunk search",
+            Command::EndChunkSearch { .. } => "end chunk search",
+            Command::PurgeChunkedBlobs { .. } => "purge chunked blobs",
         };
         write!(f, "{what} ({:032x})", self.request.0)
     }

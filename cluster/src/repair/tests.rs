@@ -6,6 +6,7 @@ mod catch_up;
 mod changes;
 mod cluster;
 mod crashes;
+mod frames;
 mod full_stores;
 mod model;
 mod soak;

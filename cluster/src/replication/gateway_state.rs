@@ -33,6 +33,8 @@ pub(super) struct GatewayState {
     /// map operations only.
     pub(super) in_flight: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     pub(super) finishing: Arc<Semaphore>,
+    /// Threads that may compress writes to other zones.
+    pub(super) compressors: Arc<Semaphore>,
     pub(super) lacking: mpsc::Sender<MissingReplica>,
     /// Taken once, by repair. A blocking mutex: held for one `take`.
     pub(super) lacking_notes: Mutex<Option<mpsc::Receiver<MissingReplica>>>,

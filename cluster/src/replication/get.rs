@@ -1,4 +1,4 @@
-//! `get` over the cluster: streams one blob from the node that answers first.
+//! `get` and `get_frames` over the cluster: one blob from the node that answers first.
 //!
 //! Candidates are asked in read order, one at a time; silence past a node's
 //! patience starts the next beside it, and the first buffer wins. A stream that
@@ -12,14 +12,18 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{GatewayState, candidates::absence, read_order::read_order};
+use super::{
+    GatewayState,
+    candidates::absence,
+    read_form::{Piece, Pieces},
+    read_order::read_order,
+};
 use crate::{
     Digest, Error, NodeId,
-    blob::{BlobStream, ByteRange},
+    blob::ByteRange,
     placement::view::{Holders, View},
 };
 
@@ -31,17 +35,17 @@ const BUFFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// would take as many round trips as there are nodes.
 const CONCURRENT_FALLBACKS: usize = 8;
 
-pub(super) async fn get(
+pub(super) async fn get<P: Piece>(
     gateway: &Arc<GatewayState>,
     digest: Digest,
     range: ByteRange,
-) -> Result<BlobStream, Error> {
+) -> Result<Pieces<P>, Error> {
     let view = gateway.ready_view().await;
     if digest.is_empty_blob() || view.is_alone() {
-        return gateway.local.get(digest, range).await;
+        return P::get(&*gateway.local, digest, range).await;
     }
     let part = range.bytes_of(digest)?;
-    let mut reader = Reader::new(gateway, view, digest, part);
+    let mut reader = Reader::<P>::new(gateway, view, digest, part);
     let first = reader.open().await?;
     let rest = futures::stream::unfold((reader, first), |(mut reader, ready)| async move {
         match ready {
@@ -104,24 +108,26 @@ impl Candidates {
 }
 
 /// First buffer of a node's answer (none for an empty range) and the rest.
-type Opened = (Option<Bytes>, BlobStream);
+type Opened<P> = (Option<P>, Pieces<P>);
+
+type Response<P> = (NodeId, Result<Opened<P>, Error>);
 
 /// A read that continues from another node when one fails.
-struct Reader {
+struct Reader<P> {
     gateway: Arc<GatewayState>,
     view: Arc<View>,
     digest: Digest,
     /// Offset of the next byte to return, and the end of the range.
     offset: u64,
     end: u64,
-    source: Option<(NodeId, BlobStream)>,
+    source: Option<(NodeId, Pieces<P>)>,
     candidates: Candidates,
     /// Nodes that answered that they have no good copy.
     lacking: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
 }
 
-impl Reader {
+impl<P: Piece> Reader<P> {
     fn new(gateway: &Arc<GatewayState>, view: Arc<View>, digest: Digest, part: Range<u64>) -> Self {
         Self {
             candidates: Candidates::of_owners(gateway, &view, digest),
@@ -137,7 +143,7 @@ impl Reader {
     }
 
     /// Returns the next buffer; `None` at the end or after an error.
-    async fn next(&mut self) -> Option<Result<Bytes, Error>> {
+    async fn next(&mut self) -> Option<Result<P, Error>> {
         if self.offset >= self.end {
             return None;
         }
@@ -169,9 +175,8 @@ impl Reader {
 
     /// Finds a node that has the bytes from `offset` on, and returns its first
     /// buffer.
-    async fn open(&mut self) -> Result<Option<Bytes>, Error> {
-        let mut asked: FuturesUnordered<BoxFuture<'static, (NodeId, Result<Opened, Error>)>> =
-            FuturesUnordered::new();
+    async fn open(&mut self) -> Result<Option<P>, Error> {
+        let mut asked: FuturesUnordered<BoxFuture<'static, Response<P>>> = FuturesUnordered::new();
         let mut under_way: Vec<NodeId> = Vec::new();
         let mut hedge_at = Instant::now();
         let mut exhausted = false;
@@ -219,7 +224,7 @@ impl Reader {
         }
     }
 
-    fn ask(&self, node: NodeId) -> impl Future<Output = (NodeId, Result<Opened, Error>)> + use<> {
+    fn ask(&self, node: NodeId) -> impl Future<Output = Response<P>> + use<P> {
         let gateway = Arc::clone(&self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let digest = self.digest;
@@ -230,7 +235,7 @@ impl Reader {
         async move {
             let since = Instant::now();
             let opened = async {
-                let mut stream = store.get(digest, range).await?;
+                let mut stream = P::get(&*store, digest, range).await?;
                 let first = next_of(&mut stream).await?;
                 Ok((first, stream))
             };
@@ -243,7 +248,7 @@ impl Reader {
     }
 
     /// Accepts the first buffer; only an empty range has none.
-    fn first_of(&mut self, node: NodeId, (first, stream): Opened) -> Result<Opened, Error> {
+    fn first_of(&mut self, node: NodeId, (first, stream): Opened<P>) -> Result<Opened<P>, Error> {
         match first {
             Some(buffer) => Ok((Some(self.accept(node, buffer)?), stream)),
             None if self.offset >= self.end => Ok((None, stream)),
@@ -252,12 +257,12 @@ impl Reader {
     }
 
     /// Accepts a buffer if it lies within the range that was requested.
-    fn accept(&mut self, node: NodeId, buffer: Bytes) -> Result<Bytes, Error> {
-        let reached = self.offset + buffer.len() as u64;
-        if buffer.is_empty() || reached > self.end {
+    fn accept(&mut self, node: NodeId, buffer: P) -> Result<P, Error> {
+        let len = buffer.checked_len().ok_or(Error::Corrupt(self.digest))?;
+        let reached = self.offset + len;
+        if len == 0 || reached > self.end {
             let what = format!(
-                "node {node} returned {} bytes of {}",
-                buffer.len(),
+                "node {node} returned {len} bytes of {}",
                 self.end - self.offset
             );
             return Err(Error::Internal(what));
@@ -289,7 +294,7 @@ impl Reader {
 
     /// Continues with this node's stream, and reports owners without a good copy to
     /// repair.
-    fn won(&mut self, node: NodeId, stream: BlobStream) {
+    fn won(&mut self, node: NodeId, stream: Pieces<P>) {
         for lacking in self.lacking.drain(..) {
             self.gateway.note_lacking(lacking, self.digest);
         }
@@ -306,6 +311,6 @@ impl Reader {
     }
 }
 
-async fn next_of(stream: &mut BlobStream) -> Result<Option<Bytes>, Error> {
+async fn next_of<P>(stream: &mut Pieces<P>) -> Result<Option<P>, Error> {
     stream.next().await.transpose()
 }

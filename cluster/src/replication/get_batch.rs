@@ -1,5 +1,5 @@
-//! `get_batch` over the cluster: whole small blobs, each from the nearest node that
-//! has it.
+//! `get_batch` and `get_frames_batch` over the cluster: whole small blobs, each from the
+//! nearest node that has it.
 //!
 //! This node's own store is asked first for all of them. The rest is grouped
 //! by the nearest owner of each, one message for each of those nodes; what a
@@ -14,7 +14,6 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::future::OptionFuture;
 use tokio::{
     task::JoinSet,
@@ -22,7 +21,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{GatewayState, MESSAGE_BYTES, candidates::absence};
+use super::{GatewayState, MESSAGE_BYTES, candidates::absence, read_form::WholeBlob};
 use crate::{
     Digest, Error, NodeId,
     blob::batch_outcome,
@@ -44,15 +43,15 @@ const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
 /// begin as many messages as there are nodes.
 const GATHER: Duration = Duration::from_millis(5);
 
-pub(super) async fn get_batch(
+pub(super) async fn get_batch<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     digests: &[Digest],
-) -> Vec<Result<Bytes, Error>> {
+) -> Vec<Result<B, Error>> {
     let view = gateway.ready_view().await;
     if view.is_alone() {
-        return gateway.local.get_batch(digests).await;
+        return B::get_batch(&*gateway.local, digests).await;
     }
-    let own = async { Ok(gateway.local.get_batch(digests).await) };
+    let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
     let own = tokio::select! {
         biased;
         own = gateway.ask(gateway.me, own) => own,
@@ -64,11 +63,11 @@ pub(super) async fn get_batch(
 }
 
 /// Reads all blobs from other nodes if the own store is silent; none unless they have all.
-async fn without_own(
+async fn without_own<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
-) -> Option<Vec<Result<Bytes, Error>>> {
+) -> Option<Vec<Result<B, Error>>> {
     sleep(SLOW_OWN_HEDGE).await;
     if !gateway.latencies.distance(view, gateway.me).recently_failed {
         sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
@@ -84,11 +83,11 @@ async fn without_own(
 }
 
 /// Asks other nodes for the blobs that this node could not read.
-async fn elsewhere(
+async fn elsewhere<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
-    answers: &mut [Result<Bytes, Error>],
+    answers: &mut [Result<B, Error>],
 ) {
     let mut batch = Batch {
         gateway,
@@ -104,7 +103,7 @@ async fn elsewhere(
     };
     let mut wanted = Vec::new();
     for (index, answer) in (0..).zip(answers.iter()) {
-        let mut read = Read::default();
+        let mut read = Read::new();
         match answer {
             Ok(bytes) => read.decided = Some(Ok(bytes.clone())),
             Err(error) => {
@@ -128,8 +127,7 @@ async fn elsewhere(
 }
 
 /// State of the read of one blob.
-#[derive(Default)]
-struct Read {
+struct Read<B> {
     asked: Vec<NodeId>,
     /// Messages under way that may still bring it.
     open: usize,
@@ -137,10 +135,21 @@ struct Read {
     failed: Vec<(NodeId, Error)>,
     /// All nodes that may hold the blob, once they were needed.
     holders: Option<Holders>,
-    decided: Option<Result<Bytes, Error>>,
+    decided: Option<Result<B, Error>>,
 }
 
-impl Read {
+impl<B> Read<B> {
+    fn new() -> Self {
+        Self {
+            asked: Vec::new(),
+            open: 0,
+            lacking: Vec::new(),
+            failed: Vec::new(),
+            holders: None,
+            decided: None,
+        }
+    }
+
     fn note(&mut self, node: NodeId, error: Error) {
         if matches!(error, Error::NotFound(_) | Error::Corrupt(_)) {
             self.lacking.push(node);
@@ -158,17 +167,17 @@ struct Message {
     hedge_at: Option<Instant>,
 }
 
-struct NodeResponse {
+struct NodeResponse<B> {
     message: usize,
     node: NodeId,
-    outcome: Result<Vec<Result<Bytes, Error>>, Error>,
+    outcome: Result<Vec<Result<B, Error>>, Error>,
 }
 
-struct Batch<'a> {
+struct Batch<'a, B> {
     gateway: &'a Arc<GatewayState>,
     view: &'a View,
     digests: &'a [Digest],
-    reads: Vec<Read>,
+    reads: Vec<Read<B>>,
     undecided: usize,
     /// Messages under way.
     messages: BTreeMap<usize, Message>,
@@ -177,10 +186,10 @@ struct Batch<'a> {
     go_on_at: Option<Instant>,
     sent: usize,
     /// Aborted when dropped.
-    tasks: JoinSet<NodeResponse>,
+    tasks: JoinSet<NodeResponse<B>>,
 }
 
-impl Batch<'_> {
+impl<B: WholeBlob> Batch<'_, B> {
     async fn run(&mut self) {
         while self.undecided > 0 {
             let hedge_at = self.messages.values().filter_map(|m| m.hedge_at).min();
@@ -210,7 +219,7 @@ impl Batch<'_> {
         self.ask_next(silent);
     }
 
-    fn take(&mut self, answer: NodeResponse) {
+    fn take(&mut self, answer: NodeResponse<B>) {
         let node = answer.node;
         let Some(Message { digests, .. }) = self.messages.remove(&answer.message) else {
             return;
@@ -228,7 +237,7 @@ impl Batch<'_> {
                 continue;
             }
             match result {
-                Ok(bytes) if bytes.len() as u64 == digest.size => {
+                Ok(bytes) if bytes.checked_len() == Some(digest.size) => {
                     for lacking in mem::take(&mut read.lacking) {
                         self.gateway.note_lacking(lacking, digest);
                     }
@@ -237,8 +246,10 @@ impl Batch<'_> {
                     continue;
                 }
                 Ok(bytes) => {
-                    let what = format!("node {node} returned {} bytes for {digest}", bytes.len());
-                    read.note(node, Error::Internal(what));
+                    let error = bytes.checked_len().map_or(Error::Corrupt(digest), |len| {
+                        Error::Internal(format!("node {node} returned {len} bytes for {digest}"))
+                    });
+                    read.note(node, error);
                 }
                 Err(error) => read.note(node, error),
             }
@@ -318,7 +329,7 @@ impl Batch<'_> {
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let ask = async move {
-            let read = async { batch_outcome(store.get_batch(&wanted).await) };
+            let read = async { batch_outcome(B::get_batch(&*store, &wanted).await) };
             let outcome = gateway.ask_reader(node, read).await;
             NodeResponse {
                 message,
@@ -337,11 +348,11 @@ impl Batch<'_> {
 /// made each reference that was never uploaded cost 32 round trips.
 ///
 /// [`REACH`]: crate::placement::REACH
-fn next_readers(
+fn next_readers<B>(
     gateway: &GatewayState,
     view: &View,
     digest: Digest,
-    read: &mut Read,
+    read: &mut Read<B>,
 ) -> Vec<NodeId> {
     if read.holders.is_some() {
         return Vec::new();

@@ -32,7 +32,7 @@
 //! | `find_missing` | finish behind the answer (they renew leases) | the next node in ring order is asked | as stragglers |
 //! | `find_copies` | as `find_missing`, but not waited for once each blob was seen | as `find_missing` | as stragglers |
 //! | `size_of` | dropped | everybody else who may hold the blob is asked | all are dropped |
-//! | `get`, `get_batch` | dropped | the next candidate is asked, from the offset reached | all are dropped |
+//! | `get`, `get_batch`, also of frames | dropped | the next candidate is asked, from the offset reached | all are dropped |
 //! | `mark` | awaited | the node is reported as unreached | all are dropped; marks stay |
 //! | `presence`, `locate` | awaited | the node's blobs are indeterminate | all are dropped |
 //! | `peek`, `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
@@ -44,6 +44,7 @@ mod find_missing;
 mod gateway_state;
 mod get;
 mod get_batch;
+mod inventory_search;
 mod latency;
 mod liveness;
 mod mark;
@@ -53,6 +54,7 @@ mod put;
 mod put_batch;
 pub mod quorum;
 mod quorum_error;
+mod read_form;
 pub mod read_order;
 mod replica_writer;
 mod size_of;
@@ -60,6 +62,7 @@ mod small_cluster;
 #[cfg(test)]
 pub(crate) mod tests;
 mod writable;
+mod zone_compression;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -80,8 +83,8 @@ use tracing::Instrument;
 use crate::{
     BlobHash, Digest, Error, Keyspace, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, ClusterBlobs, Copies, CopyStatus, Inventory, Lease,
-        MarkOutcome, Presence, Put, Verified,
+        BlobStore, BlobStream, ByteRange, ChunkList, ClusterBlobs, Copies, CopyStatus, Frame,
+        FrameStream, Inventory, Lease, MarkOutcome, Presence, Put, Verified,
     },
     peer::{Foreground, Peers},
     placement::view::View,
@@ -135,6 +138,7 @@ impl Replicated {
                 foreground: Foreground::default(),
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(FINISHING_BYTES)),
+                compressors: zone_compression::compressors(),
                 lacking,
                 lacking_notes: Mutex::new(Some(notes)),
             }),
@@ -201,6 +205,20 @@ impl BlobStore for Replicated {
             .await
     }
 
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let span = self.span("get_frames");
+        get::get(&self.gateway, digest, ByteRange::ALL)
+            .instrument(span)
+            .await
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let span = self.span("get_frames_batch");
+        get_batch::get_batch(&self.gateway, digests)
+            .instrument(span)
+            .await
+    }
+
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
         let span = self.span("put");
         small_cluster::put(&self.gateway, digest)
@@ -249,6 +267,10 @@ impl ClusterBlobs for Replicated {
 
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
         presence::locate(&self.gateway, blob).await
+    }
+
+    async fn stored_as(&self, _: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
+        Ok(HashMap::new())
     }
 
     async fn peek(&self, blob: Digest) -> Result<BlobStream, Error> {

@@ -32,8 +32,9 @@ use super::{
     quorum::QuorumStatus,
     quorum_error::write_error,
     replica_writer::{
-        Ack, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
+        Ack, Buffer, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
     },
+    zone_compression::{self, LazyFrames},
 };
 use crate::{
     Digest, Error,
@@ -237,11 +238,16 @@ impl Tee {
 
     fn send(&mut self, buffer: &Bytes) {
         let mut replicas = self.replicas.lock();
+        let is_on = zone_compression::is_on(&replicas.view);
+        let shared = Buffer {
+            plain: buffer.clone(),
+            frames: is_on.then(|| LazyFrames::new(vec![buffer.clone()])),
+        };
         for (index, queue) in self.queues.iter_mut().enumerate() {
             let Some(sender) = queue else { continue };
             // Counted first: the writer may take it before we come back.
             replicas.copies[index].queued += buffer.len();
-            if sender.send(Item::Buffer(buffer.clone())).is_err() {
+            if sender.send(Item::Buffer(shared.clone())).is_err() {
                 replicas.copies[index].queued = 0;
                 *queue = None;
             }

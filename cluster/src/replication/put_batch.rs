@@ -24,6 +24,7 @@ use super::{
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
     quorum_error::{is_cluster_full, is_refused, write_error},
+    zone_compression::{self, LazyFrames, crosses_zones},
 };
 use crate::{
     Digest, Error, NodeId,
@@ -56,10 +57,13 @@ pub(super) async fn put_batch(
     let count = blobs.len();
     let write = |blob| Write::new(&view, blob, &gateway.liveness);
     let writes = blobs.iter().map(write).collect();
+    let plain = || blobs.iter().map(|blob| blob.bytes().clone()).collect();
+    let frames = zone_compression::is_on(&view).then(|| LazyFrames::new(plain()));
     let batch = Batch {
         gateway: Arc::clone(gateway),
         view,
         blobs,
+        frames,
         writes,
         undecided: 0,
         open: 0,
@@ -98,6 +102,8 @@ struct Batch {
     gateway: Arc<GatewayState>,
     view: Arc<View>,
     blobs: Vec<Verified>,
+    /// The same blobs for other zones, if writes to those are compressed.
+    frames: Option<Arc<LazyFrames>>,
     writes: Vec<Write>,
     undecided: usize,
     /// Messages whose answer is awaited.
@@ -281,13 +287,22 @@ impl Batch {
             .map(|index| self.blobs[*index as usize].clone())
             .collect();
         let (gateway, answered) = (Arc::clone(&self.gateway), self.answered.clone());
-        let store = gateway.store(node, self.view.epoch());
+        let epoch = self.view.epoch();
+        let store = gateway.store(node, epoch);
+        let frames = self.frames.clone();
+        let frames = frames.filter(|_| crosses_zones(&self.view, node));
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
         let caller = self.caller.clone();
         let message = async move {
             let stored = async {
                 let _reserved = reserve(&gateway, node, &bodies, caller).await?;
-                batch_outcome(store.put_batch(bodies).await)
+                let Some(frames) = &frames else {
+                    return batch_outcome(store.put_batch(bodies).await);
+                };
+                let all = frames.get(&gateway).await?;
+                let frames = blobs.iter().map(|index| all[*index as usize].clone());
+                let bodies: Vec<_> = bodies.into_iter().zip(frames).collect();
+                batch_outcome(gateway.peers.put_compressed(node, epoch, bodies).await)
             };
             let outcome = gateway.ask(node, stored).await;
             // The batch may be over.

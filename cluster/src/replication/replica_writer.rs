@@ -24,6 +24,7 @@ use super::{
     candidates::{first_writers, next_writer},
     quorum::{Awaited, Quorum, QuorumStatus},
     quorum_error::is_cluster_full,
+    zone_compression::{LazyFrames, crosses_zones},
 };
 use crate::{
     Digest, Epoch, Error, NodeId,
@@ -90,8 +91,16 @@ pub(super) enum Phase {
 
 /// Message of the tee to a writer.
 pub(super) enum Item {
-    Buffer(Bytes),
+    Buffer(Buffer),
     Commit,
+}
+
+/// Bytes of an upload, which all its writers share.
+#[derive(Clone)]
+pub(super) struct Buffer {
+    pub(super) plain: Bytes,
+    /// The same for other zones, if writes to those are compressed.
+    pub(super) frames: Option<Arc<LazyFrames>>,
 }
 
 impl Replicas {
@@ -249,14 +258,14 @@ pub(super) struct ReplicaWriter {
 #[derive(Default)]
 pub(super) struct ReplayBuffer {
     /// All of them, or none once they are more than [`REPLAY_BYTES`].
-    buffers: Vec<Bytes>,
+    buffers: Vec<Buffer>,
     bytes: usize,
     committed: bool,
 }
 
 impl ReplayBuffer {
-    fn keep(&mut self, buffer: Bytes) {
-        self.bytes += buffer.len();
+    fn keep(&mut self, buffer: Buffer) {
+        self.bytes += buffer.plain.len();
         if self.is_complete() {
             self.buffers.push(buffer);
         } else {
@@ -330,8 +339,7 @@ impl ReplicaWriter {
         self.replicas
             .update(self.index, |replica| replica.phase = Phase::Open);
         for buffer in &self.replay.buffers {
-            let write = upload.write(buffer.clone());
-            self.gateway.ask(self.node, write).await?;
+            self.send(&mut *upload, buffer.clone()).await?;
         }
         while !self.replay.committed {
             match self.queue.recv().await {
@@ -347,10 +355,20 @@ impl ReplicaWriter {
         Ok(self.gateway.ask(self.node, commit).await?)
     }
 
-    async fn write(&self, upload: &mut dyn Upload, buffer: Bytes) -> Result<(), Error> {
-        let len = buffer.len();
-        let write = upload.write(buffer);
-        let written = self.gateway.ask(self.node, write).await;
+    async fn send(&self, upload: &mut dyn Upload, buffer: Buffer) -> Result<(), Error> {
+        let Buffer { plain, frames } = buffer;
+        let frames = frames.filter(|_| crosses_zones(&self.gateway.view(), self.node));
+        let write = match &frames {
+            Some(frames) => upload.write_compressed(plain, &frames.get(&self.gateway).await?[0]),
+            None => upload.write(plain),
+        };
+        self.gateway.ask(self.node, write).await
+    }
+
+    /// Sends a buffer from the queue.
+    async fn write(&self, upload: &mut dyn Upload, buffer: Buffer) -> Result<(), Error> {
+        let len = buffer.plain.len();
+        let written = self.send(upload, buffer).await;
         self.replicas.update(self.index, |replica| {
             replica.queued = replica.queued.saturating_sub(len)
         });

@@ -1,6 +1,7 @@
 //! Replication between nodes in one process, over peers with faults.
 
 mod batches;
+mod frames;
 pub(crate) mod network;
 mod presence;
 mod quorum_errors;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::{
     PAGE_REFS,
+    chunk_status::{ChunkStatus, chunk_status},
     containing::containing,
     evaluator::RuleEvaluator,
     pass::{Pass, anchors_of, closure},
@@ -65,13 +66,13 @@ impl RetentionAdmin {
     }
 
     /// Counts what these rules would keep of all refs at `now`, a Unix second. After each page,
-    /// calls `progress` with the number of refs so far.
-    pub async fn survey(
+    /// calls `progress` with the number of refs so far, and awaits the result.
+    pub async fn survey<F: Future<Output = ()>>(
         &self,
         consensus: &dyn Consensus,
         rules: Rules,
         now: u64,
-        progress: impl Fn(u64),
+        mut progress: impl FnMut(u64) -> F,
     ) -> Result<Survey, Error> {
         let state = self.state.borrow().clone();
         let mut pass = Pass::new(None, &state, Arc::new(rules), now);
@@ -86,7 +87,7 @@ impl RetentionAdmin {
             let presence = self.blobs.presence(anchors_of(&page)).await;
             pass.take(&*self.blobs, consensus, page, &presence, now)
                 .await?;
-            progress(count);
+            progress(count).await;
         }
     }
 
@@ -115,6 +116,11 @@ impl RetentionAdmin {
     /// See [`ClusterBlobs::locate`].
     pub async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
         self.blobs.locate(blob).await
+    }
+
+    /// Looks for each chunk of a blob. None if the blob is not stored as chunks.
+    pub async fn chunk_status(&self, blob: Digest) -> Result<Option<ChunkStatus>, Error> {
+        chunk_status(&*self.blobs, blob).await
     }
 
     /// Evaluates the rules for a page of refs, as [`Consensus::applied_refs`] returns it.

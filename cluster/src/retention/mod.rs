@@ -38,6 +38,7 @@
 //! the moment in which it is removed.
 
 mod admin;
+mod chunk_status;
 mod containing;
 mod distinct_bytes;
 pub mod document;
@@ -63,7 +64,10 @@ use tokio::{sync::mpsc, task::AbortHandle};
 
 #[doc(hidden)]
 pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
-pub use self::{admin::RetentionAdmin, distinct_bytes::DistinctBytes, source::RulesSource};
+pub use self::{
+    admin::RetentionAdmin, chunk_status::ChunkStatus, distinct_bytes::DistinctBytes,
+    source::RulesSource,
+};
 use crate::{
     Digest, NodeId,
     blob::ClusterBlobs,

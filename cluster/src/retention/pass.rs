@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Digest, Error, NodeId,
-    blob::{ClusterBlobs, Presence},
+    blob::{ClusterBlobs, Presence, batches_by_size},
     raft::Consensus,
     state::{
         ClusterState, Command, Ref, RefKey,
@@ -33,12 +33,16 @@ use crate::{
 /// a thread for a few milliseconds. With 8 MiB single pushes waited for 200 ms.
 const MANIFEST_BYTES: u64 = 512 << 10;
 
+/// Bytes of large blobs whose chunk lists are read together, but for one that is larger: some
+/// 65,000 chunks, which take 3 MB.
+const LISTED_BYTES: u64 = 16 << 30;
+
 /// Blobs remembered as marked, so that those which the refs of one element share are marked once.
 /// They take 8 MB: 32 bytes each, and a table of 4.5 MB, which would double above 114,688 entries.
 const MARKED_CACHE_BLOBS: NonZeroUsize = NonZeroUsize::new(110_000).unwrap();
 
 /// A retention pass under way. With no number it marks nothing: it finds out what rules would
-/// keep.
+/// keep, and counts chunks, too.
 pub(super) struct Pass {
     pub(super) number: Option<u32>,
     changed: u64,
@@ -130,8 +134,28 @@ impl Pass {
             (batch, rest) = rest.split_at(batch_len(rest));
             self.take_closures(blobs, batch, presence, &mut outcome)
                 .await?;
+            self.count_chunks(blobs).await?;
         }
         Ok(outcome)
+    }
+
+    /// Counts the chunks of the large blobs of the last batch.
+    async fn count_chunks(&mut self, blobs: &dyn ClusterBlobs) -> Result<(), Error> {
+        let large = self.survey.take_large();
+        // A pass that marks records logical bytes only.
+        if self.number.is_some() {
+            return Ok(());
+        }
+        let digests: Vec<_> = large.keys().copied().collect();
+        for batch in batches_by_size(&digests, LISTED_BYTES) {
+            for (blob, list) in blobs.stored_as(batch).await? {
+                if let Some(counted) = large.get(&blob) {
+                    let chunks = list.chunks().iter().copied();
+                    self.survey.add_chunks(&blob, *counted, chunks);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads the closures of refs, counts them, and has those that are kept marked.

@@ -4,6 +4,9 @@
 //! counted, those whose digests begin with some zeros, and the sum is multiplied: it takes a few
 //! megabytes however much there is. Large blobs are few, and weigh much; they have a sample of
 //! their own.
+//!
+//! *Logical* bytes count each blob once. *Deduplicated* bytes count each chunk once, in place of
+//! the blobs that are stored as chunks; chunks have a third sample. Both are uncompressed.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,6 +20,7 @@ use crate::{
         refs::manifest::ArtifactParts,
         retention::{MAX_USAGE_ROWS, Usage, UsageRow},
     },
+    types::census::Census,
 };
 
 /// Most blobs in a sample.
@@ -36,6 +40,9 @@ const OTHERS: &str = "others";
 pub struct Survey {
     small: Sample,
     large: Sample,
+    chunks: Sample,
+    /// Large blobs since the last [`Self::take_large`].
+    new_large: BTreeMap<Digest, Counted>,
     rule_refs: HashMap<usize, u64>,
     /// Refs of each instance. The place of its name is its number.
     instances: IndexMap<String, u64>,
@@ -60,8 +67,10 @@ struct Sample {
 
 /// A blob, and the sets that it is in.
 #[derive(Clone, Copy)]
-struct Counted {
+pub(super) struct Counted {
     size: u64,
+    /// `true` if its chunks are counted, too.
+    is_chunked: bool,
     rules: RuleSet,
     parts: ArtifactParts,
     instances: u64,
@@ -105,43 +114,55 @@ impl Survey {
         let instances = 1 << entry.index();
         *entry.or_default() += 1;
         for (digest, parts) in closure {
-            let sample = match digest.size <= SMALL_BLOB_BYTES {
-                true => &mut self.small,
-                false => &mut self.large,
+            let counted = Counted {
+                size: digest.size,
+                is_chunked: false,
+                rules,
+                parts,
+                instances,
+                since: if is_kept { pushed_at } else { u64::MAX },
+                until: if is_kept { kept.until } else { 0 },
             };
-            sample.add(
-                digest,
-                Counted {
-                    size: digest.size,
-                    rules,
-                    parts,
-                    instances,
-                    since: if is_kept { pushed_at } else { u64::MAX },
-                    until: if is_kept { kept.until } else { 0 },
-                },
-            );
+            if digest.size <= SMALL_BLOB_BYTES {
+                self.small.add(digest, counted);
+            } else {
+                self.large.add(digest, counted);
+                let known = self.new_large.entry(digest).or_insert(counted);
+                known.merge(&counted);
+            }
         }
     }
 
-    /// The sums, at a Unix second.
+    /// Takes the blobs that were added since the last call and may be stored as chunks. They count
+    /// as stored whole unless they are passed to [`Self::add_chunks`].
+    pub(super) fn take_large(&mut self) -> BTreeMap<Digest, Counted> {
+        std::mem::take(&mut self.new_large)
+    }
+
+    /// Counts the chunks of a blob from [`Self::take_large`].
+    pub(super) fn add_chunks(
+        &mut self,
+        blob: &Digest,
+        counted: Counted,
+        chunks: impl IntoIterator<Item = Digest>,
+    ) {
+        if let Some(sampled) = self.large.blobs.get_mut(&key_of(blob)) {
+            sampled.is_chunked = true;
+        }
+        for chunk in chunks {
+            let size = chunk.size;
+            self.chunks.add(chunk, Counted { size, ..counted });
+        }
+    }
+
+    /// The sums of logical bytes, at a Unix second.
     #[must_use]
     pub fn usage(&self, rules: &Rules, at: u64) -> Usage {
         let row = |name: &str, refs: u64, is_in: &dyn Fn(&Counted) -> bool| UsageRow {
             name: name.into(),
             refs,
-            bytes: self.small.bytes(is_in) + self.large.bytes(is_in),
+            bytes: sum(self.logical(), is_in),
         };
-        // A rule that keeps nothing has a row too: it may be misspelt.
-        let mut by_rule: BTreeMap<_, _> = (0..rules.rules.len()).map(|rule| (rule, 0)).collect();
-        by_rule.extend(self.rule_refs.iter().map(|(rule, refs)| (*rule, *refs)));
-        let by_rule = by_rule.iter().map(|(rule, refs)| {
-            // What no rule keeps is what would go.
-            let is_in = |blob: &Counted| match blob.rules == RuleSet::NONE {
-                true => *rule == RuleSet::NONE_INDEX,
-                false => *rule != RuleSet::NONE_INDEX && blob.rules.has(*rule),
-            };
-            row(rules.name(*rule), *refs, &is_in)
-        });
         let instances = self.instances.iter().enumerate();
         let instances = instances.map(|(number, (name, refs))| {
             row(name, *refs, &|blob| blob.instances & (1 << number) != 0)
@@ -152,26 +173,42 @@ impl Survey {
         });
         Usage {
             at,
-            rules: by_rule.take(MAX_USAGE_ROWS).collect(),
+            rules: self.rule_rows(rules, |is_in| sum(self.logical(), is_in)),
             instances: instances.collect(),
             parts: parts.filter(|row| row.bytes > 0).collect(),
         }
     }
 
-    /// Bytes of the refs that are kept.
+    /// The rows of [`Usage::rules`], with deduplicated bytes.
     #[must_use]
-    pub fn kept_bytes(&self) -> u64 {
-        self.small.bytes(&Counted::is_kept) + self.large.bytes(&Counted::is_kept)
+    pub fn deduplicated_rules(&self, rules: &Rules) -> Vec<UsageRow> {
+        self.rule_rows(rules, |is_in| sum(self.deduplicated(), is_in))
     }
 
-    /// Days after which the refs that are kept fill this capacity, if as much is pushed as in
-    /// the last week; none if that is more than ten years.
+    /// The totals of all refs.
+    #[must_use]
+    pub fn census(&self) -> Census {
+        Census {
+            at: self.now,
+            logical_bytes: sum(self.logical(), &|_| true),
+            deduplicated_bytes: sum(self.deduplicated(), &|_| true),
+            kept_deduplicated_bytes: sum(self.deduplicated(), &Counted::is_kept),
+        }
+    }
+
+    /// Logical bytes of the refs that are kept.
+    #[must_use]
+    pub fn kept_bytes(&self) -> u64 {
+        sum(self.logical(), &Counted::is_kept)
+    }
+
+    /// Days after which the deduplicated bytes of the refs that are kept exceed this capacity, if
+    /// as much is pushed as in the last week; none if that is more than ten years.
     #[must_use]
     pub fn days_until_full(&self, capacity: u64) -> Option<u32> {
         let mut ends = vec![0_u64; DAYS + 1];
         let mut begins = vec![0_u64; DAYS + 1];
-        let samples = [&self.small, &self.large];
-        for (blob, weight) in samples.iter().flat_map(|sample| sample.weighted()) {
+        for (blob, weight) in self.deduplicated() {
             if !blob.is_kept() {
                 continue;
             }
@@ -193,9 +230,59 @@ impl Survey {
         }
         None
     }
+
+    fn logical(&self) -> impl Iterator<Item = (&Counted, u64)> {
+        self.small.weighted().chain(self.large.weighted())
+    }
+
+    fn deduplicated(&self) -> impl Iterator<Item = (&Counted, u64)> {
+        let whole = self.logical().filter(|(blob, _)| !blob.is_chunked);
+        whole.chain(self.chunks.weighted())
+    }
+
+    fn rule_rows(
+        &self,
+        rules: &Rules,
+        bytes: impl Fn(&dyn Fn(&Counted) -> bool) -> u64,
+    ) -> Vec<UsageRow> {
+        // A rule that keeps nothing has a row too: it may be misspelt.
+        let mut by_rule: BTreeMap<_, _> = (0..rules.rules.len()).map(|rule| (rule, 0)).collect();
+        by_rule.extend(self.rule_refs.iter().map(|(rule, refs)| (*rule, *refs)));
+        let rows = by_rule.into_iter().map(|(rule, refs)| {
+            // What no rule keeps is what would go.
+            let is_in = |blob: &Counted| match blob.rules == RuleSet::NONE {
+                true => rule == RuleSet::NONE_INDEX,
+                false => rule != RuleSet::NONE_INDEX && blob.rules.has(rule),
+            };
+            UsageRow {
+                name: rules.name(rule).into(),
+                refs,
+                bytes: bytes(&is_in),
+            }
+        });
+        rows.take(MAX_USAGE_ROWS).collect()
+    }
+}
+
+/// The bytes that the blobs of a set stand for.
+fn sum<'a>(
+    weighted: impl Iterator<Item = (&'a Counted, u64)>,
+    is_in: &dyn Fn(&Counted) -> bool,
+) -> u64 {
+    let counted = weighted.filter(|(blob, _)| is_in(blob));
+    counted.map(|(_, weight)| weight).sum()
 }
 
 impl Counted {
+    /// Adds the sets of another ref to the same blob.
+    fn merge(&mut self, other: &Self) {
+        self.since = self.since.min(other.since);
+        self.until = self.until.max(other.until);
+        self.rules.add(other.rules);
+        self.parts |= other.parts;
+        self.instances |= other.instances;
+    }
+
     fn is_kept(&self) -> bool {
         self.until > 0
     }
@@ -219,22 +306,12 @@ impl Sample {
         if key.leading_zeros() < self.zeros {
             return;
         }
-        let known = self.blobs.entry(key).or_insert(counted);
-        known.since = known.since.min(counted.since);
-        known.until = known.until.max(counted.until);
-        known.rules.add(counted.rules);
-        known.parts |= counted.parts;
-        known.instances |= counted.instances;
+        self.blobs.entry(key).or_insert(counted).merge(&counted);
         while self.blobs.len() > SAMPLED {
             self.zeros += 1;
             let zeros = self.zeros;
             self.blobs.retain(|key, _| key.leading_zeros() >= zeros);
         }
-    }
-
-    fn bytes(&self, is_in: &dyn Fn(&Counted) -> bool) -> u64 {
-        let counted = self.weighted().filter(|(blob, _)| is_in(blob));
-        counted.map(|(_, weight)| weight).sum()
     }
 }
 
@@ -246,110 +323,4 @@ pub(super) fn key_of(digest: &Digest) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn closure(numbers: std::ops::Range<u32>) -> Vec<(Digest, ArtifactParts)> {
-        let digest = |number: u32| Digest {
-            size: 1_000,
-            ..Digest::of(&number.to_le_bytes())
-        };
-        let parts = ArtifactParts::FILES;
-        numbers.map(|number| (digest(number), parts)).collect()
-    }
-
-    fn kept(by: RuleSet, until: u64) -> Kept {
-        let parts = ArtifactParts::all();
-        Kept { by, parts, until }
-    }
-
-    #[test]
-    fn a_shared_blob_counts_once_in_each_row() {
-        let rules = Rules::parse("[[rule]]\nname = \"all\"\nkeep = \"1d\"").unwrap();
-        let mut survey = Survey::default();
-        for (instance, by, blobs) in [
-            ("a", RuleSet::of(0), 0..10),
-            ("b", RuleSet::default(), 5..20),
-        ] {
-            let counting = Counting {
-                instance,
-                kept: kept(by, 1),
-                pushed_at: 0,
-            };
-            survey.add(&counting, closure(blobs));
-        }
-        let usage = survey.usage(&rules, 7);
-        let rows = |rows: &[UsageRow]| {
-            let rows = rows.iter();
-            rows.map(|row| (row.name.clone(), row.refs, row.bytes / 1_000))
-                .collect::<Vec<_>>()
-        };
-        let row = |name: &str, refs, bytes| (name.to_owned(), refs, bytes);
-        assert_eq!(
-            rows(&usage.rules),
-            [row("all", 1, 10), row("no rule", 1, 10)]
-        );
-        assert_eq!(rows(&usage.instances), [row("a", 1, 10), row("b", 1, 15)]);
-        assert_eq!(rows(&usage.parts), [row("files", 0, 20)]);
-        assert_eq!(survey.kept_bytes(), 10_000);
-    }
-
-    #[test]
-    fn a_rule_that_keeps_nothing_has_a_row() {
-        let rules = Rules::parse("[[rule]]\nname = \"typo\"\nkeep = \"1d\"").unwrap();
-        let expected = UsageRow {
-            name: "typo".into(),
-            ..UsageRow::default()
-        };
-        assert_eq!(Survey::default().usage(&rules, 7).rules, [expected]);
-    }
-
-    #[test]
-    fn many_blobs_are_estimated_in_little_memory() {
-        let mut survey = Survey::default();
-        for first in (0..1_000_000).step_by(10_000) {
-            let counting = Counting {
-                instance: &first.to_string(),
-                kept: kept(RuleSet::of(0), 1),
-                pushed_at: 0,
-            };
-            survey.add(&counting, closure(first..first + 20_000));
-        }
-        assert!(survey.small.blobs.len() <= SAMPLED);
-        let (found, expected) = (survey.kept_bytes() as f64, 1_010_000_000.0);
-        assert!((found / expected - 1.0).abs() < 0.02, "{found}");
-        let usage = survey.usage(&Rules::default(), 0);
-        assert_eq!(usage.instances.len(), MAX_USAGE_ROWS);
-        assert_eq!(usage.instances[MAX_USAGE_ROWS - 1].refs, 100 - 63);
-    }
-
-    /// Each day brings ten blobs, which are kept for 30 days or for ever.
-    #[test]
-    fn the_forecast_knows_that_what_comes_goes_again() {
-        const NOW: u64 = 1_000 * DAY;
-        for (keep, capacity, expected) in [
-            (30, 300_000, None),
-            (30, 299_000, Some(0)),
-            (3_000, 310_000, Some(1)),
-            (3_000, 1_300_000, Some(100)),
-        ] {
-            let mut survey = Survey::at(NOW);
-            for day in 0..30 {
-                let pushed_at = NOW - day * DAY;
-                let counting = Counting {
-                    instance: "",
-                    kept: kept(RuleSet::of(0), pushed_at + keep * DAY),
-                    pushed_at,
-                };
-                let first = 10 * day as u32;
-                survey.add(&counting, closure(first..first + 10));
-            }
-            let days = survey.days_until_full(capacity);
-            let near = |days: u32| expected.is_some_and(|it: u32| days.abs_diff(it) <= 1);
-            assert!(
-                days.map_or(expected.is_none(), near),
-                "{days:?}, {keep} days"
-            );
-        }
-    }
-}
+mod tests;

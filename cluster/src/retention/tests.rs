@@ -1,3 +1,4 @@
+mod chunks;
 mod clocks;
 mod layers;
 mod marks;

@@ -13,19 +13,19 @@ use super::{
 };
 use crate::{
     Digest, Error,
-    blob::{BlobStore, Lease, Put, STREAM_BUFFER_BYTES, put_bytes},
+    blob::{Lease, Put, STREAM_BUFFER_BYTES, put_bytes},
     entropy,
     raft::Consensus,
     state::{Command, RefKey, RefKind, RefValue, Response},
     testing::sample,
 };
 
-const CLIENTS: usize = 4;
+pub(super) const CLIENTS: usize = 4;
 const KEYS: u64 = 6;
 /// Time after which a client gives up.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Size of large blobs; above 1 MiB a blob goes as a stream.
-const LARGE_BYTES: usize = (1 << 20) + 1_000;
+pub(super) const LARGE_BYTES: usize = (1 << 20) + 1_000;
 
 /// The key of a ref.
 pub(super) fn ref_key(key: u64) -> RefKey {
@@ -87,6 +87,16 @@ async fn call(cluster: &Cluster, client: usize) {
             _ => find(recorder, &process).await,
         }
     };
+    attempt(recorder, (number, &process), (client, what), calling).await;
+}
+
+/// Waits for a client's call to a node, and records and checks its outcome.
+pub(super) async fn attempt(
+    recorder: &Recorder,
+    (number, process): (usize, &Process),
+    (client, what): (usize, &str),
+    calling: impl Future<Output = Result<String, Error>>,
+) {
     let answer = tokio::select! {
         biased;
         () = process.life.cancelled() => None,
@@ -127,7 +137,7 @@ async fn push(cluster: &Cluster, process: &Process) -> Result<String, Error> {
         true => LARGE_BYTES,
         false => entropy::rng().random_range(1..2_000),
     };
-    let digest = put_bytes(&process.gateway, sample(entropy::random(), len)).await?;
+    let digest = put_bytes(&*process.blobs, sample(entropy::random(), len)).await?;
     acknowledged(cluster, process, digest);
     point(cluster.recorder(), process, digest).await
 }
@@ -151,7 +161,7 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
     let bytes = sample(entropy::random(), LARGE_BYTES);
     let digest = Digest::of(&bytes);
     let uploading = async {
-        if let Put::Upload(mut upload) = process.gateway.put(digest).await? {
+        if let Put::Upload(mut upload) = process.blobs.put(digest).await? {
             for buffer in bytes.chunks(STREAM_BUFFER_BYTES) {
                 upload.write(bytes.slice_ref(buffer)).await?;
                 pause(100..2_000).await;
@@ -176,7 +186,11 @@ async fn set(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     point(recorder, process, digest.unwrap_or_else(|| Digest::of(b""))).await
 }
 
-async fn point(recorder: &Recorder, process: &Process, digest: Digest) -> Result<String, Error> {
+pub(super) async fn point(
+    recorder: &Recorder,
+    process: &Process,
+    digest: Digest,
+) -> Result<String, Error> {
     let key = entropy::rng().random_range(0..KEYS);
     // Unlike all others, which the history needs.
     let value = entropy::random::<u64>();
@@ -238,6 +252,6 @@ async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
             .copied()
             .collect()
     };
-    let missing = process.gateway.find_missing(&asked, Lease::SHORT).await?;
+    let missing = process.blobs.find_missing(&asked, Lease::SHORT).await?;
     Ok(format!("{} of {} missing", missing.len(), asked.len()))
 }

@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{
     Digest, Error, NodeId,
-    blob::{BlobStore, ByteRange, collect},
+    blob::{ByteRange, collect},
+    chunking::ChunkingConfig,
     entropy,
     placement::view::View,
     raft::{Barred, Consensus, RaftConfig},
@@ -37,6 +38,7 @@ pub(super) struct Cluster {
     recorder: Recorder,
     /// Configuration of Raft in nodes that are added.
     raft: RaftConfig,
+    chunking: Option<ChunkingConfig>,
     pub(super) network: Network,
     // A blocking mutex: never held across an await.
     nodes: Arc<Mutex<BTreeMap<usize, Node>>>,
@@ -60,6 +62,7 @@ impl Cluster {
             network: Network::new(recorder.clone()),
             recorder,
             raft: node::raft_config(),
+            chunking: None,
             nodes: Arc::default(),
         }
     }
@@ -67,6 +70,12 @@ impl Cluster {
     /// The same cluster, whose nodes configure Raft like this.
     pub(super) fn with_raft(self, raft: RaftConfig) -> Self {
         Self { raft, ..self }
+    }
+
+    /// The same cluster, whose nodes have the chunking layer.
+    pub(super) fn with_chunking(self, config: ChunkingConfig) -> Self {
+        let chunking = Some(config);
+        Self { chunking, ..self }
     }
 
     pub(super) fn recorder(&self) -> &Recorder {
@@ -113,6 +122,7 @@ impl Cluster {
             member: node::member(number, number % ZONES),
             founds,
             raft: self.raft.clone(),
+            chunking: self.chunking,
             store: MemoryStore::new(),
             clock_error: Arc::default(),
         };
@@ -345,7 +355,7 @@ impl Cluster {
         if state.epochs.len() != 1 {
             open.push(format!("{} epochs", state.epochs.len()));
         }
-        let blobs: BTreeSet<Digest> = self.recorder.record().blobs.iter().copied().collect();
+        let blobs: BTreeSet<Digest> = self.recorder.record().stored();
         let mut leaders = BTreeSet::new();
         let nodes = self.nodes();
         for (id, member) in &state.members {
@@ -424,7 +434,7 @@ impl Cluster {
 
 /// Reads a blob through a node's gateway.
 pub(super) async fn read_blob(process: &Process, digest: Digest) -> Result<(), Error> {
-    let stream = process.gateway.get(digest, ByteRange::ALL).await?;
+    let stream = process.blobs.get(digest, ByteRange::ALL).await?;
     let bytes = collect(stream).await?;
     if Digest::of(&bytes) != digest {
         return Err(Error::Corrupt(digest));

@@ -17,6 +17,8 @@
 //! every node. Invariants are checked as the run goes on (`recorder`), and the
 //! answers to clients at the end (`history`).
 //!
+//! The same run with the chunking layer and near-duplicate large blobs is in `chunks`.
+//!
 //! Scripts with a known course have these nodes as well; those about Raft are in `raft`.
 //!
 //! Every node also sweeps for refs whose blobs are gone. None may be removed in a
@@ -25,6 +27,7 @@
 //! The same seed gives the same run, with a trace that is equal byte by byte.
 
 mod changes;
+mod chunks;
 mod clients;
 mod cluster;
 mod connection;
@@ -68,18 +71,23 @@ pub(crate) fn run(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let count = entropy::rng().random_range(3..=5);
         cluster.begin(count).await;
-        let clients = clients::start(&cluster);
-        let faults = Duration::from_millis(entropy::rng().random_range(FAULTS));
-        let operator = operator::start(&cluster);
-        tokio::time::timeout(faults, faults::run(&cluster))
-            .await
-            .ok();
-        cluster.heal().await;
-        operator.finish(&cluster).await;
-        clients.stop().await;
+        under_faults(&cluster).await;
         cluster.converge().await;
         cluster.read_all().await;
     })
+}
+
+/// Clients and an operator work while faults happen; then all faults are healed.
+async fn under_faults(cluster: &Cluster) {
+    let clients = clients::start(cluster);
+    let faults = Duration::from_millis(entropy::rng().random_range(FAULTS));
+    let operator = operator::start(cluster);
+    tokio::time::timeout(faults, faults::run(cluster))
+        .await
+        .ok();
+    cluster.heal().await;
+    operator.finish(cluster).await;
+    clients.stop().await;
 }
 
 /// All nodes lose power at once, again and again, while clients work.

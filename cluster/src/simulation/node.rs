@@ -20,6 +20,8 @@ use super::{
 use crate::{
     ClusterId, NodeId,
     action_records::ResultEvents,
+    blob::ClusterBlobs,
+    chunking::{Chunked, ChunkingConfig},
     disk::Disk,
     entropy,
     journal::JournalConfig,
@@ -126,6 +128,8 @@ pub(super) struct Identity {
     pub(super) member: Member,
     pub(super) founds: Option<Settings>,
     pub(super) raft: RaftConfig,
+    /// `None` leaves the chunking layer out.
+    pub(super) chunking: Option<ChunkingConfig>,
     pub(super) store: MemoryStore,
     /// Seconds that its wall clock is ahead.
     pub(super) clock_error: Arc<AtomicI64>,
@@ -145,6 +149,8 @@ pub(super) struct Process {
     pub(super) life: CancellationToken,
     pub(super) consensus: Arc<RaftConsensus>,
     pub(super) gateway: Replicated,
+    /// What clients and retention use: the gateway, or the chunking layer above it.
+    pub(super) blobs: Arc<dyn ClusterBlobs>,
     announced: Arc<AtomicBool>,
     entered: Arc<AtomicBool>,
     barred: Arc<std::sync::Mutex<Option<Barred>>>,
@@ -218,11 +224,15 @@ pub(super) async fn start(
         Arc::clone(&peers) as _,
         view.clone(),
     );
+    let mut blobs: Arc<dyn ClusterBlobs> = Arc::new(gateway.clone());
+    if let Some(config) = identity.chunking {
+        blobs = Arc::new(Chunked::new(blobs, consensus.state(), config));
+    }
     let (offered, offers) = mpsc::channel(64);
     let retention = RetentionTask::start(RetentionParts {
         clock: Arc::clone(&clock),
         me,
-        blobs: Arc::new(gateway.clone()),
+        blobs: Arc::clone(&blobs),
         peers: Arc::clone(&peers) as _,
         consensus: Arc::clone(&consensus) as _,
         interval: SWEEP_INTERVAL,
@@ -292,6 +302,7 @@ pub(super) async fn start(
         life,
         consensus,
         gateway,
+        blobs,
         announced,
         entered,
         barred,

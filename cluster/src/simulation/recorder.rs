@@ -1,7 +1,12 @@
 //! Recorder of a simulation: its trace, its counts, and the invariants that hold at
 //! every moment.
 
-use std::{collections::BTreeMap, fmt::Write, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -37,10 +42,23 @@ pub(super) struct Record {
     pub(super) history: History,
     /// Blobs that were acknowledged.
     pub(super) blobs: Vec<Digest>,
+    /// Record, table and chunks of those that are chunked.
+    pub(super) parts: BTreeMap<Digest, Vec<Digest>>,
     /// Leader of each term.
     leaders: BTreeMap<u64, usize>,
     /// Checksum of the state at each applied index, and the first node that had it.
     applied: BTreeMap<u64, (u32, usize)>,
+}
+
+impl Record {
+    /// What stores must hold of the acknowledged blobs.
+    pub(super) fn stored(&self) -> BTreeSet<Digest> {
+        let whole = self.blobs.iter().filter(|it| !self.parts.contains_key(it));
+        whole
+            .chain(self.parts.values().flatten())
+            .copied()
+            .collect()
+    }
 }
 
 impl Recorder {

@@ -12,6 +12,7 @@ use std::{
 use super::{
     Outcome, broken_connections,
     changes::{death_in_a_handoff, growth, journal_error},
+    chunks::near_duplicates,
     eviction::evicted,
     leadership::{leader_in_the_way, minority},
     older_copy, power_cuts, run,
@@ -146,6 +147,31 @@ fn all_hold(seeds: std::ops::Range<u64>, script: fn(u64) -> Outcome) {
         let violations = script(seed).violations;
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     }
+}
+
+/// P1, P2, P5, P7 and P8 for chunked blobs. A run moves many megabytes, so it takes every eighth seed.
+#[test]
+fn chunked_blobs_keep_their_guarantees_under_faults() {
+    let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
+    for seed in given.unwrap_or_else(seeds).into_iter().step_by(8) {
+        let outcome = near_duplicates(seed);
+        if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
+            std::fs::write(file, &outcome.trace).unwrap();
+        }
+        let violations = outcome.violations;
+        assert!(
+            violations.is_empty(),
+            "{SEED_VARIABLE}={seed}: {violations:#?}"
+        );
+    }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run_with_chunks() {
+    let (once, again) = (near_duplicates(1_000).trace, near_duplicates(1_000).trace);
+    let first_difference = once.lines().zip(again.lines()).find(|(a, b)| a != b);
+    assert_eq!(first_difference, None);
+    assert_eq!(once.len(), again.len());
 }
 
 /// P3: what was acknowledged outlives a power cut of all nodes at once, also if

@@ -152,7 +152,27 @@ pub fn apply(
         Command::BlobsErased { id, number } => {
             super::blob_purges::mark_erased(state, id, number).map(|()| CHANGED)
         }
+        Command::BeginChunkSearch => {
+            state.blob_purges.begin_search(revision);
+            Ok(CHANGED)
+        }
+        Command::EndChunkSearch { search } => {
+            state.blob_purges.end_search(search).map(|()| CHANGED)
+        }
+        Command::PurgeChunkedBlobs {
+            search,
+            blobs,
+            list,
+            at,
+        } => {
+            let added = state.blob_purges.add_chunked(search, &blobs, list, at);
+            added.map(|()| CHANGED)
+        }
     };
+    if matches!(done, Ok(Change { changed: true, .. })) {
+        // A report, a lifted purge or the removal of a member may end it.
+        super::chunk_purges::end_finished_erasure(state);
+    }
     Ok(match done {
         Ok(Change { changed, rows }) => Effects {
             changed,

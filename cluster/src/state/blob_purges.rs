@@ -14,7 +14,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::ClusterState;
+use super::{ChunkErasure, ClusterState};
 use crate::{DigestFunction, NodeId, types::digest::hex};
 
 /// Most purges in force. They are part of the cluster state, which travels whole: about 100 KB.
@@ -34,6 +34,12 @@ pub struct BlobPurges {
     hashes: BTreeMap<ContentHash, BlobPurge>,
     /// For each member, the number up to which it has erased all purges from its disk.
     erased: BTreeMap<NodeId, u64>,
+    /// See [`Self::chunk_search`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) search: Option<u64>,
+    /// See [`Self::chunk_erasure`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) erasure: Option<ChunkErasure>,
 }
 
 /// The purge of one blob. The blob's hashes by different digest functions share it.
@@ -103,7 +109,7 @@ impl BlobPurges {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.latest == 0
+        self.latest == 0 && self.search.is_none()
     }
 
     /// Purges a blob. If it is purged already it gets a new number, so that all nodes search

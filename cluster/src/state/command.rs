@@ -9,7 +9,7 @@ use super::{
     ResultFilter, Settings, authority::RotationStep, refs::manifest::ArtifactParts,
     retention::Usage,
 };
-use crate::{ClusterId, Epoch, NodeId};
+use crate::{ClusterId, Digest, Epoch, NodeId};
 
 /// Id of a proposal, so that one that is sent again is not applied again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -168,6 +168,18 @@ pub enum Command {
     LiftPurges { hashes: BTreeSet<ContentHash> },
     /// A member has erased all purges up to this number from its disk.
     BlobsErased { id: NodeId, number: u64 },
+    /// Suspends chunking while a purge searches for chunks. Its revision identifies the search.
+    BeginChunkSearch,
+    /// Abandons a search.
+    EndChunkSearch { search: u64 },
+    /// Ends a search, purges blobs, and begins to erase the chunks that the blob `list` names, if
+    /// there are any.
+    PurgeChunkedBlobs {
+        search: u64,
+        blobs: Vec<BTreeSet<ContentHash>>,
+        list: Option<Digest>,
+        at: u64,
+    },
 }
 
 impl Command {
@@ -210,6 +222,9 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::ChangeSettings { settings, .. } if settings.compress_between_zones => {
+                ClusterVersion::COMPRESSION
+            }
             Self::RemoveRefs {
                 unless_pinned_at: Some(_),
                 ..
@@ -247,6 +262,9 @@ impl Command {
             Self::PurgeBlob { .. } | Self::LiftPurges { .. } | Self::BlobsErased { .. } => {
                 ClusterVersion::BLOB_PURGES
             }
+            Self::BeginChunkSearch
+            | Self::EndChunkSearch { .. }
+            | Self::PurgeChunkedBlobs { .. } => ClusterVersion::CHUNKING,
             Self::RotateCa { .. } => ClusterVersion::CA_ROTATION,
             Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
             Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
@@ -289,6 +307,9 @@ impl Command {
             | Self::PurgeBlob { .. }
             | Self::LiftPurges { .. }
             | Self::BlobsErased { .. }
+            | Self::BeginChunkSearch
+            | Self::EndChunkSearch { .. }
+            | Self::PurgeChunkedBlobs { .. }
             | Self::PurgeResults { .. } => 0,
         }
     }

@@ -8,6 +8,7 @@
 pub mod apply;
 pub mod authority;
 pub mod blob_purges;
+mod chunk_purges;
 pub mod command;
 pub mod pins;
 pub mod purges;
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 pub use apply::apply;
 pub use blob_purges::{BlobPurges, ContentHash};
+pub use chunk_purges::ChunkErasure;
 pub use command::{ClusterTime, Command, RequestId, Response};
 pub use pins::{NewPin, Pin, PinId};
 pub use purges::{Purges, ResultFilter};

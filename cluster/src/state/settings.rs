@@ -54,6 +54,9 @@ pub struct Settings {
     pub repair_bytes_per_second: u64,
     /// Seconds within which every copy at rest is verified once.
     pub scrub_seconds: u32,
+    /// `true` if a gateway compresses the copies that it writes to other zones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compress_between_zones: bool,
     /// Prefixes of the instance names whose refs are an index only.
     pub index_only: Vec<String>,
 }
@@ -166,6 +169,7 @@ impl Default for Settings {
             auto_remove_seconds: 0,
             repair_bytes_per_second: 0,
             scrub_seconds: 14 * 86_400,
+            compress_between_zones: false,
             index_only: Vec::new(),
         }
     }

@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(6);
+    pub const NEWEST: Self = Self(7);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -58,6 +58,10 @@ impl ClusterVersion {
     pub const NAMED_PINS: Self = Self(6);
     /// Keys and spellings in access rules and retention rules that earlier versions reject.
     pub const RULE_SYNTAX: Self = Self(6);
+    /// Compressed blobs on disk, and compressed frames between nodes.
+    pub const COMPRESSION: Self = Self(7);
+    /// Large blobs that are stored as chunks.
+    pub const CHUNKING: Self = Self(7);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

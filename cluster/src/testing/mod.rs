@@ -14,6 +14,7 @@
 pub mod conformance;
 mod consensus;
 mod disk;
+pub mod frames;
 mod peers;
 #[cfg(test)]
 pub(crate) mod states;

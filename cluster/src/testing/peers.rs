@@ -13,8 +13,8 @@ use crate::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     action_records::{self, ResultEvent, ResultPage},
     blob::{
-        BlobStore, BlobStream, ByteRange, Held, Inventory, Lease, Listing, OfferVerdict, Put,
-        SlotQuery, Summaries, Upload, Verified, Version,
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Listing,
+        OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, plain_frames,
     },
     peer::{
         EpochFenced, Peers, Report,
@@ -274,7 +274,25 @@ impl BlobStore for FaultyStore {
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let inner = self.call(Verb::Get).await?.get(digest, range).await?;
+        let frames = self
+            .peers
+            .stream(self.node, Verb::Get, digest, plain_frames(inner))?;
+        Ok(Frame::decompress_stream(digest, frames))
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let inner = self.call(Verb::Get).await?.get_frames(digest).await?;
         self.peers.stream(self.node, Verb::Get, digest, inner)
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let read = async {
+            let store = self.call(Verb::GetBatch).await?;
+            let blobs = store.get_frames_batch(digests).await;
+            self.peers.batch(self.node, digests, blobs)
+        };
+        let failed = |error| vec![Err(error); digests.len()];
+        read.await.unwrap_or_else(failed)
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
@@ -411,8 +429,9 @@ impl Peers for FaultyPeers {
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
         let node = self.call(to, Verb::Read, Epoch::default()).await?;
-        let inner = node.store.read(digest).await?;
-        self.stream(to, Verb::Read, digest, inner)
+        let inner = node.store.read_frames(digest).await?;
+        let frames = self.stream(to, Verb::Read, digest, inner)?;
+        Ok(Frame::decompress_stream(digest, frames))
     }
 
     async fn read_batch(
@@ -421,7 +440,8 @@ impl Peers for FaultyPeers {
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
         let node = self.call(to, Verb::ReadBatch, Epoch::default()).await?;
-        self.batch(to, digests, node.store.read_batch(digests).await)
+        let blobs = self.batch(to, digests, node.store.read_frames_batch(digests).await)?;
+        Frame::join_batch(digests, blobs).await
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {
@@ -431,12 +451,12 @@ impl Peers for FaultyPeers {
 
 /// Reads with the faults of their node.
 impl FaultyPeers {
-    fn batch(
+    fn batch<T>(
         &self,
         node: NodeId,
         digests: &[Digest],
-        mut blobs: Vec<Result<Bytes, Error>>,
-    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        mut blobs: Vec<Result<T, Error>>,
+    ) -> Result<Vec<Result<T, Error>>, Error> {
         if self.faults(node).corrupt {
             let corrupt = |digest: &Digest| Err(Error::Corrupt(*digest));
             blobs = digests.iter().map(corrupt).collect();
@@ -449,8 +469,8 @@ impl FaultyPeers {
         node: NodeId,
         verb: Verb,
         digest: Digest,
-        inner: BlobStream,
-    ) -> Result<BlobStream, Error> {
+        inner: FrameStream,
+    ) -> Result<FrameStream, Error> {
         let inner = self.answer(node, inner)?;
         if self.faults(node).corrupt {
             return Ok(stream::iter([Err(Error::Corrupt(digest))]).boxed());
@@ -468,17 +488,19 @@ impl FaultyPeers {
             let faults = peers.faults(node);
             let limit = faults.ends_after.or(faults.breaks_after);
             match (buffer, limit) {
-                (Ok(mut buffer), Some(limit)) if given + buffer.len() as u64 > limit => {
-                    if given < limit {
-                        buffer.truncate((limit - given) as usize);
-                        return Some((Ok(buffer), (peers, inner, limit, false)));
+                (Ok(frame), Some(limit)) if given + frame.plain_len() as u64 > limit => {
+                    if let Frame::Plain(buffer) = frame
+                        && given < limit
+                    {
+                        let first = Frame::Plain(buffer.slice(..(limit - given) as usize));
+                        return Some((Ok(first), (peers, inner, limit, false)));
                     }
                     let broken = unreachable_node(node, "connection reset");
                     let breaks = faults.ends_after.is_none();
                     breaks.then_some((Err(broken), (peers, inner, given, true)))
                 }
                 (buffer, _) => {
-                    let given = given + buffer.as_ref().map_or(0, |buffer| buffer.len() as u64);
+                    let given = given + buffer.as_ref().map_or(0, |frame| frame.plain_len() as u64);
                     Some((buffer, (peers, inner, given, false)))
                 }
             }

@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use crate::{
     BlobHash, Digest, Error, Keyspace, Slot,
     blob::{
-        BlobStore, BlobStream, ByteRange, Held, Inventory, Lease, Put, STREAM_BUFFER_BYTES, Stage,
-        Summaries, Upload, Verified, Version,
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Put,
+        STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
+        plain_frames_batch,
     },
     types::key::ActionKey,
 };
@@ -27,6 +28,8 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct Content {
     blobs: BTreeMap<Digest, Bytes>,
+    /// See [`MemoryStore::set_frames`].
+    frames: BTreeMap<Digest, Vec<Frame>>,
     changes: u64,
     bytes: u64,
     /// Beyond it uploads are refused, see [`MemoryStore::set_limit`].
@@ -80,6 +83,11 @@ impl MemoryStore {
     /// Makes [`BlobStore::get_batch`] never return, like a disk that hangs.
     pub fn hang_batch_reads(&self) {
         self.content.lock().batch_reads_hang = true;
+    }
+
+    /// Returns these frames for a blob that is here, as if it were stored so. They are not checked.
+    pub fn set_frames(&self, digest: Digest, frames: Vec<Frame>) {
+        self.content.lock().frames.insert(digest, frames);
     }
 
     /// Digests of all blobs, ascending.
@@ -143,6 +151,10 @@ impl MemoryStore {
         self.content.lock().idle_seconds = seconds;
     }
 
+    fn frames(&self, digest: Digest) -> Option<Vec<Frame>> {
+        self.content.lock().frames.get(&digest).cloned()
+    }
+
     fn bytes(&self, digest: Digest) -> Result<Bytes, Error> {
         if digest.is_empty_blob() {
             return Ok(Bytes::new());
@@ -195,6 +207,21 @@ impl BlobStore for MemoryStore {
             return std::future::pending().await;
         }
         digests.iter().map(|digest| self.bytes(*digest)).collect()
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let plain = self.get(digest, ByteRange::ALL).await?;
+        Ok(match self.frames(digest) {
+            Some(frames) => Box::pin(stream::iter(frames.into_iter().map(Ok))),
+            None => plain_frames(plain),
+        })
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let plain = plain_frames_batch(self.get_batch(digests).await);
+        let blobs = plain.into_iter().zip(digests);
+        let blobs = blobs.map(|(blob, digest)| blob.map(|it| self.frames(*digest).unwrap_or(it)));
+        blobs.collect()
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
@@ -282,6 +309,14 @@ impl Inventory for MemoryStore {
 
     async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         self.get_batch(digests).await
+    }
+
+    async fn read_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.get_frames(digest).await
+    }
+
+    async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.get_frames_batch(digests).await
     }
 
     async fn adopt(&self, blob: Held) -> Result<Put, Error> {

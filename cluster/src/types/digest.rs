@@ -7,7 +7,7 @@ use serde_bytes::ByteArray;
 
 use super::{
     ids::Slot,
-    key::{KEYSPACE_BYTES, Keyspace, RECORD_HEAD_BYTES, UnknownKeyspace},
+    key::{HEAD_BYTES, KEYSPACE_BYTES, Keyspace, UnknownKeyspace},
 };
 
 /// Length of a packed name, without its keyspace: 32 bytes of hash, then the size as
@@ -110,7 +110,7 @@ impl Digest {
     /// Computes the digest of bytes in a keyspace.
     #[must_use]
     pub fn of_within(bytes: &[u8], space: Keyspace) -> Self {
-        let mut head = [0; RECORD_HEAD_BYTES];
+        let mut head = [0; HEAD_BYTES];
         let len = head.len().min(bytes.len());
         head[..len].copy_from_slice(&bytes[..len]);
         Self {

@@ -25,6 +25,26 @@ pub enum BlobKind {
     /// A record of the action cache: one version of an action's result. Its hash is made of
     /// its beginning and the hash of its bytes, see `Keyspace::hash_of`.
     ActionResult = 2,
+    /// The record that says which chunks a blob is stored as ([`crate::chunking`]). Its hash is
+    /// that of the blob, so it has the same owners. It carries its own checksum.
+    ChunkList = 3,
+}
+
+/// Size of every [`BlobKind::ChunkList`] record, so that its key follows from its blob's digest.
+/// It begins with the hash of that blob, and ends with a checksum.
+pub const CHUNK_LIST_BYTES: usize = 104;
+
+/// Bytes of a chunk list record that its checksum covers.
+pub(crate) const CHUNK_LIST_BODY_BYTES: usize = CHUNK_LIST_BYTES - 16;
+
+/// Bytes at the beginning of a blob that `Keyspace::hash_of` looks at.
+pub(crate) const HEAD_BYTES: usize = CHUNK_LIST_BYTES;
+
+/// The last bytes of a chunk list record with this body.
+pub(crate) fn chunk_list_checksum(body: &[u8]) -> [u8; 16] {
+    let mut checksum = [0; 16];
+    checksum.copy_from_slice(&DigestFunction::Sha256.hash(body)[..16]);
+    checksum
 }
 
 /// Bytes at the beginning of an [`ActionKey`]'s records that are in their hashes as they are:
@@ -65,6 +85,7 @@ impl BlobKind {
         match self {
             Self::Cas => "cas",
             Self::ActionResult => "action-result",
+            Self::ChunkList => "chunk-list",
         }
     }
 }
@@ -98,24 +119,44 @@ impl Keyspace {
         }
     }
 
+    /// The chunk list records beside the blobs of this keyspace.
+    #[must_use]
+    pub const fn chunk_lists(self) -> Self {
+        Self {
+            kind: BlobKind::ChunkList,
+            ..self
+        }
+    }
+
     /// The hash by which bytes are known here: the `hash` of all of them or, for a
     /// record of the action cache, the first [`RECORD_HEAD_BYTES`] themselves with the
     /// beginning of that hash.
     ///
     /// So all versions of a result begin alike and lie in one slot, the newest has the highest
     /// hash, and none is ever changed.
+    ///
+    /// A chunk list record is known by the hash that it begins with, if its checksum is right.
     #[must_use]
-    pub(crate) fn hash_of(self, head: &[u8; RECORD_HEAD_BYTES], mut hash: [u8; 32]) -> [u8; 32] {
-        if self.kind == BlobKind::ActionResult {
-            hash.copy_within(..32 - RECORD_HEAD_BYTES, RECORD_HEAD_BYTES);
-            hash[..RECORD_HEAD_BYTES].copy_from_slice(head);
+    pub(crate) fn hash_of(self, head: &[u8; HEAD_BYTES], mut hash: [u8; 32]) -> [u8; 32] {
+        match self.kind {
+            BlobKind::Cas => {}
+            BlobKind::ActionResult => {
+                hash.copy_within(..32 - RECORD_HEAD_BYTES, RECORD_HEAD_BYTES);
+                hash[..RECORD_HEAD_BYTES].copy_from_slice(&head[..RECORD_HEAD_BYTES]);
+            }
+            BlobKind::ChunkList => {
+                let (body, checksum) = head.split_at(CHUNK_LIST_BODY_BYTES);
+                if chunk_list_checksum(body) == checksum {
+                    hash.copy_from_slice(&body[..32]);
+                }
+            }
         }
         hash
     }
 
     /// The keyspace with these numbers, if this version stores its blobs.
     fn from_numbers(kind: u8, function: u8, namespace: u32) -> Result<Self, UnknownKeyspace> {
-        let kinds = [BlobKind::Cas, BlobKind::ActionResult];
+        let kinds = [BlobKind::Cas, BlobKind::ActionResult, BlobKind::ChunkList];
         let known_kind = kinds.into_iter().find(|known| *known as u8 == kind);
         let functions = DigestFunction::ALL;
         let known_function = functions.into_iter().find(|known| *known as u8 == function);
@@ -250,7 +291,7 @@ mod tests {
     fn keys_of_unknown_keyspaces_are_never_taken_for_blobs() {
         let hash = Digest::EMPTY.hash_hex();
         for (packed, kind, function, namespace) in [
-            ([3, 1, 0, 0, 0, 7], 3, 1, 7),
+            ([9, 1, 0, 0, 0, 7], 9, 1, 7),
             ([2, 2, 0, 0, 0, 7], 2, 2, 7),
             ([0, 1, 0, 0, 0, 0], 0, 1, 0),
             ([1, 10, 0, 0, 0, 0], 1, 10, 0),

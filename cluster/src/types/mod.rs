@@ -2,6 +2,7 @@
 //! errors, patterns, units and printable text.
 
 pub mod blob_hash;
+pub mod census;
 pub mod digest;
 pub mod error;
 pub mod glob;

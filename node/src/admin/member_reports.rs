@@ -6,7 +6,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::timeout;
 use weir_cluster::{
     Error, NodeId,
-    peer::{Report, VolumeState},
+    peer::{CompressionRatio, Report, VolumeState},
     placement::view::View,
     raft::Roles,
     state::Member,
@@ -67,13 +67,10 @@ impl MemberReports {
     }
 
     /// A node knows how many blobs it lacks before it knows their sizes: assumes the mean size
-    /// in the cluster for those.
+    /// in the cluster for those. Repair counts uncompressed bytes.
     fn estimate_lacking_bytes(&mut self) {
-        let sum = |of: fn(&Report) -> u64| {
-            let figures = self.answers().map(|(_, report)| of(report));
-            figures.fold(0, u64::saturating_add)
-        };
-        let mean = sum(|report| report.bytes) / sum(|report| report.blobs).max(1);
+        let bytes = self.sum(|report| report.bytes.max(report.uncompressed_bytes));
+        let mean = bytes / self.sum(|report| report.blobs).max(1);
         for Report { repair, .. } in self.by_node.values_mut().flatten() {
             if repair.lacking_bytes == 0 {
                 repair.lacking_bytes = repair.lacking_blobs.saturating_mul(mean.max(1));
@@ -99,6 +96,17 @@ impl MemberReports {
     pub(super) fn answers(&self) -> impl Iterator<Item = (NodeId, &Report)> {
         let reports = self.by_node.iter();
         reports.filter_map(|(id, report)| Some((*id, report.as_ref().ok()?)))
+    }
+
+    /// The sum of a figure over the members that respond.
+    pub(super) fn sum(&self, of: fn(&Report) -> u64) -> u64 {
+        let figures = self.answers().map(|(_, report)| of(report));
+        figures.fold(0, u64::saturating_add)
+    }
+
+    /// The mean compression on the members that respond.
+    pub(super) fn compression(&self) -> CompressionRatio {
+        CompressionRatio::of(self.answers().map(|(_, report)| report))
     }
 
     pub(super) fn is_up(&self, id: NodeId) -> bool {

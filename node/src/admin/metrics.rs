@@ -41,6 +41,7 @@ pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     page.repair(own);
     page.deprecated(own);
     page.cluster(me, reports);
+    page.data(reports);
     page.retention(&reports.view.state().retention.usage);
     let mut text = String::new();
     // Writing to a string does not fail.

@@ -12,10 +12,12 @@
 //!   member at most.
 
 mod capacities;
+mod census;
 mod change_settings;
 mod clocks;
 mod copies;
 mod dashboard;
+mod data_sizes;
 mod degraded;
 mod history;
 mod join_tokens;
@@ -27,6 +29,7 @@ mod pages;
 mod pins;
 mod plan;
 mod purge_blobs;
+mod purge_chunks;
 mod purges;
 mod read_blobs;
 mod refs;
@@ -58,6 +61,7 @@ use tonic::{
 };
 use weir_cluster::{
     ClusterId, Error, NodeId,
+    chunking::purge::ChunkPurger,
     disk::Disk,
     peer::{
         Peers, Report,
@@ -115,6 +119,7 @@ pub struct AdminParts {
     pub peers: Arc<dyn Peers>,
     /// Marks pinned refs, previews rules, and inspects blobs.
     pub retention: RetentionAdmin,
+    pub chunks: ChunkPurger,
     pub removal_log: RemovalLog,
     /// Keeps the traffic history through restarts.
     pub history_folder: Arc<dyn Disk>,
@@ -145,10 +150,16 @@ pub struct Admin {
 type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
 
 impl Admin {
-    /// Starts to poll all members in the background, for as long as the listener
-    /// is served.
+    /// Starts to poll all members and to count the bytes of refs in the background, for as long as
+    /// the listener is served.
     #[must_use]
-    pub fn start(parts: AdminParts) -> Arc<Self> {
+    pub fn start(mut parts: AdminParts) -> Arc<Self> {
+        let (counted, last_census) = watch::channel(None);
+        let report = parts.report;
+        parts.report = Arc::new(move || {
+            let census = *last_census.borrow();
+            Report { census, ..report() }
+        });
         let this = Arc::new(Self {
             history: Mutex::new(History::load(&*parts.history_folder)),
             parts,
@@ -158,6 +169,7 @@ impl Admin {
             client_turns: Semaphore::new(pins::CLIENT_TURNS),
         });
         spawn(poll_in_background(Arc::downgrade(&this)));
+        spawn(census::count_in_background(Arc::downgrade(&this), counted));
         this
     }
 

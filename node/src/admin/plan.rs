@@ -105,10 +105,13 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     Ok((Change::Nothing, "data that is moving now".into()))
 }
 
-/// Warnings: nodes that would be too small, and nodes that do not answer.
+/// Warnings: nodes that would be too small, in the end or on the way, and nodes that do not answer.
 fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
-    let mut notes = Vec::new();
+    let (mut notes, compression) = (Vec::new(), reports.compression());
     for node in &seen.nodes {
+        // An owner writes what it fetches uncompressed, and its compressor may fall behind.
+        let unsaved = compression.expand(node.fetches_bytes) - node.fetches_bytes;
+        let peak = node.bytes_after.saturating_add(unsaved);
         let capacity = reports.report(node.id).map(|report| report.capacity_bytes);
         if let Some(capacity) = capacity.filter(|capacity| node.bytes_after > *capacity) {
             notes.push(format!(
@@ -116,6 +119,19 @@ fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
                 reports.name(node.id),
                 bytes_text(node.bytes_after),
                 bytes_text(capacity)
+            ));
+        } else if let Some(capacity) = capacity.filter(|capacity| peak > *capacity) {
+            notes.push(format!(
+                "{} would hold up to {} until it has compressed what it fetches, and has space \
+                 for {}: it may evict blobs, or reject uploads",
+                reports.name(node.id),
+                bytes_text(peak),
+                bytes_text(capacity)
+            ));
+        } else if seen.newcomer == Some(node.id) && unsaved > 0 {
+            notes.push(format!(
+                "the new node would hold up to {} until it has compressed what it fetches",
+                bytes_text(peak)
             ));
         }
     }
@@ -177,6 +193,7 @@ fn document(change: String, seen: &Preview, reports: &MemberReports, notes: Vec<
         moved: seen.moved,
         ideal: seen.ideal,
         moved_bytes: seen.moved_bytes,
+        moved_uncompressed_bytes: reports.compression().expand(seen.moved_bytes),
         nodes,
         zones,
         singles,

@@ -4,6 +4,8 @@
 //! find the other hashes ─► search refs ─► (confirmed, no pins) ─► purge ─► search again, remove
 //! ```
 //!
+//! Blobs that may be stored as chunks are purged through `purge_chunks`.
+//!
 //! The second search finds what was pushed during the first. Later pushes are discarded by their
 //! gateway (`service::publish`). From the purge on, the refs are misses even before they are removed.
 
@@ -18,7 +20,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weir_cluster::{
     BlobHash, Digest, DigestFunction, Error, Keyspace,
-    state::{ClusterState, Command, ContentHash, Ref, RefKey},
+    blob::SMALL_BLOB_BYTES,
+    chunking::purge::ChunkSurvey,
+    state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey},
     task::spawn,
     types::hasher::Hasher,
 };
@@ -27,7 +31,7 @@ use weir_proto::cluster::{
 };
 
 use super::{
-    Admin, purges,
+    Admin, purge_chunks, purges,
     refs::{PAGE_REFS, REFS_AT_ONCE, row},
     to_status,
 };
@@ -46,7 +50,7 @@ struct Run {
     operator: String,
     include_pinned: bool,
     events: mpsc::Sender<Result<PurgeBlobsResponse, Status>>,
-    /// The hashes of all blobs.
+    /// The hashes of all blobs, and of the chunked blobs that have one of them as a chunk.
     hashes: BTreeSet<ContentHash>,
     /// Revisions of refs that contain none of the blobs.
     clean: HashSet<u64>,
@@ -81,6 +85,7 @@ impl Admin {
         for hashes in &blobs {
             trial.add(hashes, 0).map_err(Status::failed_precondition)?;
         }
+        let sizes = request.blobs.iter().map(|blob| blob.size).collect();
         let (events, receiver) = mpsc::channel(EVENTS_WAITING);
         let mut run = Run {
             admin: Arc::clone(self),
@@ -91,7 +96,7 @@ impl Admin {
             clean: HashSet::new(),
         };
         spawn(async move {
-            if let Err(status) = run.run(&state, blobs, request.confirmed).await {
+            if let Err(status) = run.run(&state, blobs, sizes, request.confirmed).await {
                 let _ = run.events.send(Err(status)).await;
             }
         });
@@ -136,11 +141,13 @@ impl Run {
         &mut self,
         state: &ClusterState,
         mut blobs: Vec<BTreeSet<ContentHash>>,
+        sizes: Vec<Option<u64>>,
         confirmed: bool,
     ) -> Result<(), Status> {
         let access = Access::parse(&state.access.text).unwrap_or_default();
         let namespaces = access.namespaces();
-        for hashes in &mut blobs {
+        let mut are_all_small = true;
+        for (hashes, given_size) in blobs.iter_mut().zip(sizes) {
             *hashes = state.blob_purges.with_aliases(hashes);
             let stored = self.admin.find_by_hash(hashes, &namespaces).await;
             if let Some(blob) = stored.filter(|_| hashes.len() < DigestFunction::ALL.len()) {
@@ -154,9 +161,19 @@ impl Run {
             self.hashes.extend(hashes.iter());
             let hashes = hashes.iter().map(ContentHash::to_string).collect();
             let size = stored.map(|blob| blob.size);
+            are_all_small &= size.or(given_size).is_some_and(|it| it <= SMALL_BLOB_BYTES);
             self.send(Event::Blob(BlobHashes { hashes, size })).await;
         }
+        let has_chunking = state.version >= ClusterVersion::CHUNKING;
+        let mut survey = match has_chunking {
+            true => self.first_survey(are_all_small).await?,
+            false => ChunkSurvey::default(),
+        };
+        let incomplete = survey.incomplete.iter();
+        self.hashes
+            .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
         if !confirmed {
+            self.send_chunks(&survey).await;
             return self.list(|_| true).await.map(drop);
         }
         if !self.include_pinned {
@@ -168,14 +185,19 @@ impl Run {
                 )));
             }
         }
-        for hashes in blobs {
-            let names: Vec<_> = hashes.iter().map(ContentHash::to_string).collect();
-            let at = self.admin.now();
-            self.admin
-                .propose(Command::PurgeBlob { hashes, at })
-                .await?;
-            tracing::info!(operator = self.operator, hashes = ?names, "an operator purged a blob");
+        if has_chunking && !are_all_small {
+            survey = self.admin.purge_with_chunks(&blobs).await?;
+            blobs.iter().for_each(|hashes| self.log_purge(hashes));
+        } else {
+            for blob in &blobs {
+                let (hashes, at) = (blob.clone(), self.admin.now());
+                self.admin
+                    .propose(Command::PurgeBlob { hashes, at })
+                    .await?;
+                self.log_purge(blob);
+            }
         }
+        self.send_chunks(&survey).await;
         self.remove_refs().await.map_err(|status| {
             let message = format!(
                 "the blobs are purged, but not all of their refs are removed; run the command again: {}",
@@ -183,6 +205,29 @@ impl Run {
             );
             Status::new(status.code(), message)
         })
+    }
+
+    /// Surveys the chunks. Small blobs have none, so their purge proceeds if that fails: it only
+    /// overlooks the refs of the chunked blobs that it makes incomplete.
+    async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
+        match self.admin.survey_chunks(&self.hashes).await {
+            Err(status) if are_all_small => {
+                tracing::warn!(%status, "cannot check whether a purged blob is a chunk");
+                Ok(ChunkSurvey::default())
+            }
+            survey => survey,
+        }
+    }
+
+    async fn send_chunks(&self, survey: &ChunkSurvey) {
+        if let Some(report) = purge_chunks::report(survey) {
+            self.send(Event::Chunks(report)).await;
+        }
+    }
+
+    fn log_purge(&self, hashes: &BTreeSet<ContentHash>) {
+        let names: Vec<_> = hashes.iter().map(ContentHash::to_string).collect();
+        tracing::info!(operator = self.operator, hashes = ?names, "an operator purged a blob");
     }
 
     /// Sends the selected refs among those that contain a blob, or may; returns their number.

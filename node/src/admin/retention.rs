@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weir_cluster::{
+    peer::CompressionRatio,
     retention::{rules::Rules, survey::Survey},
     state::ClusterVersion,
     task::spawn,
@@ -14,7 +15,7 @@ use weir_cluster::{
 use weir_proto::cluster::PlanRetentionResponse;
 
 use super::{Admin, to_status};
-use crate::status::RetentionPlan;
+use crate::status::{RetentionPlan, StoredEstimate};
 
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;
@@ -49,6 +50,7 @@ impl Admin {
             let progress = |refs| {
                 let json = String::new();
                 let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
+                std::future::ready(())
             };
             let consensus = &*admin.parts.consensus;
             let surveyed =
@@ -79,14 +81,36 @@ impl Admin {
         let state = self.parts.consensus.state().borrow().clone();
         let copies = u64::from(state.settings.replicas).min(state.members.len() as u64);
         let capacity = reports.high_water_bytes() / copies.max(1);
+        let compression = reports.compression();
         let plan = RetentionPlan {
             usage: survey.usage(rules, self.now()),
             kept_bytes: survey.kept_bytes(),
             capacity_bytes: capacity,
-            full_in_days: survey.days_until_full(capacity),
+            full_in_days: survey.days_until_full(compression.expand(capacity)),
+            stored: Some(stored_estimate(survey, rules, compression)),
         };
         let json = serde_json::to_string_pretty(&plan);
         let json = json.map_err(|error| Status::internal(error.to_string()))?;
         Ok(PlanRetentionResponse { refs: 0, json })
+    }
+}
+
+fn stored_estimate(
+    survey: &Survey,
+    rules: &Rules,
+    compression: CompressionRatio,
+) -> StoredEstimate {
+    let logical = survey.kept_bytes();
+    // The two come from different samples.
+    let deduplicated = survey.census().kept_deduplicated_bytes.min(logical);
+    let stored = compression.shrink(deduplicated);
+    let rows = survey.deduplicated_rules(rules).into_iter();
+    StoredEstimate {
+        kept_bytes: stored,
+        compression_saved_bytes: deduplicated - stored,
+        deduplication_saved_bytes: logical - deduplicated,
+        rules: rows
+            .map(|row| (row.name, compression.shrink(row.bytes)))
+            .collect(),
     }
 }

@@ -8,6 +8,7 @@ use tonic::Status;
 use weir_cluster::{
     BlobHash, Digest, DigestFunction, Error,
     blob::CopyStatus,
+    retention::ChunkStatus,
     state::{Ref, RefKey, refs::artifact_name::normal_element},
 };
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
@@ -41,6 +42,8 @@ pub(super) struct Findings {
     pub(super) removed: Vec<RemovedRef>,
     /// The blob, with the name of each node that holds it or should.
     pub(super) blob: Option<(Digest, Vec<(String, CopyStatus)>)>,
+    /// Its chunks, if it is stored as chunks. The copies above are then those of its chunk list.
+    pub(super) chunks: Option<ChunkStatus>,
     pub(super) action: Option<ExplainResultResponse>,
     /// Errors of the parts that could not be searched.
     pub(super) failures: Vec<Status>,
@@ -73,6 +76,10 @@ impl Admin {
         if let Some(hash) = search.hash().filter(|_| operator.may_see(&search.instance)) {
             let blob = self.find_blob(hash, &search.instance, operator).await;
             outcomes.push(blob.map(|blob| found.blob = blob).map_err(to_status));
+            if let Some((blob, _)) = found.blob {
+                let chunks = self.parts.retention.chunk_status(blob).await;
+                outcomes.push(chunks.map(|it| found.chunks = it).map_err(to_status));
+            }
             let (instance, action) = (search.instance.clone(), hash.to_string());
             let explained = self
                 .explain_result(ExplainResultRequest { instance, action })

@@ -9,11 +9,12 @@ use weir_cluster::{
         Placement,
         failure_impact::{impact_by_node, impact_by_zone},
     },
-    state::{ClusterState, Member, MemberStatus, Settings},
+    state::{ClusterState, Member, MemberStatus},
 };
 
 use super::{
-    AdminParts, MemberReports, capacities::OwnerCapacities, clocks, copies, degraded, safe_to_stop,
+    AdminParts, MemberReports, capacities::OwnerCapacities, clocks, copies, data_sizes, degraded,
+    safe_to_stop,
 };
 use crate::status::{
     ClusterStatus, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
@@ -68,7 +69,8 @@ pub(super) fn document(
         zones,
         singles,
         last_hour,
-        settings: settings_of(settings),
+        data: data_sizes::of(reports),
+        settings: settings_of(view.state()),
         retention: reports.view.state().retention.usage.clone(),
         retention_pass_pending: reports.view.state().retention.is_pass_pending(),
         copies,
@@ -99,8 +101,8 @@ pub(super) fn losses(
     (zones.collect(), singles.collect())
 }
 
-pub(super) fn settings_of(settings: &Settings) -> Vec<Setting> {
-    let list = settings.list().into_iter();
+pub(super) fn settings_of(state: &ClusterState) -> Vec<Setting> {
+    let list = state.settings.list_at(state.version).into_iter();
     list.map(|(name, value)| Setting {
         name: name.into(),
         value,
@@ -175,6 +177,8 @@ fn row(
         role: role.into(),
         blobs: report.blobs,
         bytes: report.bytes,
+        uncompressed_bytes: report.uncompressed_bytes.max(report.bytes),
+        uncompressed_backlog_bytes: report.uncompressed_backlog_bytes,
         capacity_bytes: report.capacity_bytes,
         volume: report.volume,
         why: report.why,

@@ -12,6 +12,7 @@ use weir_cluster::{
     ClusterId, Epoch, NodeId,
     action_cache::ActionCache,
     action_records::ResultEvents,
+    chunking::purge::ChunkPurger,
     peer::{Report, VolumeState},
     placement::{degraded::Degraded, view},
     raft::Consensus,
@@ -40,6 +41,7 @@ mod purges;
 mod refs;
 mod results;
 mod rights;
+mod savings;
 mod true_status;
 mod upgrade;
 
@@ -90,6 +92,7 @@ impl Cluster {
             settings: ClusterSettings::new(&*consensus),
         };
         let admin = Admin::start(AdminParts {
+            chunks: ChunkPurger::new(Replicated::clone(&blobs)),
             retention: RetentionAdmin::new(blobs, consensus.state()),
             results,
             removal_log: RemovalLog::open(std::env::temp_dir().join("no weir")).0,

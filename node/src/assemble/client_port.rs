@@ -7,7 +7,8 @@ use tokio::sync::mpsc;
 use tonic::service::Routes;
 use tonic_reflection::server::Error;
 use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, raft::Consensus, retention::Suspect,
+    action_cache::ActionCache, blob::BlobStore, chunking::Chunked, raft::Consensus,
+    retention::Suspect,
 };
 
 use crate::{
@@ -22,6 +23,8 @@ use crate::{
 /// Dependencies of the client port.
 pub struct ClientPortParts {
     pub store: Arc<dyn BlobStore>,
+    /// The chunking layer below `store`, if there is one.
+    pub chunked: Option<Chunked>,
     pub consensus: Arc<dyn Consensus>,
     pub action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
@@ -54,6 +57,7 @@ impl ClientPort {
         let limits = Limits::new(config);
         let services = Services::new(ServiceParts {
             store: parts.store,
+            chunked: parts.chunked,
             consensus: parts.consensus,
             action_cache: parts.action_cache,
             suspects: parts.suspects,

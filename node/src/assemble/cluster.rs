@@ -7,6 +7,8 @@ use tokio::sync::{mpsc, watch};
 use weir_cluster::{
     Digest, NodeId,
     blob::ClusterBlobs,
+    chunking::Chunked,
+    disk::RealDisk,
     peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
     placement::view::{self, View},
     raft::{Consensus, DeferredConsensus, Location, Setup, Standing},
@@ -15,12 +17,14 @@ use weir_cluster::{
     retention::{self, RetentionParts, RetentionTask},
 };
 
-use super::{RaftLifecycle, raft_files::RaftFiles, raft_lifecycle, storage::Storage};
+use super::{
+    RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, storage::Storage,
+};
 use crate::{
     background::{self, BackgroundParts},
     clock::unix_now,
     config::Config,
-    data_dir::{CA_FILE, DataDir, REMOVED, STATE},
+    data_dir::{CA_FILE, DataDir, PURGES, REMOVED, STATE},
     removals::RemovalLog,
     store::LocalStore,
     tls::{NodeCa, NodeTls, Tls},
@@ -33,6 +37,8 @@ pub(super) struct Cluster {
     pub(super) store: Arc<LocalStore>,
     /// The blobs of the whole cluster.
     pub(super) blobs: Arc<dyn ClusterBlobs>,
+    /// The top layer of `blobs`.
+    pub(super) chunked: Chunked,
     /// The lowest layer of `blobs`.
     pub(super) replicated: Replicated,
     pub(super) consensus: Arc<DeferredConsensus>,
@@ -41,6 +47,7 @@ pub(super) struct Cluster {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) peer_tls: Arc<NodeTls>,
+    pub(super) peer_meter: Arc<PeerMeter>,
     pub(super) ca: Arc<NodeCa>,
     pub(super) repair: Arc<Repair>,
     /// Queue to repair, for blobs that other nodes offer to this one.
@@ -60,7 +67,8 @@ impl Cluster {
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
         let (peer_tls, ca) = peer_tls(config, data, client_tls, &consensus)?;
-        let dial = peer_tls.dial();
+        let peer_meter = PeerMeter::new(me, consensus.state());
+        let dial = peer_meter.dial(peer_tls.dial());
 
         let member = raft_lifecycle::member(config);
         let removal_notice = RemovalNotice::default();
@@ -97,14 +105,17 @@ impl Cluster {
         let peers: Arc<dyn Peers> = Arc::new(peers);
         let local = Arc::clone(&store) as _;
         let replicated = Replicated::new(me, local, Arc::clone(&peers), view.clone());
-        // Layers above `Replicated` go here: clients, retention and admin commands share this.
-        let blobs: Arc<dyn ClusterBlobs> = Arc::new(replicated.clone());
+        let chunking = config.api.chunking_config();
+        let chunked = Chunked::new(Arc::new(replicated.clone()), consensus.state(), chunking);
+        // Clients, retention and admin commands share this, so none of them bypasses a layer.
+        let blobs: Arc<dyn ClusterBlobs> = Arc::new(chunked.clone());
         let parts = BackgroundParts {
             me,
             store: Arc::clone(&store),
             peers: Arc::clone(&peers),
             consensus: Arc::clone(&consensus) as _,
             view: view.clone(),
+            purges_directory: Arc::new(RealDisk::new(data.subfolder(PURGES)?)),
         };
         let (repair, offered) = background::start(parts, &replicated);
         let retention = RetentionTask::start(RetentionParts {
@@ -119,6 +130,7 @@ impl Cluster {
             me,
             store,
             blobs,
+            chunked,
             replicated,
             consensus,
             raft_files: storage.raft_files,
@@ -126,6 +138,7 @@ impl Cluster {
             view,
             peers,
             peer_tls,
+            peer_meter,
             ca,
             repair,
             offered,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use weir_cluster::{
+    chunking::Chunked,
     peer::{Report, server::ReportSource},
     raft::DeferredConsensus,
     repair::Repair,
@@ -27,6 +28,7 @@ use crate::{
 /// Collects a [`Report`] from the components of a node.
 pub(super) struct Reporter {
     store: Arc<LocalStore>,
+    chunked: Chunked,
     consensus: Arc<DeferredConsensus>,
     raft_files: Arc<RaftFiles>,
     repair: Arc<Repair>,
@@ -47,6 +49,7 @@ impl Reporter {
     ) -> Self {
         Self {
             store: Arc::clone(&cluster.store),
+            chunked: cluster.chunked.clone(),
             consensus: Arc::clone(&cluster.consensus),
             raft_files: Arc::clone(&cluster.raft_files),
             repair: Arc::clone(&cluster.repair),
@@ -63,7 +66,10 @@ impl Reporter {
     }
 
     fn report(&self) -> Report {
+        let uploads = self.chunked.counters();
         Report {
+            chunked_upload_bytes: uploads.uploaded_bytes,
+            chunked_upload_new_bytes: uploads.new_bytes,
             traffic: self.metrics.traffic(),
             repair: self.repair.report(),
             raft_lacking_bytes: self.raft_files.disk().lacking(),

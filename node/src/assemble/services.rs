@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tonic::service::Routes;
 use weir_cluster::{
     action_cache::ActionCache,
+    chunking::purge::ChunkPurger,
     disk::RealDisk,
     peer::server::{CheckInSource, PeerParts, PeerService, ScrubTrigger},
     raft::Consensus,
@@ -59,6 +60,7 @@ impl Services {
         let access = AccessSource::follow_with_key_cache(consensus.state(), Some(key_cache));
         let mut metrics = Metrics {
             skipped: access.skipped(),
+            peer_bytes: cluster.peer_meter.bytes.clone(),
             ..Metrics::default()
         };
         let client = ClientPort::new(client_port_parts(config, cluster, &metrics)).await?;
@@ -75,6 +77,7 @@ impl Services {
             view: view.clone(),
             peers: Arc::clone(&cluster.peers),
             retention: RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state()),
+            chunks: ChunkPurger::new(cluster.replicated.clone()),
             removal_log: cluster.removal_log.clone(),
             history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
             results: client.results,
@@ -105,6 +108,7 @@ fn client_port_parts(config: &Config, cluster: &Cluster, metrics: &Metrics) -> C
     let blobs = MeteredStore::new(Arc::clone(&cluster.blobs), metrics.sizes.clone());
     ClientPortParts {
         store: Arc::new(blobs),
+        chunked: Some(cluster.chunked.clone()),
         consensus: Arc::clone(&cluster.consensus) as _,
         action_cache: ActionCache::new(
             cluster.me,
@@ -141,6 +145,7 @@ fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Ro
         .add_service(cluster.consensus.service())
         .add_service(admin.ca_rotation_service())
         .add_service(joining.into_server());
+    let services = cluster.peer_meter.routes(services);
     peer_port::with_notice_of_recovery(identity, peer_port::for_nodes(services))
 }
 
@@ -152,6 +157,7 @@ fn usage_source(cluster: &Cluster) -> UsageSource {
         Usage {
             blobs: report.blobs,
             bytes: report.bytes,
+            uncompressed_bytes: report.uncompressed_bytes.max(report.bytes),
             capacity_bytes: report.capacity_bytes,
         }
     })

@@ -79,7 +79,8 @@ struct Set {
 /// Preview retention rules: how much each would keep, and when the disks would be full
 ///
 /// Reads the manifest of each ref, which takes a few minutes for a million refs.
-/// Changes nothing.
+/// Changes nothing. BYTES are logical sizes; STORED estimates the disk space of one
+/// copy after deduplication and compression.
 #[derive(Args)]
 struct Plan {
     #[command(flatten)]
@@ -223,6 +224,9 @@ impl Usage {
             say(usage_text(usage).trim_end());
             say(evicted_text(&status.nodes));
             say(format_args!("Counted at {}.", time_text(usage.at)));
+            if status.data.logical_bytes > status.data.stored_bytes {
+                say("Sizes are logical; `weir retention plan` estimates the disk space.");
+            }
             if is_outdated {
                 warn_once(
                     "these figures predate the latest change; a new retention pass is running",

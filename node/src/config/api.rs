@@ -6,7 +6,10 @@ mod cgroup;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::types::units::deserialize::{bytes, seconds};
+use weir_cluster::{
+    chunking::{ChunkingConfig, MAX_CHUNK_BYTES},
+    types::units::deserialize::{bytes, seconds},
+};
 
 /// The batch size that is announced to clients, for uploads and reads. A gRPC client accepts
 /// messages of up to 4 MiB, and each blob adds about 90 bytes of overhead. This leaves 1 MiB for
@@ -72,15 +75,22 @@ pub struct ApiConfig {
     /// They take disk space on the owners.
     #[serde(deserialize_with = "bytes")]
     pub resume_bytes: u64,
+    /// Deduplication of large uploads by content-defined chunking, and the SplitBlob and SpliceBlob
+    /// calls. A node reads chunked blobs whatever this says.
+    pub chunking: bool,
+    /// Uploads above this size are chunked. At least 1 MiB.
+    #[serde(deserialize_with = "bytes")]
+    pub chunk_above_bytes: u64,
     /// Bytes to read and discard from the upload of a blob that is already present,
     /// before the answer. 0 answers at once. Some proxies (HAProxy, old Envoys) turn an
     /// early answer into an error; set this to the size of the largest usual blob then.
     #[serde(deserialize_with = "bytes")]
     pub drain_bytes: u64,
     /// Compression by zstd on the way to clients and from them: `true` announces it, and some
-    /// clients use it as soon as it is. It pays off on slow links, and costs processor time
-    /// (`docs/performance.md`). Use the same on all nodes, since a client asks one of them for
-    /// all. What a client compresses or wants compressed without that is served all the same.
+    /// clients use it as soon as it is. Downloads cost little, since stored frames are sent as
+    /// they are; uploads have to be decompressed. Use the same on all nodes, since a client asks
+    /// one of them for all. What a client compresses or wants compressed without that is served
+    /// all the same.
     pub compression: bool,
     /// Limit of blobs in the closure of one ref, 1,500,000 at most; a push with more is
     /// refused. A fetch that checks the closure reads 40 bytes for each.
@@ -116,8 +126,10 @@ impl Default for ApiConfig {
             resume_seconds: 50,
             resume_uploads: 64,
             resume_bytes: 4 << 30,
+            chunking: true,
+            chunk_above_bytes: 16 << 20,
             drain_bytes: 0,
-            compression: false,
+            compression: true,
             closure_digests: 1_000_000,
             closure_directory_bytes: 256 << 20,
             closure_depth: 1_000,
@@ -128,7 +140,7 @@ impl Default for ApiConfig {
 }
 
 /// The default memory budget under a cgroup limit: a quarter of what is left beside the node
-/// itself. Requests, responses and compression together take 2.25 times the budget; the rest
+/// itself. Requests, responses, compression and chunking together take 3.1 times the budget; the rest
 /// is for the index and for calls that wait.
 fn default_memory_bytes(limit: Option<u64>) -> u64 {
     const NODE_BYTES: u64 = 256 << 20;
@@ -137,6 +149,15 @@ fn default_memory_bytes(limit: Option<u64>) -> u64 {
 }
 
 impl ApiConfig {
+    /// The settings of the chunking layer, which may take half of the memory budget beside it.
+    #[must_use]
+    pub fn chunking_config(&self) -> ChunkingConfig {
+        ChunkingConfig {
+            above_bytes: self.chunking.then_some(self.chunk_above_bytes),
+            memory_bytes: self.memory_bytes / 2,
+        }
+    }
+
     /// Checks the ranges: the key and expected range of every value that would switch a
     /// limit off or refuse everything.
     pub(crate) fn faults(&self) -> Vec<(&'static str, String)> {
@@ -144,6 +165,12 @@ impl ApiConfig {
         let closure_digests = self.closure_digests as u64;
         let ranges = [
             ("api.max_blob_bytes", self.max_blob_bytes, 1 << 20, 1 << 50),
+            (
+                "api.chunk_above_bytes",
+                self.chunk_above_bytes,
+                MAX_CHUNK_BYTES,
+                1 << 50,
+            ),
             // The least is the announced batch size.
             (
                 "api.max_batch_bytes",

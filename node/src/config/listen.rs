@@ -27,6 +27,10 @@ pub struct ListenConfig {
     /// only CI reaches may allow more.
     #[serde(deserialize_with = "several")]
     pub client_extra: Vec<SocketAddr>,
+    /// Ports among those for clients on which gRPC responses are compressed with gzip, if the
+    /// client accepts it. Most do, so this says nothing about their distance: name the ports of
+    /// remote clients only.
+    pub gzip_ports: Vec<u16>,
     /// For the other nodes. Never expose it to clients.
     #[serde(deserialize_with = "one")]
     pub peer: SocketAddr,
@@ -44,6 +48,7 @@ impl Default for ListenConfig {
         Self {
             client: ([0, 0, 0, 0], 8980).into(),
             client_extra: Vec::new(),
+            gzip_ports: Vec::new(),
             peer: ([0, 0, 0, 0], 8981).into(),
             admin: ([127, 0, 0, 1], 8982).into(),
             connections: DEFAULT_CONNECTIONS,
@@ -64,7 +69,8 @@ impl ListenConfig {
         main.into_iter().chain(extra).collect()
     }
 
-    /// Addresses that cannot be bound because an earlier one takes their port.
+    /// Addresses that cannot be bound because an earlier one takes their port, and ports for gzip
+    /// that are not for clients.
     pub(super) fn faults(&self) -> Vec<(&'static str, String)> {
         let all = self.all();
         let clashes = all
@@ -81,7 +87,19 @@ impl ListenConfig {
                     format!("{address}: expected another port than that of {taken}{hint}");
                 Some((*key, message))
             });
-        clashes.collect()
+        let is_for_clients = |port: u16| {
+            let mut extra = self.client_extra.iter();
+            self.client.port() == port || extra.any(|address| address.port() == port)
+        };
+        let unknown = self
+            .gzip_ports
+            .iter()
+            .filter(|port| !is_for_clients(**port));
+        let unknown = unknown.map(|port| {
+            let expected = "expected a port of listen.client or listen.client_extra";
+            ("listen.gzip_ports", format!("{port}: {expected}"))
+        });
+        clashes.chain(unknown).collect()
     }
 }
 
@@ -190,6 +208,16 @@ mod tests {
             let error = read(value).unwrap_err();
             assert!(error.contains(cause) && error.contains(":8980"), "{error}");
         }
+    }
+
+    #[test]
+    fn gzip_is_offered_on_client_ports_only() {
+        let text = "client_extra = [8990]\ngzip_ports = [8980, 8981, 8990]";
+        let faults = toml::from_str::<ListenConfig>(text).unwrap().faults();
+        let [("listen.gzip_ports", message)] = &faults[..] else {
+            panic!("{faults:?}");
+        };
+        assert!(message.starts_with("8981: expected"), "{message}");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tonic::{Status, body::Body, metadata::MetadataValue, server::NamedService, s
 use tower::{Service, ServiceExt};
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 
-use super::{action_cache::update_bytes, framing::GrpcFraming, method::method_name};
+use super::{action_cache::update_bytes, framing::GrpcFraming, gzip::Gzip, method::method_name};
 use crate::{
     config::ApiConfig,
     listen::admission::{
@@ -49,10 +49,11 @@ const LIST_METHODS: [&str; 10] = [
 ];
 
 /// The methods whose response holds memory until the client has read it.
-const READ_METHODS: [&str; 5] = [
+const READ_METHODS: [&str; 6] = [
     "Read",
     "BatchReadBlobs",
     "GetTree",
+    "SplitBlob",
     "GetActionResult",
     "UpdateActionResult",
 ];
@@ -122,9 +123,12 @@ where
             }
             _ => (GrpcFraming::single(limit), 0),
         };
-        let watch = match READ_METHODS.contains(&method_name(&request)) {
-            true => self.limits.watch_response(request.extensions()),
-            false => ResponseWatch::default(),
+        let (watch, gzip) = match READ_METHODS.contains(&method_name(&request)) {
+            true => (
+                self.limits.watch_response(request.extensions()),
+                Gzip::negotiate(&request, &self.limits),
+            ),
+            false => (ResponseWatch::default(), None),
         };
         let (head, body) = request.into_parts();
         let (sender, limits) = (&head.extensions, &self.limits);
@@ -139,7 +143,10 @@ where
         Box::pin(async move {
             let answer = answer.await;
             drop(memory);
-            let answer = attach_permit(answer?, Body::new);
+            let mut answer = attach_permit(answer?, Body::new);
+            if let Some(gzip) = gzip {
+                answer = gzip.apply(answer);
+            }
             Ok(answer.map(|body| Body::new(counted(watch.body(body), call))))
         })
     }

@@ -1,11 +1,12 @@
 //! Capabilities service (`build.bazel.remote.execution.v2.Capabilities`).
 
 use tonic::{Request, Response, Status};
-use weir_cluster::DigestFunction;
+use weir_cluster::{DigestFunction, chunking::AVERAGE_CHUNK_BYTES};
 use weir_proto::{
     reapi::{
-        ActionCacheUpdateCapabilities, CacheCapabilities, GetCapabilitiesRequest,
-        ServerCapabilities, capabilities_server, compressor, symlink_absolute_path_strategy,
+        ActionCacheUpdateCapabilities, CacheCapabilities, FastCdc2020Params,
+        GetCapabilitiesRequest, ServerCapabilities, capabilities_server, compressor,
+        symlink_absolute_path_strategy,
     },
     semver::SemVer,
 };
@@ -14,6 +15,7 @@ use super::arguments::caller;
 use crate::{
     access::Permission,
     config::{ANNOUNCED_BATCH_BYTES, ApiConfig},
+    service::split::Splitter,
 };
 
 /// Headers of the answer: who the caller is taken for, and what it may do in the instance
@@ -26,11 +28,13 @@ pub(crate) struct Capabilities {
     max_blob_bytes: i64,
     /// Some clients compress as soon as they read of it here.
     compressors: Vec<i32>,
+    splitter: Splitter,
 }
 
 impl Capabilities {
-    pub(crate) fn new(config: &ApiConfig) -> Self {
+    pub(crate) fn new(config: &ApiConfig, splitter: Splitter) -> Self {
         Self {
+            splitter,
             max_blob_bytes: i64::try_from(config.max_blob_bytes).unwrap_or(i64::MAX),
             compressors: match config.compression {
                 true => vec![compressor::Value::Zstd as i32],
@@ -54,6 +58,9 @@ impl capabilities_server::Capabilities for Capabilities {
                 ..SemVer::default()
             })
         };
+        // The same for callers that may not upload: Bazel turns its cache off unless it is offered
+        // both calls.
+        let chunking = self.splitter.is_available();
         let mut response = Response::new(ServerCapabilities {
             cache_capabilities: Some(CacheCapabilities {
                 digest_functions: digest_functions(caller.keyspace().function),
@@ -68,13 +75,21 @@ impl capabilities_server::Capabilities for Capabilities {
                 supported_compressors: self.compressors.clone(),
                 supported_batch_update_compressors: self.compressors.clone(),
                 max_cas_blob_size_bytes: self.max_blob_bytes,
+                split_blob_support: chunking,
+                splice_blob_support: chunking,
+                fast_cdc_2020_params: chunking.then_some(FastCdc2020Params {
+                    avg_chunk_size_bytes: AVERAGE_CHUNK_BYTES,
+                    seed: 0,
+                }),
+                rep_max_cdc_params: None,
             }),
             // Left out, not set to "disabled", which is fatal to Buck2.
             execution_capabilities: None,
             deprecated_api_version: None,
             // Bazel 4 refuses anything that does not begin at 2.0.
             low_api_version: version(0),
-            high_api_version: version(3),
+            // 2.13 replaces SplitBlob and SpliceBlob with two streaming calls.
+            high_api_version: version(12),
         });
         let may = caller.may().map_or("nothing", Permission::name);
         for (key, value) in [

@@ -21,10 +21,11 @@ use super::{
 use crate::{
     config::ApiConfig,
     listen::{admission::Limits, caller::Connection},
-    service::blobs::Blobs,
+    service::{blobs::Blobs, split::Splitter},
 };
 
 mod read;
+mod split;
 mod update;
 
 /// Bytes in the largest batch beside its blobs: digests and framing.
@@ -44,6 +45,7 @@ pub(crate) struct CasService(pub(crate) Arc<Cas>);
 /// Dependencies and limits of the methods.
 pub(crate) struct Cas {
     blobs: Arc<Blobs>,
+    splitter: Splitter,
     limits: Arc<Limits>,
     max_batch_bytes: u64,
     /// `true` if the blobs of an answer are compressed for clients that accept it.
@@ -53,6 +55,7 @@ pub(crate) struct Cas {
 impl Cas {
     pub(crate) fn new(blobs: Arc<Blobs>, limits: Arc<Limits>, config: &ApiConfig) -> Self {
         Self {
+            splitter: Splitter::new(blobs.clone(), config),
             blobs,
             limits,
             max_batch_bytes: config.max_batch_bytes,
@@ -115,6 +118,18 @@ impl Service<Request<Body>> for CasService {
                 let codec = FieldLimitCodec::new(BATCH_BLOBS);
                 method::unary(codec, limit, request, |connection, batch| {
                     cas.batch_read(connection, batch)
+                })
+            }
+            "SplitBlob" => {
+                let codec = FieldLimitCodec::new(split::SPLIT_FIELDS);
+                method::unary(codec, limit, request, |connection, message| {
+                    cas.split_blob(connection, message)
+                })
+            }
+            "SpliceBlob" => {
+                let codec = FieldLimitCodec::new(split::SPLICE_FIELDS);
+                method::unary(codec, limit, request, |connection, message| {
+                    cas.splice_blob(connection, message)
                 })
             }
             "GetTree" => get_tree::serve(cas.blobs.clone(), cas.limits.clone(), limit, request),

@@ -36,7 +36,11 @@ use self::{
     cas::{Cas, CasService},
     reference_storage::ReferenceStorage,
 };
-use crate::{config::ApiConfig, listen::admission::Limits, service::Services};
+use crate::{
+    config::ApiConfig,
+    listen::admission::Limits,
+    service::{Services, split::Splitter},
+};
 
 mod action_cache;
 mod admission;
@@ -48,6 +52,7 @@ mod cas;
 pub(crate) mod find_missing_codec;
 mod framing;
 mod get_tree;
+mod gzip;
 mod health;
 mod method;
 mod reference_storage;
@@ -77,11 +82,12 @@ pub(crate) async fn routes(
         values: _,
     } = services;
     let results = ActionCacheService(results);
+    let splitter = Splitter::new(blobs.clone(), config);
     let cas = Cas::new(blobs.clone(), limits.clone(), config);
     let cas_message_bytes = cas.message_bytes();
     let cas = CasService(Arc::new(cas));
     let bytestream = ByteStreamService(Arc::new(ByteStream::new(blobs, limits.clone(), config)));
-    let capabilities = CapabilitiesServer::new(Capabilities::new(config));
+    let capabilities = CapabilitiesServer::new(Capabilities::new(config, splitter));
     let fetch = FetchServer::new(Fetch::new(finder.clone()));
     let push = PushServer::new(Push::new(publisher.clone()));
     let references = ReferenceStorageServer::new(ReferenceStorage::new(finder, publisher));

@@ -15,6 +15,7 @@ use crate::{clock::unix_now, listen::caller::Connection};
 pub struct Usage {
     pub blobs: u64,
     pub bytes: u64,
+    pub uncompressed_bytes: u64,
     /// Bytes that it may use.
     pub capacity_bytes: u64,
 }
@@ -42,7 +43,7 @@ struct Figures {
 pub(super) fn status(usage: &Usage) -> Response<Body> {
     let figures = Figures {
         curr_size: usage.bytes,
-        uncompressed_size: usage.bytes,
+        uncompressed_size: usage.uncompressed_bytes,
         reserved_size: 0,
         max_size: usage.capacity_bytes,
         num_files: usage.blobs,

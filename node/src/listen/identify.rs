@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Either};
 use http::{Request, header::ORIGIN};
 use tower::{Service, ServiceExt};
 
-use super::{caller::Connection, hangup::Hangup};
+use super::{GzipOffered, caller::Connection, hangup::Hangup};
 use crate::access::{AccessSource, AppliedAccess, Identity};
 
 /// The services of a port, whose callers are identified.
@@ -18,6 +18,8 @@ use crate::access::{AccessSource, AppliedAccess, Identity};
 pub(super) struct Identified<S> {
     pub(super) inner: S,
     pub(super) access: AccessSource,
+    /// `true` if requests are marked with [`GzipOffered`].
+    pub(super) gzip: bool,
 }
 
 impl<S, B> Service<Request<B>> for Identified<S>
@@ -41,6 +43,9 @@ where
         if let Some((connection, hangup)) = extensions.remove::<(Connection, Hangup)>() {
             extensions.insert(connection);
             extensions.insert(hangup);
+        }
+        if self.gzip {
+            extensions.insert(GzipOffered);
         }
         let waiting = match self.access.now() {
             Some(access) => match identify(&mut request, access, true) {

@@ -34,5 +34,6 @@ mod tls_tests;
 mod wrong_protocol;
 
 pub use connections::ConnectionCounts;
+pub(crate) use port::GzipOffered;
 pub use port::{Port, PortSettings};
 pub use server::{Listener, RunningServer};

@@ -55,6 +55,10 @@ pub(super) enum PortTls {
     BetweenNodes(Arc<NodeTls>),
 }
 
+/// Extension of the requests on a listener that offers gzip for gRPC responses.
+#[derive(Clone, Copy)]
+pub(crate) struct GzipOffered;
+
 /// Settings of one port.
 #[derive(Clone)]
 pub struct PortSettings {
@@ -68,6 +72,8 @@ pub struct PortSettings {
     pub(super) plain: bool,
     /// `true` if uploads are accepted without TLS, also from other machines.
     pub(super) allow_insecure_push: bool,
+    /// `true` if gRPC responses may be compressed with gzip.
+    pub(super) gzip: bool,
     /// Limit of open connections; one address may have half of them.
     pub(super) connections: usize,
     /// Time that callers get to finish their calls when the node stops.
@@ -86,6 +92,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: false,
             allow_insecure_push: false,
+            gzip: false,
             connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(4),
         }
@@ -102,6 +109,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: true,
             allow_insecure_push: false,
+            gzip: false,
             connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
         }
@@ -119,6 +127,7 @@ impl PortSettings {
             tls: PortTls::None,
             plain: true,
             allow_insecure_push: false,
+            gzip: false,
             connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
         }
@@ -147,6 +156,12 @@ impl PortSettings {
             },
         };
         Self { http2, ..self }
+    }
+
+    /// With or without gzip for the gRPC responses of clients that accept it.
+    #[must_use]
+    pub fn with_gzip(self, gzip: bool) -> Self {
+        Self { gzip, ..self }
     }
 
     /// With this limit of open connections.

@@ -85,6 +85,7 @@ impl Listener {
             tls,
             plain,
             allow_insecure_push,
+            gzip,
             connections,
             stop_limit,
         } = self.settings;
@@ -99,6 +100,7 @@ impl Listener {
         let service = Identified {
             inner: service,
             access,
+            gzip,
         };
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();

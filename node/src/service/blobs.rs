@@ -7,11 +7,11 @@ use tracing::instrument;
 use weir_cluster::{
     BlobHash, Digest,
     blob::{BlobStore, BlobStream, ByteRange},
+    chunking::Chunked,
 };
 
 use super::{
-    Error, compression, readable::ReadCheck, resumable_uploads::ResumableUploads,
-    settings::ClusterSettings,
+    Error, readable::ReadCheck, resumable_uploads::ResumableUploads, settings::ClusterSettings,
 };
 use crate::{
     config::ApiConfig,
@@ -21,9 +21,11 @@ use crate::{
 /// The blobs of the cluster, as callers may use them.
 pub(crate) struct Blobs {
     pub(super) store: Arc<dyn BlobStore>,
+    /// The chunking layer below `store`. It does not hide purged blobs.
+    pub(super) chunked: Option<Chunked>,
     pub(super) resumable: Arc<ResumableUploads>,
     readable: ReadCheck,
-    settings: ClusterSettings,
+    pub(super) settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     max_blob_bytes: u64,
     /// Largest Directory that is sent as part of a tree.
@@ -42,6 +44,7 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
 impl Blobs {
     pub(super) fn new(
         store: Arc<dyn BlobStore>,
+        chunked: Option<Chunked>,
         readable: ReadCheck,
         settings: ClusterSettings,
         limits: Arc<Limits>,
@@ -49,6 +52,7 @@ impl Blobs {
     ) -> Self {
         Self {
             store,
+            chunked,
             readable,
             resumable: ResumableUploads::new(config),
             settings,
@@ -91,10 +95,19 @@ impl Blobs {
     /// `true` if a blob is readable, now with a renewed lease; `false` only if it is certainly
     /// absent. One that too few owners have is stored again in the background.
     pub(crate) async fn is_present(&self, caller: &Caller, digest: Digest) -> Result<bool, Error> {
+        Ok(self.first_absent(caller, &[digest]).await?.is_none())
+    }
+
+    /// As [`Self::is_present`] for several blobs. Returns one that is certainly absent.
+    pub(super) async fn first_absent(
+        &self,
+        caller: &Caller,
+        digests: &[Digest],
+    ) -> Result<Option<Digest>, Error> {
         caller.check_pull()?;
-        let digests = [digest.within(caller.keyspace())];
+        let digests = within(caller, digests);
         let readable = self.readable.check(&digests, self.settings.lease()).await?;
-        Ok(readable.absent().is_none())
+        Ok(readable.absent())
     }
 
     /// Reads a range of a blob as a stream.
@@ -108,30 +121,6 @@ impl Blobs {
         caller.check_pull()?;
         let digest = digest.within(caller.keyspace());
         Ok(self.store.get(digest, range).await?)
-    }
-
-    /// Reads a blob from `offset` on, compressed by zstd.
-    pub(crate) async fn read_compressed(
-        &self,
-        caller: &Caller,
-        digest: Digest,
-        offset: u64,
-    ) -> Result<BlobStream, Error> {
-        caller.check_pull()?;
-        let bytes = digest.size.saturating_sub(offset);
-        let memory = compression::encoder_bytes(bytes);
-        let permit = self
-            .limits
-            .encoders
-            .share_of(caller)
-            .acquire(memory)
-            .await?;
-        let range = ByteRange {
-            offset,
-            ..ByteRange::ALL
-        };
-        let plain = self.read(caller, digest, range).await?;
-        Ok(compression::compress(plain, bytes, permit)?)
     }
 
     /// Refuses a blob that is larger than what is announced to clients.

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 use weir_cluster::{
     Digest, Error, Keyspace,
     blob::{BlobStore, Lease, SMALL_BLOB_BYTES, Verified, put_blob},
+    chunking::Chunked,
     state::refs::manifest::{self, ArtifactParts},
     task::spawn_blocking,
 };
@@ -100,6 +101,7 @@ type Unread = HashMap<Digest, Error>;
 #[derive(Clone)]
 pub(crate) struct ClosureBuilder {
     store: Arc<dyn BlobStore>,
+    chunked: Option<Chunked>,
     settings: ClusterSettings,
     limits: ClosureLimits,
     /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
@@ -113,11 +115,13 @@ pub(crate) struct ClosureBuilder {
 impl ClosureBuilder {
     pub(crate) fn new(
         store: Arc<dyn BlobStore>,
+        chunked: Option<Chunked>,
         settings: ClusterSettings,
         config: &ApiConfig,
     ) -> Self {
         Self {
             store,
+            chunked,
             settings,
             limits: ClosureLimits {
                 digests: config.closure_digests.min(MAX_CLOSURE_DIGESTS),
@@ -196,7 +200,12 @@ impl ClosureBuilder {
             ClosureError::Store(error) => matches!(error, Error::Exhausted(_)),
             // An upload that is begun and dropped leaves nothing behind.
             ClosureError::TargetAbsent(digest) => {
-                matches!(self.store.put(*digest).await, Err(Error::Exhausted(_)))
+                let mut probe = self.store.put(*digest).await.map(drop);
+                // A chunked upload reserves no space when it begins.
+                if probe.is_ok() && digest.size > SMALL_BLOB_BYTES {
+                    probe = self.store.check_writable(digest.space).await;
+                }
+                matches!(probe, Err(Error::Exhausted(_)))
             }
             ClosureError::NotADirectory(_) | ClosureError::Purged(_) => false,
         }
@@ -319,6 +328,13 @@ impl ClosureBuilder {
         let unconfirmed: Vec<_> = missing.into_iter().map(|index| digests[index]).collect();
         let absent =
             read_repair::find_absent(&*self.store, |digest| digest == target, unconfirmed).await?;
+        if let Some(chunked) = &self.chunked {
+            let absent: Vec<_> = absent.iter().copied().collect();
+            // An error means that nodes are down, which must not stop pushes.
+            if let Ok(Some(chunk)) = chunked.purged_chunk_of(&absent).await {
+                return Err(ClosureError::Purged(chunk));
+            }
+        }
         closure.retain(|(digest, _)| !absent.contains(digest));
         Ok(closure)
     }

@@ -1,39 +1,22 @@
-//! Zstandard compression (zstd) of blobs between clients and this node.
+//! Uploads that clients compress with Zstandard (zstd). Downloads are in
+//! [`compressed_reads`](super::compressed_reads).
 //!
 //! ```text
-//! upload    client ── zstd ──► Decoder  ──► the upload of a plain blob ──► owners
-//! download  client ◄── zstd ── compress ◄── the stream of a plain blob ◄── owners
+//! client ── zstd ──► Decoder ──► the upload of a plain blob ──► owners
 //! ```
 //!
-//! Nodes keep and exchange blobs as they are: only the client port compresses. Promises:
+//! Guarantees:
 //!
 //! - a digest names the uncompressed bytes, which are verified like all others;
 //! - no more than the size in the digest is ever decompressed, whatever was sent;
-//! - memory is bounded, and comes from the budget of all calls ([`upload_bytes`],
-//!   [`encoder_bytes`]);
+//! - memory is bounded, and comes from the budget of all calls ([`upload_bytes`]);
 //! - no other call waits longer than some 100 µs for it.
 
-use std::io::{self, Write};
+use std::io;
 
 use bytes::{Buf, Bytes};
-use futures::{StreamExt, stream};
-use tokio::task::JoinError;
-use weir_cluster::{
-    Digest, Error,
-    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES},
-    task::spawn_blocking,
-    types::error::Mismatch,
-};
-use zstd::{
-    stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer},
-    zstd_safe::compress_bound,
-};
-
-use crate::listen::admission::memory_budget::MemoryPermit;
-
-/// Compression level. Level 3, the usual one, takes up to twice the time for a tenth
-/// less.
-const LEVEL: i32 = 1;
+use weir_cluster::{Digest, Error, blob::SMALL_BLOB_BYTES, types::error::Mismatch};
+use zstd::stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer};
 
 /// Largest window that an upload may ask for, as a power of two: 8 MiB, which every decoder has
 /// to offer (RFC 8878) and all levels up to 19 keep to.
@@ -45,10 +28,6 @@ const DECODER_BYTES: u64 = 32 << 10;
 
 /// Largest piece that comes out of a decoder, after some 100 µs. Other calls go on between two.
 const PIECE_BYTES: usize = 128 << 10;
-
-/// Largest blob that is compressed on the call's own thread (some 100 µs). Larger ones are
-/// compressed on blocking threads, so that other calls do not wait.
-const INLINE_BYTES: u64 = 32 << 10;
 
 /// Bytes that an upload may have beside four for each byte of its blob, which is what single
 /// bytes take that are flushed one by one. Without a limit, empty frames could go on for ever.
@@ -155,7 +134,7 @@ impl Decoder {
     }
 }
 
-/// A whole blob as its client has sent it.
+/// A whole blob as its client sends or receives it.
 pub(crate) enum Content {
     Plain(Bytes),
     /// Compressed by zstd.
@@ -193,108 +172,6 @@ fn decompress(digest: Digest, mut input: Bytes) -> Result<Bytes, Error> {
     // With room for one byte too many, a piece is never full.
     decoder.next(&mut input)?;
     decoder.finish()
-}
-
-/// Memory that compressing a stream of so many bytes takes, the piece that is read included: 1.4
-/// and 1 MiB for a large one, and less for one that fits into the window.
-pub(super) fn encoder_bytes(size: u64) -> u64 {
-    const MOST_BYTES: u64 = 5 << 19;
-    let bytes = size.saturating_mul(8).saturating_add(256 << 10);
-    bytes.min(MOST_BYTES)
-}
-
-type Encoder = zstd::stream::write::Encoder<'static, Vec<u8>>;
-
-/// Compresses a stream of `size` bytes to one frame: some clients read no more than the first.
-/// The permit is for [`encoder_bytes`].
-pub(super) fn compress(
-    source: BlobStream,
-    size: u64,
-    permit: MemoryPermit,
-) -> Result<BlobStream, Error> {
-    let mut encoder = Encoder::new(Vec::new(), LEVEL).map_err(internal)?;
-    encoder.set_pledged_src_size(Some(size)).map_err(internal)?;
-    let compression = Compression {
-        source,
-        encoder: Some(encoder),
-        output: Bytes::new(),
-        is_small: size <= INLINE_BYTES,
-        _permit: permit,
-    };
-    Ok(Box::pin(stream::try_unfold(
-        compression,
-        async |mut compression| {
-            let piece = compression.next().await?;
-            Ok(piece.map(|piece| (piece, compression)))
-        },
-    )))
-}
-
-/// A stream that is being compressed.
-struct Compression {
-    source: BlobStream,
-    /// None when the frame is complete.
-    encoder: Option<Encoder>,
-    output: Bytes,
-    is_small: bool,
-    _permit: MemoryPermit,
-}
-
-impl Compression {
-    /// The next piece; none at the end.
-    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        while self.output.is_empty() {
-            let Some(encoder) = self.encoder.take() else {
-                return Ok(None);
-            };
-            let input = self.source.next().await.transpose()?;
-            let work = move || step(encoder, input);
-            let done = match self.is_small {
-                true => work(),
-                false => spawn_blocking(work).await.map_err(panicked)?,
-            };
-            let (encoder, output) = done.map_err(internal)?;
-            (self.encoder, self.output) = (encoder, output.into());
-        }
-        let length = self.output.len().min(STREAM_BUFFER_BYTES);
-        Ok(Some(self.output.split_to(length)))
-    }
-}
-
-/// Compresses a piece, or ends the frame where there is none.
-fn step(mut encoder: Encoder, input: Option<Bytes>) -> io::Result<(Option<Encoder>, Vec<u8>)> {
-    let Some(input) = input else {
-        return Ok((None, encoder.finish()?));
-    };
-    *encoder.get_mut() = Vec::with_capacity(compress_bound(input.len()));
-    encoder.write_all(&input)?;
-    let output = std::mem::take(encoder.get_mut());
-    Ok((Some(encoder), output))
-}
-
-/// Compresses blobs from memory, on a blocking thread; says for each whether that made it
-/// smaller. The others are left as they are.
-pub(crate) async fn compress_batch<E: Send + 'static>(
-    mut blobs: Vec<Result<Bytes, E>>,
-) -> Result<(Vec<Result<Bytes, E>>, Vec<bool>), Error> {
-    let work = move || {
-        let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
-        let mut is_smaller = vec![false; blobs.len()];
-        for (blob, is_smaller) in blobs.iter_mut().zip(&mut is_smaller) {
-            let Ok(blob) = blob else { continue };
-            let compressed = compressor.compress(blob)?;
-            if compressed.len() < blob.len() {
-                (*blob, *is_smaller) = (compressed.into(), true);
-            }
-        }
-        Ok((blobs, is_smaller))
-    };
-    let done = spawn_blocking(work).await.map_err(panicked)?;
-    done.map_err(internal)
-}
-
-fn panicked(_: JoinError) -> Error {
-    Error::Internal("a compressing thread panicked".into())
 }
 
 /// An error of zstd that no client can cause, such as a lack of memory.

@@ -4,7 +4,6 @@ use proptest::prelude::*;
 use weir_cluster::testing::sample;
 
 use super::*;
-use crate::{config::ApiConfig, listen::admission::Limits};
 
 /// Decompresses input that comes in pieces of `piece` bytes.
 fn decode(digest: Digest, input: &Bytes, piece: usize) -> Result<Vec<u8>, Error> {
@@ -20,27 +19,6 @@ fn decode(digest: Digest, input: &Bytes, piece: usize) -> Result<Vec<u8>, Error>
     }
     blob.extend_from_slice(&decoder.finish()?);
     Ok(blob)
-}
-
-/// Compresses a blob that its store gives in pieces of `piece` bytes.
-async fn encode(blob: &Bytes, piece: usize) -> Vec<u8> {
-    let limits = Limits::new(&ApiConfig::default());
-    let size = blob.len() as u64;
-    let share = limits.encoders.for_the_node();
-    let permit = share.acquire(encoder_bytes(size)).await.unwrap();
-    let pieces: Vec<_> = blob
-        .chunks(piece)
-        .map(|it| Ok(blob.slice_ref(it)))
-        .collect();
-    let source = Box::pin(stream::iter(pieces));
-    let mut compressed = compress(source, size, permit).unwrap();
-    let mut all = Vec::new();
-    while let Some(part) = compressed.next().await {
-        let part = part.unwrap();
-        assert!(!part.is_empty() && part.len() <= STREAM_BUFFER_BYTES);
-        all.extend_from_slice(&part);
-    }
-    all
 }
 
 /// Bytes that compress well in some places.
@@ -77,12 +55,6 @@ proptest! {
         let input: Bytes = frames.flatten().collect();
         prop_assert!(decode(digest, &input, piece).unwrap() == blob);
         prop_assert!(decompress(digest, input).unwrap() == blob);
-
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let encoded = runtime.block_on(encode(&blob, piece));
-        prop_assert!(zstd::decode_all(&*encoded).unwrap() == blob);
-        let content = zstd::zstd_safe::get_frame_content_size(&encoded);
-        prop_assert_eq!(content.unwrap(), Some(size as u64));
     }
 
     #[test]

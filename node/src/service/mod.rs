@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, raft::Consensus, retention::Suspect,
+    action_cache::ActionCache, blob::BlobStore, chunking::Chunked, raft::Consensus,
+    retention::Suspect,
 };
 
 use self::{
@@ -37,6 +38,7 @@ pub(crate) mod blobs;
 mod closure;
 pub(crate) mod closure_builder;
 mod completeness;
+mod compressed_reads;
 pub(crate) mod compression;
 mod directories;
 pub(crate) mod error;
@@ -53,6 +55,7 @@ pub(crate) mod result_finder;
 mod result_outputs;
 mod resumable_uploads;
 pub(crate) mod settings;
+pub(crate) mod split;
 pub(crate) mod tree;
 pub(crate) mod uploads;
 pub(crate) mod values;
@@ -62,6 +65,7 @@ pub(crate) use error::Error;
 /// Dependencies of the services.
 pub(crate) struct ServiceParts<'a> {
     pub(crate) store: Arc<dyn BlobStore>,
+    pub(crate) chunked: Option<Chunked>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
@@ -84,6 +88,7 @@ impl Services {
     pub(crate) fn new(parts: ServiceParts<'_>) -> Self {
         let ServiceParts {
             store,
+            chunked,
             consensus,
             action_cache,
             suspects,
@@ -100,6 +105,7 @@ impl Services {
         let leaderless = Leaderless::new(consensus.clone());
         let blobs = Arc::new(Blobs::new(
             store.clone(),
+            chunked.clone(),
             readable.clone(),
             settings.clone(),
             limits.clone(),
@@ -119,7 +125,7 @@ impl Services {
             suspects,
             leaderless.clone(),
         );
-        let closures = ClosureBuilder::new(store.clone(), settings.clone(), config);
+        let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
         let reads = RecordReads {
             readable,
             leaderless,

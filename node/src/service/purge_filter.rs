@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use weir_cluster::{
     BlobHash, Digest, Error, Keyspace,
-    blob::{BlobStore, BlobStream, ByteRange, Copies, Lease, Put, Verified},
+    blob::{BlobStore, BlobStream, ByteRange, Copies, Frame, FrameStream, Lease, Put, Verified},
 };
 
 use super::settings::ClusterSettings;
@@ -42,6 +42,27 @@ impl PurgeFilter {
                 .filter(|(_, it)| purges.contains(&it.hash));
             purged.map(|(index, _)| index).collect()
         })
+    }
+
+    /// Replaces the purged blobs in the results of a batch read by [`Error::NotFound`].
+    fn hide_purged<'f, T: 'f>(
+        &self,
+        digests: &'f [Digest],
+        answers: BoxFuture<'f, Vec<Result<T, Error>>>,
+    ) -> BoxFuture<'f, Vec<Result<T, Error>>> {
+        let purged = self.purged(digests.iter().copied());
+        if purged.is_empty() {
+            return answers;
+        }
+        let without_purged = move |mut answers: Vec<_>| {
+            for index in purged.into_iter().map(|index| index as usize) {
+                if let Some(answer) = answers.get_mut(index) {
+                    *answer = Err(Error::NotFound(digests[index]));
+                }
+            }
+            answers
+        };
+        answers.map(without_purged).boxed()
     }
 }
 
@@ -87,7 +108,6 @@ impl BlobStore for PurgeFilter {
         let without_purged = |mut copies: Copies| {
             copies.repairable.retain(|index| !purged.contains(index));
             copies.unseen = union(copies.unseen, purged);
-            copies.is_degraded = true;
             copies
         };
         copies.map_ok(without_purged).boxed()
@@ -125,20 +145,28 @@ impl BlobStore for PurgeFilter {
         's: 'f,
         'd: 'f,
     {
-        let purged = self.purged(digests.iter().copied());
-        let answers = self.inner.get_batch(digests);
-        if purged.is_empty() {
-            return answers;
+        self.hide_purged(digests, self.inner.get_batch(digests))
+    }
+
+    fn get_frames<'s, 'f>(&'s self, digest: Digest) -> BoxFuture<'f, Result<FrameStream, Error>>
+    where
+        's: 'f,
+    {
+        match self.is_purged(&digest.hash) {
+            true => ready(Err(Error::NotFound(digest))).boxed(),
+            false => self.inner.get_frames(digest),
         }
-        let without_purged = move |mut answers: Vec<_>| {
-            for index in purged.into_iter().map(|index| index as usize) {
-                if let Some(answer) = answers.get_mut(index) {
-                    *answer = Err(Error::NotFound(digests[index]));
-                }
-            }
-            answers
-        };
-        answers.map(without_purged).boxed()
+    }
+
+    fn get_frames_batch<'s, 'd, 'f>(
+        &'s self,
+        digests: &'d [Digest],
+    ) -> BoxFuture<'f, Vec<Result<Vec<Frame>, Error>>>
+    where
+        's: 'f,
+        'd: 'f,
+    {
+        self.hide_purged(digests, self.inner.get_frames_batch(digests))
     }
 
     fn put<'s, 'f>(&'s self, digest: Digest) -> BoxFuture<'f, Result<Put, Error>>

@@ -61,7 +61,7 @@ impl ReadCheck {
     /// shown to be absent.
     pub(super) async fn check(&self, digests: &[Digest], lease: Lease) -> Result<Readable, Error> {
         let copies = self.store.find_copies(digests, lease).await?;
-        if !copies.is_degraded {
+        if !copies.is_degraded() {
             return Ok(Readable::Replicated);
         }
         let digest_at = |index: &u32| digests[*index as usize];

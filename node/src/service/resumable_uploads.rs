@@ -3,7 +3,7 @@
 //!
 //! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped
 //! first, which leaves nothing behind in the store. The table is local: a client that
-//! comes back through another node has to begin at 0.
+//! comes back through another node has to begin at 0. Chunked uploads need no entry.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

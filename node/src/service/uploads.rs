@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use tokio::task::yield_now;
 use tracing::{Instrument, Span, debug_span, instrument};
 use weir_cluster::{
@@ -18,7 +19,8 @@ use crate::{
 
 /// An upload that is being received. If it is dropped between two writes, as when the
 /// client vanishes, it becomes resumable. If it is dropped within a write it is lost,
-/// since nobody can tell how much of the block was accepted. One without a name is just dropped.
+/// since nobody can tell how much of the block was accepted. One without a name is just dropped,
+/// and so is a chunked one, whose progress is in the cluster.
 pub(crate) struct ActiveUpload {
     resumable: Arc<ResumableUploads>,
     name: String,
@@ -53,7 +55,7 @@ impl Blobs {
         let digest = digest.within(caller.keyspace());
         let span = debug_span!("upload", %caller, size = digest.size);
         let opening = self.open(digest, name, start).instrument(span.clone());
-        Ok(opening.await?.map(|upload| ActiveUpload {
+        Ok(opening.await?.map(|(upload, name)| ActiveUpload {
             resumable: self.resumable.clone(),
             name: name.to_owned(),
             offset: start,
@@ -106,25 +108,49 @@ impl Blobs {
         Ok(Some(upload))
     }
 
-    async fn open(
+    /// Opens an upload at `start`. Also returns the name under which this node has to keep it if
+    /// it is interrupted, which may be empty.
+    async fn open<'a>(
         &self,
         digest: Digest,
-        name: &str,
+        name: &'a str,
         start: u64,
-    ) -> Result<Option<Box<dyn Upload>>, Error> {
+    ) -> Result<Option<(Box<dyn Upload>, &'a str)>, Error> {
         if start > 0
             && let Some(upload) = self.resumable.take(name, start)
         {
-            return Ok(Some(upload));
+            return Ok(Some((upload, name)));
         }
         self.resumable.forget(name);
-        match self.store.put(digest).await? {
-            Put::Present => Ok(None),
-            Put::Upload(upload) if start == 0 => Ok(Some(upload)),
-            // Clients ask for the status then, and retry from there. A balancer may have
-            // sent them to another node since they last asked.
-            Put::Upload(_) => Err(Error::NotResumable(start)),
+        let Put::Upload(mut upload) = self.store.put(digest).await? else {
+            return Ok(None);
+        };
+        let is_recorded = !name.is_empty() && upload.record_progress(name);
+        if start > 0 {
+            Box::pin(self.replay(&mut *upload, digest, name, start)).await?;
         }
+        Ok(Some((upload, if is_recorded { "" } else { name })))
+    }
+
+    /// Writes the first bytes of an interrupted upload again, from the chunks that it stored.
+    async fn replay(
+        &self,
+        upload: &mut dyn Upload,
+        digest: Digest,
+        name: &str,
+        start: u64,
+    ) -> Result<(), Error> {
+        let prefix = match &self.chunked {
+            Some(chunked) => chunked.read_prefix(digest, name, start).await?,
+            None => None,
+        };
+        // Clients then query the status, and retry from there. A load balancer may have sent them
+        // to another node since they last did.
+        let mut prefix = prefix.ok_or(Error::NotResumable(start))?;
+        while let Some(bytes) = prefix.try_next().await? {
+            upload.write(bytes).await?;
+        }
+        Ok(())
     }
 
     /// The state of an upload. One that another call is receiving right now counts as not
@@ -138,11 +164,16 @@ impl Blobs {
     ) -> Result<UploadStatus, Error> {
         let is_skipped = caller.check(Permission::Store)? == Permit::Skip;
         let is_complete = is_skipped || self.find_missing(caller, &[digest]).await?.is_empty();
+        let committed_bytes = match (self.resumable.offset(name), &self.chunked) {
+            _ if is_complete => digest.size,
+            (0, Some(chunked)) => {
+                let digest = digest.within(caller.keyspace());
+                chunked.progress(digest, name).await?
+            }
+            (offset, _) => offset,
+        };
         Ok(UploadStatus {
-            committed_bytes: match is_complete {
-                true => digest.size,
-                false => self.resumable.offset(name),
-            },
+            committed_bytes,
             is_complete,
         })
     }

@@ -3,6 +3,7 @@
 //! Keys are only ever added, and one that is absent reads as its default, so that
 //! nodes and commands of two versions understand each other.
 
+mod data_sizes;
 mod guarantees;
 mod plan;
 mod retention;
@@ -16,9 +17,10 @@ use weir_cluster::{
     state::retention::Usage as RetentionUsage,
 };
 
+pub use data_sizes::DataSizes;
 pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
-pub use retention::{RetentionPlan, evicted_text, kept_text, usage_text};
+pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub(crate) use summary::expired_text;
 pub(crate) use text::names_text;
@@ -97,6 +99,9 @@ pub struct ClusterStatus {
     /// `true` while a former cluster CA signs the certificates for `tls.names`.
     #[serde(default)]
     pub former_client_ca: bool,
+    /// Logical and stored bytes, and what compression and deduplication save.
+    #[serde(default)]
+    pub data: DataSizes,
 }
 
 /// Slots (of 16,384) by the copies of their blobs.
@@ -126,7 +131,14 @@ pub struct NodeStatus {
     /// `leader`, `voter`, `learner` or `none`, in Raft.
     pub role: String,
     pub blobs: u64,
+    /// Bytes of its blobs on disk.
     pub bytes: u64,
+    /// What `bytes` would be without compression.
+    #[serde(default)]
+    pub uncompressed_bytes: u64,
+    /// Bytes that its compressor has not examined yet.
+    #[serde(default)]
+    pub uncompressed_backlog_bytes: u64,
     pub capacity_bytes: u64,
     /// `ok`, `refusing` uploads, `stalled`, `fenced` (out of use), or `unknown`.
     pub volume: VolumeState,

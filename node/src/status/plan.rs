@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeLoss, ZoneLoss, bytes_text, table, text::losses_text};
 
-/// Effects of a change before it is made. Bytes are estimates.
+/// Effects of a change before it is made. Bytes are estimates, and count as stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// Description of the change.
@@ -23,6 +23,9 @@ pub struct Plan {
     pub ideal: u64,
     /// Bytes that owners would fetch.
     pub moved_bytes: u64,
+    /// The same without compression, as `weir status` counts what is left to copy.
+    #[serde(default)]
+    pub moved_uncompressed_bytes: u64,
     pub nodes: Vec<PlanNode>,
     /// Impact of losing each zone after the change.
     pub zones: Vec<ZoneLoss>,
@@ -78,14 +81,15 @@ impl Plan {
         if self.moved == 0 {
             out.push_str("nothing moves\n");
         } else {
+            let mut bytes = bytes_text(self.moved_bytes);
+            if self.moved_uncompressed_bytes > self.moved_bytes {
+                let uncompressed = bytes_text(self.moved_uncompressed_bytes);
+                let _ = write!(bytes, " ({uncompressed} uncompressed)");
+            }
             let _ = writeln!(
                 out,
-                "{} slots get a new owner (at best {}), about {} to move; epoch {} to {}",
-                self.moved,
-                self.ideal,
-                bytes_text(self.moved_bytes),
-                self.from_epoch,
-                self.to_epoch,
+                "{} slots get a new owner (at best {}), about {bytes} to move; epoch {} to {}",
+                self.moved, self.ideal, self.from_epoch, self.to_epoch,
             );
         }
         if self.copies_before != self.copies_after {
@@ -117,6 +121,7 @@ mod tests {
             moved: 100,
             ideal: 90,
             moved_bytes: 3 << 20,
+            moved_uncompressed_bytes: 3 << 20,
             nodes: vec![PlanNode {
                 name: "new".into(),
                 id: String::new(),

@@ -38,13 +38,14 @@ impl Health {
 }
 
 impl ClusterStatus {
-    /// Four lines for a healthy cluster of three nodes. Each trouble has a line more.
+    /// Four lines for a healthy cluster of three nodes. Savings, and each trouble, have a line more.
     #[must_use]
     pub fn to_text(&self) -> String {
         let (health, facts) = (self.health().name(), self.facts().join(" · "));
         let mut lines = vec![format!("weir  {health} · {facts}")];
         lines.extend(self.troubles().iter().map(|trouble| format!("- {trouble}")));
         lines.push(self.use_text());
+        lines.extend(self.data.line());
         lines.extend(self.node_lines());
         lines.push(self.versions_text());
         lines.join("\n") + "\n"

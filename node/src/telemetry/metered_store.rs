@@ -6,7 +6,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use weir_cluster::{
     BlobHash, Digest, Error, Keyspace,
-    blob::{BlobStore, BlobStream, ByteRange, ClusterBlobs, Copies, Lease, Put, Verified},
+    blob::{
+        BlobStore, BlobStream, ByteRange, ClusterBlobs, Copies, Frame, FrameStream, Lease, Put,
+        Verified,
+    },
 };
 
 use super::blob_sizes::BlobSizes;
@@ -74,6 +77,30 @@ impl BlobStore for MeteredStore {
         let sizes = digests.iter().map(|digest| digest.size);
         self.sizes.read.observe(sizes);
         self.inner.get_batch(digests)
+    }
+
+    fn get_frames<'store, 'answer>(
+        &'store self,
+        digest: Digest,
+    ) -> BoxFuture<'answer, Result<FrameStream, Error>>
+    where
+        'store: 'answer,
+    {
+        self.sizes.read.observe([digest.size]);
+        self.inner.get_frames(digest)
+    }
+
+    fn get_frames_batch<'store, 'digests, 'answer>(
+        &'store self,
+        digests: &'digests [Digest],
+    ) -> BoxFuture<'answer, Vec<Result<Vec<Frame>, Error>>>
+    where
+        'store: 'answer,
+        'digests: 'answer,
+    {
+        let sizes = digests.iter().map(|digest| digest.size);
+        self.sizes.read.observe(sizes);
+        self.inner.get_frames_batch(digests)
     }
 
     fn put<'store, 'answer>(&'store self, digest: Digest) -> BoxFuture<'answer, Result<Put, Error>>

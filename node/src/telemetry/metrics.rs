@@ -16,6 +16,7 @@ use weir_cluster::peer::Traffic;
 use super::{
     activity::Activity,
     blob_sizes::BlobSizes,
+    peer_bytes::PeerBytes,
     request_names::{self, RequestName},
 };
 use crate::listen::ConnectionCounts;
@@ -38,6 +39,7 @@ pub struct Metrics {
     /// Uploads and pushes that were answered OK and not kept, as an access rule says.
     pub skipped: Counter,
     pub connections: ConnectionCounts,
+    pub peer_bytes: PeerBytes,
 }
 
 impl Metrics {
@@ -78,6 +80,7 @@ impl Metrics {
             self.skipped.clone(),
         );
         self.connections.register(page);
+        self.peer_bytes.register(page);
     }
 }
 
@@ -102,7 +105,7 @@ impl Default for RequestTimes {
             series: Family::new_with_constructor(|| Histogram::new(REQUEST_SECONDS)),
             room: Arc::new(Mutex::new(FURTHER_SERIES)),
         };
-        for name in request_names::of_clients() {
+        for name in request_names::beginning_at_zero() {
             for code in ["OK", "UNAVAILABLE"] {
                 drop(times.series.get_or_create(&labels(name, code)));
             }

@@ -17,6 +17,7 @@ mod log_queue;
 mod log_targets;
 mod metered_store;
 pub mod metrics;
+pub mod peer_bytes;
 mod request_names;
 pub mod requests;
 mod traces;

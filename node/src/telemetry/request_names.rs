@@ -44,8 +44,7 @@ const CODES: [&str; 17] = [
 /// A service: its package, its name, and its methods.
 type Service = (&'static str, &'static str, &'static [&'static str]);
 
-/// Services of clients. Their metrics begin at zero, so that the first error counts in a
-/// rate.
+/// Services of clients.
 const CLIENT_SERVICES: &[Service] = &[
     (
         "build.bazel.remote.execution.v2",
@@ -60,6 +59,8 @@ const CLIENT_SERVICES: &[Service] = &[
             "BatchUpdateBlobs",
             "BatchReadBlobs",
             "GetTree",
+            "SplitBlob",
+            "SpliceBlob",
         ],
     ),
     (
@@ -227,7 +228,13 @@ pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
     }
 }
 
-/// Methods whose metrics begin at zero.
+/// Methods whose metrics begin at zero, so that the first error counts in a rate. Few clients use
+/// the two that are left out, and each would add twenty lines to every page.
+pub(super) fn beginning_at_zero() -> impl Iterator<Item = RequestName> {
+    of_clients().filter(|name| !matches!(name.method, "SplitBlob" | "SpliceBlob"))
+}
+
+/// Methods of the services of clients.
 pub(super) fn of_clients() -> impl Iterator<Item = RequestName> {
     CLIENT_SERVICES.iter().flat_map(|(_, service, methods)| {
         methods.iter().map(|method| RequestName { service, method })

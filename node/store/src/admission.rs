@@ -1,7 +1,10 @@
 //! Admission of writes: space is reserved before anything is written, and what
 //! is in the way is evicted first.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use weir_cluster::{
@@ -12,6 +15,7 @@ use weir_cluster::{
 
 use crate::{
     clock::Clock,
+    compressor_control::CompressorControl,
     eviction::{
         candidates::CandidateList,
         horizon::{FillLevel, Horizon},
@@ -28,6 +32,9 @@ use crate::{
 /// Attempts of a write whose freed space others take before it.
 const ADMISSION_TRIES: u32 = 16;
 
+/// Longest time that a write waits for the compressor before it is rejected.
+const COMPRESSION_WAIT: Duration = Duration::from_secs(5);
+
 /// Decides which writes the store accepts, and explains rejections.
 pub(crate) struct Admission {
     pub(crate) volume: Arc<Volume>,
@@ -38,6 +45,7 @@ pub(crate) struct Admission {
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) horizon: Arc<Horizon>,
     pub(crate) shares: Arc<Shares>,
+    pub(crate) compressor: Arc<CompressorControl>,
     /// Summary of what retention keeps, for error messages. A blocking mutex: held to copy it.
     pub(crate) kept: Mutex<String>,
 }
@@ -45,7 +53,8 @@ pub(crate) struct Admission {
 impl Admission {
     /// Reserves space for a blob; waits for an eviction if there is none. A replica
     /// that is not leased is admitted below the high-water mark only, and evicts
-    /// only blobs used earlier than it.
+    /// only blobs used earlier than it. If nothing can be evicted, any other blob waits for the
+    /// compressor.
     pub(crate) async fn admit(&self, bytes: u64, source: Source) -> Result<Reservation, Error> {
         let moment = self.index.moment(self.clock.now());
         let scope = match source {
@@ -54,6 +63,8 @@ impl Admission {
             }
             _ => EvictionScope::Any,
         };
+        self.compressor.note_upload(bytes);
+        let mut deadline = None;
         for _ in 0..ADMISSION_TRIES {
             self.volume.check_writable()?;
             let limit = match scope {
@@ -64,9 +75,27 @@ impl Admission {
                 return Ok(reservation);
             }
             let freed = self.maintenance.free_space(bytes, scope);
-            self.volume.unless_stalled(freed).await?;
+            match self.volume.unless_stalled(freed).await {
+                Err(full @ Error::Exhausted(_))
+                    if matches!(scope, EvictionScope::Any) && self.compressor.is_enabled() =>
+                {
+                    let until = *deadline.get_or_insert_with(|| Instant::now() + COMPRESSION_WAIT);
+                    let freed =
+                        async { self.compressor.free_space(bytes, until).await.ok_or(full) };
+                    self.volume.unless_stalled(freed).await?;
+                }
+                freed => freed?,
+            }
         }
         Err(self.no_space(bytes))
+    }
+
+    /// Bytes of the blobs that the compressor is going to examine.
+    pub(crate) fn compressible_bytes(&self) -> u64 {
+        match self.compressor.is_enabled() {
+            true => self.index.counts().footprint().backlog,
+            false => 0,
+        }
     }
 
     /// In a full store, makes an instance that is over its share free the space for its own upload.

@@ -5,7 +5,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use weir_cluster::Error;
 
 use crate::{
@@ -51,6 +51,11 @@ impl Checkpointer {
         }
     }
 
+    /// Waits for the checkpoint in progress, and delays the next until the guard is dropped.
+    pub(crate) fn exclude(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock()
+    }
+
     /// Writes a checkpoint of everything that the appender has made durable. Blocks.
     pub(crate) fn write_current(&self, queue: &Queue) {
         let _writing = self.writing.lock();
@@ -72,7 +77,7 @@ impl Checkpointer {
         let temporary = Path::new(TEMP_DIR).join(PATH);
         let now = self.clock.now();
         let head = Head {
-            has_passes: self.index.has_marks(),
+            version: self.index.checkpoint_version(),
             number: leases.number,
             time: now,
             position,
@@ -157,7 +162,7 @@ mod tests {
     use super::*;
     use crate::{
         index::shard_of,
-        layout::{Extent, FileExtent},
+        layout::{Extent, FileExtent, checkpoint::Version},
         lease_state::LeaseState,
     };
 
@@ -174,7 +179,7 @@ mod tests {
     #[test]
     fn sections_stay_as_they_are() {
         let mut head = Head {
-            has_passes: false,
+            version: Version::Namespaces,
             number: 1,
             time: 2,
             position: Location {
@@ -218,7 +223,7 @@ mod tests {
             large.as_flattened(),
         ];
         assert_eq!(section, expected.concat());
-        head.has_passes = true;
+        head.version = Version::Passes;
         let section = section_of(&index, number, &head);
         let expected = [
             &[1, 1, 0, 0, 0, 0, 42, 0][..],
@@ -230,6 +235,21 @@ mod tests {
             &[0xab; 32],
             large.as_flattened(),
             &[9, 0, 0, 0],
+        ];
+        assert_eq!(section, expected.concat());
+        head.version = Version::Encodings;
+        index.set_examined(&digest(9), index.locate(&digest(9)).unwrap());
+        let section = section_of(&index, number, &head);
+        let expected = [
+            &[1, 1, 0, 0, 0, 0, 42, 0][..],
+            &[64, 0, 0, 0, 64, 0, 0, 0],
+            &section[16..20],
+            &[0xab; 32],
+            small.as_flattened(),
+            &[9, 0, 0, 0, 11, 0, 0, 1],
+            &[0xab; 32],
+            large.as_flattened(),
+            &[9, 0, 0, 0, 94, 0, 0, 0, 0, 0, 0, 0],
         ];
         assert_eq!(section, expected.concat());
     }
@@ -247,7 +267,7 @@ mod tests {
         }
         let mut bytes = 0;
         let head = Head {
-            has_passes: true,
+            version: Version::Passes,
             number: 1,
             time: 0,
             position: Location {

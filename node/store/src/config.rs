@@ -29,6 +29,10 @@ pub struct StoreConfig {
     /// eight, they are made smaller.
     #[serde(deserialize_with = "bytes")]
     pub segment_bytes: u64,
+
+    /// Whether blobs are compressed in the background. Default: `true`. With `false`, those that
+    /// are compressed stay so.
+    pub compression: bool,
 }
 
 /// See [`StoreConfig::durability`].
@@ -61,6 +65,7 @@ impl Default for StoreConfig {
             capacity: Capacity::default(),
             durability: Durability::Fsync,
             segment_bytes: 64 << 20,
+            compression: true,
         }
     }
 }

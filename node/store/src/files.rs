@@ -179,7 +179,7 @@ mod tests {
         let hash = digest.hash_hex();
         assert_eq!(name(&digest), format!("{hash}-1048577"));
         assert_eq!(digest_of(&name(&digest)), Ok(Some(digest)));
-        let result = digest_of(&format!("{hash}-1048577-3-1-0"));
+        let result = digest_of(&format!("{hash}-1048577-9-1-0"));
         assert!(matches!(result, Err(UnknownFormat::Keyspace(_))));
         for name in [
             "",

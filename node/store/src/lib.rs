@@ -22,14 +22,16 @@
 //!   with `Error::Fenced`, reads go on;
 //! - while the disk hangs, writes fail in the same way instead of waiting (see `stall`);
 //! - a purged blob is neither served nor stored, whatever its lease (see `purge`);
+//! - compression changes neither the bytes that are read nor last use, lease or mark (see
+//!   `compressor`);
 //! - the index can be rebuilt from the files alone;
 //! - all replicas are verified once per interval, if one is set (see `scrub`);
 //! - everything is done in the directory that was opened, and the volume is fenced
 //!   when its path leads elsewhere.
 //!
 //! `layout` defines the bytes on disk. `index`, `leases` and `checkpoint` track the blobs, `read`
-//! and `write` move them, `eviction` frees space, and `maintenance` and `scrub` run in the
-//! background. Each part holds the parts below it that it uses; `local_store` connects them.
+//! and `write` move them, `eviction` frees space, and `maintenance`, `compressor` and `scrub` run
+//! in the background. Each part holds the parts below it that it uses; `local_store` connects them.
 //!
 //! Not guaranteed: that two processes can open the same directory.
 
@@ -39,6 +41,8 @@ mod capacity;
 mod checkpoint;
 mod clean_stop;
 mod clock;
+mod compressor;
+mod compressor_control;
 mod config;
 mod error;
 mod eviction;
@@ -70,6 +74,6 @@ pub use self::{
     capacity::Capacity,
     config::{Durability, StoreConfig},
     error::{OpenError, UnknownFormat},
-    local_store::LocalStore,
+    local_store::{CompressionStats, LocalStore},
     reset_marks::reset_retention_marks,
 };

@@ -57,7 +57,7 @@ pub(crate) fn covers(purges: &PurgedHashes, record: &NewRecord) -> bool {
     !purges.is_empty()
         && (purges.contains(&record.digest.hash)
             || (record.digest.space.kind == BlobKind::ActionResult
-                && stored_inlines_purged(&record.body.concat().into(), |hash| {
-                    purges.contains(hash)
-                })))
+                && record
+                    .blob()
+                    .is_none_or(|blob| stored_inlines_purged(&blob, |hash| purges.contains(hash)))))
 }

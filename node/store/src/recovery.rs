@@ -25,7 +25,7 @@ use crate::{
     files::{self, FileNames},
     index::{Index, SmallEntry},
     layout::{
-        FileExtent, Location,
+        FileExtent, Location, SmallKey,
         checkpoint::{self, Head},
         prefix_of,
         scan::{ScanItem, Scanned, Verify, is_unwritten, scan},
@@ -49,6 +49,9 @@ struct Findings {
     /// Extent and lease of large blobs, from the checkpoint. The files decide
     /// which blobs exist.
     large: HashMap<Digest, (FileExtent, LeaseState)>,
+    /// Leases of small blobs whose segment is gone, from the checkpoint. A rewritten blob's record
+    /// may have an older one, and has no mark.
+    displaced: Vec<(SmallKey, LeaseState)>,
     /// Records whose times a client may have made up, with these.
     doubtful: Vec<(Digest, u32, LeaseState)>,
 }
@@ -146,6 +149,9 @@ impl Recovery<'_> {
             let newest = newest == Some(number);
             self.recover_segment(number, len, newest, head.as_ref(), &mut findings)?;
         }
+        for (key, lease_state) in std::mem::take(&mut findings.displaced) {
+            self.index.restore_lease_of(&key.digest(), lease_state);
+        }
         self.recover_files(&mut findings)?;
         let number = head.as_ref().map(|head| head.number);
         let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
@@ -210,7 +216,10 @@ impl Recovery<'_> {
             let file = disk
                 .open(&segments::path(number))
                 .map_err(OpenError::io("cannot open a segment"))?;
-            check_version(&*file)?;
+            check_version(number, &*file)?;
+            if number == segment::GUARD {
+                continue;
+            }
             self.segments.skip_to(number.saturating_add(1));
             found.insert(number, entry.len);
         }
@@ -234,10 +243,13 @@ impl Recovery<'_> {
                 tracing::error!("the checkpoint is damaged; reading all segments instead");
                 return Ok(None);
             };
-            // Entries of segments that were evicted since then are skipped.
-            let held = section.small().filter(|(_, extent, _)| {
-                lens.get(&extent.location.segment)
-                    .is_some_and(|len| extent.range().end <= *len)
+            // Entries of segments that were evicted or rewritten since then are skipped.
+            let held = section.small().filter(|(key, extent, lease_state)| {
+                let len = lens.get(&extent.location.segment);
+                if len.is_none() {
+                    findings.displaced.push((*key, *lease_state));
+                }
+                len.is_some_and(|len| extent.range().end <= *len)
             });
             let held =
                 held.map(|(key, extent, lease_state)| SmallEntry::new(key, extent, lease_state));
@@ -393,7 +405,8 @@ impl Recovery<'_> {
         len: u64,
         findings: &mut Findings,
     ) -> Result<(), OpenError> {
-        if let Some((extent, lease_state)) = findings.large.remove(&digest)
+        let listed = findings.large.remove(&digest);
+        if let Some((extent, lease_state)) = listed
             && extent.stored_len() == len
         {
             self.index.put_large(digest, extent, lease_state);
@@ -407,6 +420,10 @@ impl Recovery<'_> {
                 findings.time = findings.time.max(trailer.time);
                 self.index
                     .put_large(digest, trailer.extent, trailer.lease_state);
+                // It was compressed since the checkpoint. The trailer has no mark.
+                if let Some((_, lease_state)) = listed {
+                    self.index.restore_lease_of(&digest, lease_state);
+                }
                 self.volume.add(len);
             }
             Ok(None) => {
@@ -429,15 +446,10 @@ impl Recovery<'_> {
 }
 
 /// Rejects segments of an unknown format version; damage is left to the scan.
-fn check_version(file: &dyn DiskFile) -> Result<(), OpenError> {
+fn check_version(number: u32, file: &dyn DiskFile) -> Result<(), OpenError> {
     let mut header = [0; SEGMENT_HEADER as usize];
     match file.read_at(&mut header, 0) {
-        Ok(len) => match segment::version_of(&header[..len]) {
-            Some(version) if version != segment::VERSION => {
-                Err(UnknownFormat::Version(version).into())
-            }
-            _ => Ok(()),
-        },
+        Ok(len) => Ok(segment::check_version(number, &header[..len])?),
         Err(error) => {
             tracing::error!(%error, "cannot read the header of a segment");
             Ok(())

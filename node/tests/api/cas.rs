@@ -35,7 +35,7 @@ async fn capabilities_are_those_of_a_cache() {
     assert_eq!(cache.digest_functions, [1, 9]);
     assert!((1..4 << 20).contains(&cache.max_batch_total_size_bytes));
     assert_eq!(cache.max_cas_blob_size_bytes, 64 << 30);
-    assert!(cache.supported_compressors.is_empty());
+    assert_eq!(cache.supported_compressors, [1]);
     let updates = cache.action_cache_update_capabilities.unwrap();
     assert!(updates.update_enabled);
 }

@@ -68,6 +68,7 @@ impl Cluster {
             interval: Duration::from_millis(100),
         });
         let parts = ClientPortParts {
+            chunked: None,
             refusals: Arc::new(|| Box::pin(async { false })),
             store: Arc::new(gateway.clone()),
             consensus: Arc::clone(&consensus) as _,

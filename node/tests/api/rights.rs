@@ -29,9 +29,9 @@ use weir_proto::{
     },
     reapi::{
         BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest,
-        GetActionResultRequest, GetCapabilitiesRequest, GetTreeRequest, UpdateActionResultRequest,
-        action_cache_client::ActionCacheClient, batch_update_blobs_request,
-        capabilities_client::CapabilitiesClient,
+        GetActionResultRequest, GetCapabilitiesRequest, GetTreeRequest, SpliceBlobRequest,
+        SplitBlobRequest, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
+        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
@@ -45,17 +45,19 @@ use crate::{
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
 /// Every method, with the right that it needs.
-const NEEDED: [(&str, &str); 17] = [
+const NEEDED: [(&str, &str); 19] = [
     ("GetCapabilities", "nothing"),
     ("FindMissingBlobs", "pull"),
     ("BatchReadBlobs", "pull"),
     ("GetTree", "pull"),
+    ("SplitBlob", "pull"),
     ("Read", "pull"),
     ("GetActionResult", "pull"),
     ("FetchBlob", "pull"),
     ("FetchDirectory", "pull"),
     ("GetReference", "pull"),
     ("BatchUpdateBlobs", "store"),
+    ("SpliceBlob", "store"),
     ("Write", "store"),
     ("QueryWriteStatus", "store"),
     ("UpdateActionResult", "push"),
@@ -137,6 +139,23 @@ async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Res
             };
             let mut pages = Cas::new(client).get_tree(request).await?.into_inner();
             pages.message().await.map(drop)
+        }
+        "SplitBlob" => {
+            let request = SplitBlobRequest {
+                instance_name,
+                blob_digest: Some(name),
+                ..Default::default()
+            };
+            Cas::new(client).split_blob(request).await.map(drop)
+        }
+        "SpliceBlob" => {
+            let request = SpliceBlobRequest {
+                instance_name,
+                blob_digest: Some(name.clone()),
+                chunk_digests: vec![name],
+                ..Default::default()
+            };
+            Cas::new(client).splice_blob(request).await.map(drop)
         }
         "Read" => {
             let request = ReadRequest {

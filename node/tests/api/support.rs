@@ -23,7 +23,10 @@ use tonic_health::ServingStatus;
 use tower::BoxError;
 use weir_cluster::{
     BlobHash, Digest, Error, NodeId,
-    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, Upload, Verified, put_bytes},
+    blob::{
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, Upload, Verified,
+        put_bytes,
+    },
     state::Settings,
     testing::{MemoryConsensus, MemoryStore, action_cache},
     types::error::QuorumError,
@@ -66,6 +69,7 @@ impl Server {
         let is_refusing = Arc::new(AtomicBool::new(false));
         let asked = is_refusing.clone();
         let parts = ClientPortParts {
+            chunked: None,
             refusals: Arc::new(move || Box::pin(ready(asked.load(Ordering::Relaxed)))),
             store: Arc::new(store.clone()),
             consensus: consensus.clone(),
@@ -141,7 +145,7 @@ where
 pub(crate) async fn serve(parts: ClientPortParts, access: Access) -> (Endpoint, Channel) {
     let port = ClientPort::new(parts).await.expect("descriptors are whole");
     port.health.set(ServingStatus::Serving).await;
-    let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
+    let settings = PortSettings::client(([127, 0, 0, 1], 0).into()).with_gzip(true);
     let listener = Listener::bind(settings).await.expect("a port is free");
     let address = listener.address().expect("it is bound");
     // It ends with the runtime of the test.
@@ -217,6 +221,14 @@ impl BlobStore for ProbedStore {
             return vec![Err(Error::Unreachable { node, cause }); digests.len()];
         }
         self.inner.get_batch(digests).await
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.inner.get_frames(digest).await
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.inner.get_frames_batch(digests).await
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {

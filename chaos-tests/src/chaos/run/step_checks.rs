@@ -26,6 +26,7 @@ pub(super) struct Snapshot {
 /// Bytes that a node holds and has fetched, by its own account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Held {
+    /// Before compression, which shrinks a store while it gains blobs.
     bytes: u64,
     /// Fetched since it was started.
     fetched: u64,
@@ -45,7 +46,10 @@ impl Snapshot {
             Some((
                 row["name"].as_str()?.to_owned(),
                 Held {
-                    bytes: row["bytes"].as_u64()?,
+                    // Earlier releases do not compress.
+                    bytes: row["uncompressed_bytes"]
+                        .as_u64()
+                        .or(row["bytes"].as_u64())?,
                     fetched: row["repair"]["fetched_bytes"].as_u64().unwrap_or(0),
                 },
             ))
@@ -119,6 +123,10 @@ mod tests {
         assert_eq!(look(1, 12 << 20, 8 << 20).fetched_again(&before).len(), 1);
         // Evicted meanwhile.
         assert_eq!(look(1, 9 << 20, 0).fetched_again(&before).len(), 0);
+        let node = json!({"name": "n1", "bytes": 1, "uncompressed_bytes": 12 << 20,
+            "repair": {"fetched_bytes": 3 << 20}});
+        let compressed = Snapshot::of(&json!({"term": 1, "nodes": [node]})).unwrap();
+        assert_eq!(compressed.fetched_again(&before).len(), 0);
         assert!(Snapshot::of(&json!({"nodes": []})).is_err());
     }
 }

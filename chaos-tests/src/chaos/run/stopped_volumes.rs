@@ -43,7 +43,12 @@ pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
             blobs,
         );
     }
-    let all: BTreeSet<Digest> = held.values().flatten().chain(promised).copied().collect();
+    let mut all: BTreeSet<Digest> = held.values().flatten().copied().collect();
+    // A chunked blob has no copies of its own. Its list record, table and chunks are checked as
+    // blobs that some node holds, and the read-back has shown that none is missing everywhere.
+    let is_whole = |blob: &&Digest| !all.contains(&blob.chunk_list());
+    let whole: Vec<Digest> = promised.iter().filter(is_whole).copied().collect();
+    all.extend(whole);
     let all: Vec<Digest> = all.into_iter().collect();
     let copies = replicas::check(&table.owners, &held, &all);
     let took = [stopped, start.elapsed() - stopped].map(|time| time.as_millis() as u64);

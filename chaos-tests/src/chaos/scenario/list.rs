@@ -44,6 +44,14 @@ const SNAPSHOTS: Shape = Shape {
     ..THREE
 };
 
+/// Most of the blobs over 1 MiB are stored as chunks, which they share with each other. Scenarios of this
+/// shape outlast the 15 seconds after which nodes begin to compress.
+const CHUNKED: Shape = Shape {
+    settings: &["api.chunk_above_bytes=2097152"],
+    volume_bytes: 512 << 20,
+    ..shape(4, 3)
+};
+
 /// The refs of some weeks of builds.
 const MILLION_REFS: Shape = Shape {
     settings: &["raft.snapshot_entries=300"],
@@ -64,7 +72,11 @@ const SMALL: Shape = Shape {
 /// Stores that a long run fills within minutes, beside the builds that it keeps, and a snapshot every few minutes.
 const LASTING: Shape = Shape {
     volume_bytes: 1 << 30,
-    settings: &["store.capacity=268435456", "raft.snapshot_entries=3000"],
+    settings: &[
+        "store.capacity=268435456",
+        "raft.snapshot_entries=3000",
+        "api.chunk_above_bytes=1572864",
+    ],
     ..SMALL
 };
 
@@ -160,7 +172,7 @@ const FILLING: Work = Work {
     ..ALL
 };
 
-/// Fewer of those, so that leases end before stores are full; with real builds, and with blobs that have files of their own.
+/// Fewer of those, so that leases end before stores are full; with real builds, and with blobs that have files of their own or are chunked.
 const EVERYDAY: Work = Work {
     blobs: 1.0,
     blob_bytes: 2 << 20,
@@ -428,6 +440,13 @@ pub static SCENARIOS: &[Scenario] = &[
     scenario("zone-loss-twice", &[32], (shape(6, 3), ALL, ANY), turns!(2: ["zone-loss"] 2500),
         "one zone loses power, and when all is well again another"),
 
+    scenario("chunks", &[1, 8], (CHUNKED, LARGE, ANY), turns!(1: ["kill"] 16_000, ["power-cut-all"] 500),
+        "large blobs share chunks, while a node is killed and all lose power"),
+    scenario("chunks-moved", &[26, 27], (CHUNKED, LARGE, ANY), turns!(1: ["churn"] 16_000, ["replace"] 1500),
+        "chunks and their lists move as a node joins and leaves, and a disk is lost"),
+    scenario("chunks-rot", &[12], (CHUNKED, LARGE, ONE), turns!(3: ["rot"] 9000),
+        "stored bytes of chunks and their lists change under running nodes"),
+
     scenario("crowd", &[36], (CROWDED, ALL, ANY), turns!(2: ["crowd"] 1000),
         "a thousand uploads begin at once, and every one is answered"),
     scenario("few-files", &[35], (ROOMY, LARGE, ANY), turns!(2: ["starve-files"] 4000),
@@ -469,6 +488,7 @@ pub const SMOKE: &[&str] = &[
     "million-refs",
     "replace",
     "churn",
+    "chunks",
     "pause-leader",
     "leader-alone",
     "calm-linearizable",

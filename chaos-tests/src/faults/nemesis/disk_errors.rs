@@ -83,8 +83,12 @@ impl DiskErrors {
         let mut chosen = Vec::new();
         let mut failures = Vec::new();
         while chosen.len() < FILES && !files.is_empty() {
-            let (path, _) = files.swap_remove(self.rng.random_range(0..files.len()));
-            let mut places = volume.extents(&path, false)?;
+            let (path, length) = files.swap_remove(self.rng.random_range(0..files.len()));
+            let places = volume.extents(&path, false);
+            if volume.has_shrunk(&path, length) {
+                continue;
+            }
+            let mut places = places?;
             // The block behind which a segment grows is read to be written.
             if let Some(last) = places.last_mut() {
                 last.end -= BLOCK_BYTES as u64;

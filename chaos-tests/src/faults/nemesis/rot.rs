@@ -50,7 +50,10 @@ impl Fault for Rot {
                 .rng
                 .random_range(1..=BYTES_MAX)
                 .min(*length as usize - offset);
-            fleet.rot(victim, path, offset as u64, count)?;
+            let flipped = fleet.rot(victim, path, offset as u64, count);
+            if !fleet.node(victim).volume()?.has_shrunk(path, *length) {
+                flipped?;
+            }
         }
         Ok(())
     }

@@ -9,6 +9,7 @@
 //!    ├── disks      slow and failing disks below the volumes
 //!    ├── members    drain, remove, replace: the commands of an operator
 //!    ├── status     status, leader, metrics; waiting for conditions
+//!    ├── storage    compression and chunk lists
 //!    ├── commands   `weir` in the namespace of a node
 //!    ├── certs      certificates, made by `weir certs`
 //!    ├── clock      clock skew, for each node its own
@@ -37,6 +38,7 @@ mod node;
 mod options;
 mod prepared_refs;
 mod status;
+mod storage;
 mod volumes;
 
 use std::{fs, path::PathBuf, sync::Arc, time::Instant};

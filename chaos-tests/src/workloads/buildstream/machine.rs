@@ -212,7 +212,8 @@ impl Machine {
         Ok(self.home.join(format!("{what}-{}", self.runs.get())))
     }
 
-    fn bst(&self, project: &Project, words: &[&str]) -> Result<Queues> {
+    /// Runs any command of `bst` in a project, and fails if it does.
+    pub fn bst(&self, project: &Project, words: &[&str]) -> Result<Queues> {
         let number = self.runs.get() + 1;
         self.runs.set(number);
         let title = format!("{}: bst {}", self.name, words.join(" "));
@@ -268,7 +269,7 @@ impl Queues {
     /// Insists that the queue `name` processed so many elements, skipped so
     /// many (a push skips what the server has), and failed none.
     pub fn insist(&self, name: &str, processed: u32, skipped: u32) -> Result<()> {
-        let line = self.line(name).unwrap_or("nothing");
+        let line = self.line(name).unwrap_or_else(|| "nothing".into());
         let wanted = format!("processed {processed}, skipped {skipped}, failed 0");
         if line != wanted {
             bail!(
@@ -282,7 +283,7 @@ impl Queues {
 
     /// Insists that the queue `name` failed for no element.
     pub fn insist_none_failed(&self, name: &str) -> Result<()> {
-        let line = self.line(name).unwrap_or("nothing");
+        let line = self.line(name).unwrap_or_else(|| "nothing".into());
         if !line.ends_with(", failed 0") {
             bail!(
                 "{}: the {name} queue says \"{line}\"\n{}",
@@ -293,12 +294,13 @@ impl Queues {
         Ok(())
     }
 
-    fn line(&self, name: &str) -> Option<&str> {
+    fn line(&self, name: &str) -> Option<String> {
         let title = format!("{name} Queue:");
         self.text
             .lines()
             .rev()
             .find_map(|line| line.trim().strip_prefix(&title))
-            .map(str::trim)
+            // BuildStream aligns the columns with spaces.
+            .map(|line| Vec::from_iter(line.split_whitespace()).join(" "))
     }
 }

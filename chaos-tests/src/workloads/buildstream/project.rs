@@ -23,6 +23,7 @@ use super::install::Release;
 use crate::{
     Trial,
     harness::{process::run, random::bytes, tools::require},
+    workloads::load::content::Digest,
 };
 
 /// Small files of `src.bst`: more than one batch of 1 MiB together.
@@ -127,6 +128,33 @@ impl Project {
             dir.join("src.bst"),
             "kind: import\nsources:\n- kind: local\n  path: files\n",
         )?;
+        Ok(Project {
+            release: Release::Two,
+            sources: SourceKind::Local,
+            seed: 0,
+            dir: dir.to_owned(),
+        })
+    }
+
+    /// Writes a project for BuildStream 2 with an element `NAME.bst` for each image, whose artifact
+    /// is the file `NAME`, and the element `all.bst`, which depends on them.
+    pub fn write_images(dir: &Path, images: &[(String, Vec<u8>)]) -> Result<Project> {
+        fs::create_dir_all(dir)?;
+        let mut all = "kind: stack\ndepends:\n".to_owned();
+        for (name, image) in images {
+            fs::write(dir.join(name), image)?;
+            // A local source would be in every machine's cache as soon as it loads the project, so
+            // that a pull downloads nothing.
+            let element = format!(
+                "kind: import\nsources:\n- kind: remote\n  url: file://{}\n  ref: '{}'\n",
+                dir.join(name).display(),
+                Digest::of(image).hex()
+            );
+            fs::write(dir.join(format!("{name}.bst")), element)?;
+            all += &format!("- {name}.bst\n");
+        }
+        fs::write(dir.join("all.bst"), all)?;
+        fs::write(dir.join("project.conf"), "name: os\nmin-version: 2.0\n")?;
         Ok(Project {
             release: Release::Two,
             sources: SourceKind::Local,

@@ -9,8 +9,12 @@
 //! whether they are whole, without a table of what was written. Any part can
 //! be made without making what stands before it. Blobs shorter than a header
 //! are the first bytes of a page and say nothing.
+//!
+//! One blob in four repeats each page four times, so it compresses; the others do not, so they can
+//! fill a store. Blobs over 1 MiB come in four families, whose members differ only in their length,
+//! their header and one more page, so they share most of their chunks.
 
-use std::ops::Range;
+use std::{ops::Range, sync::LazyLock};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use sha2::{Digest as _, Sha256};
@@ -23,6 +27,18 @@ pub const HEADER_BYTES: usize = 64;
 
 const MAGIC: &str = "weir-load/1";
 const PAGE_BYTES: usize = 4_096;
+
+/// Larger blobs are near-duplicates of each other.
+const FAMILY_ABOVE_BYTES: u64 = 1 << 20;
+const FAMILIES: u32 = 4;
+
+/// Pages are cut from this much random data, which is more than a compressor sees at a time.
+const POOL_BYTES: u64 = 1 << 20;
+static POOL: LazyLock<Vec<u8>> =
+    LazyLock::new(|| random::bytes(0, POOL_BYTES as usize + PAGE_BYTES));
+
+/// Size of the record that lists the chunks of a blob.
+const CHUNK_LIST_BYTES: u64 = 104;
 
 /// A blob's digest, in 40 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -57,6 +73,15 @@ impl Digest {
             *byte = u8::from_str_radix(&hex[2 * index..2 * index + 2], 16).ok()?;
         }
         Some(Digest { hash, size })
+    }
+
+    /// The key of the record that a node holds in place of this blob, if it is stored as chunks.
+    #[must_use]
+    pub fn chunk_list(&self) -> Digest {
+        Digest {
+            size: CHUNK_LIST_BYTES,
+            ..*self
+        }
     }
 
     #[must_use]
@@ -135,7 +160,13 @@ impl Content {
     /// A range of the blob; bytes past its end are left out.
     #[must_use]
     pub fn part(&self, range: Range<u64>) -> Vec<u8> {
-        let page = self.page();
+        let own = self.mixed();
+        let body = match self.length > FAMILY_ABOVE_BYTES {
+            true => self.seed ^ u64::from(self.key % FAMILIES),
+            false => own,
+        };
+        let repeats = if body.is_multiple_of(4) { 4 } else { 1 };
+        let edited = own % self.length.div_ceil(PAGE_BYTES as u64).max(1);
         let end = range.end.min(self.length);
         let mut part = Vec::with_capacity(end.saturating_sub(range.start) as usize);
         let mut at = range.start;
@@ -143,8 +174,10 @@ impl Content {
             let number = at / PAGE_BYTES as u64;
             let from = (at % PAGE_BYTES as u64) as usize;
             let count = (PAGE_BYTES - from).min((end - at) as usize);
-            let mut page = page.clone();
-            page[..8].copy_from_slice(&(number ^ self.mixed()).to_le_bytes());
+            let start = (body % POOL_BYTES + number / repeats * PAGE_BYTES as u64) % POOL_BYTES;
+            let mut page = POOL[start as usize..][..PAGE_BYTES].to_vec();
+            let stamp = if number == edited { own } else { body };
+            page[..8].copy_from_slice(&(number ^ stamp).to_le_bytes());
             if number == 0 && self.length >= HEADER_BYTES as u64 {
                 page[..HEADER_BYTES].copy_from_slice(&self.header());
             }
@@ -158,10 +191,6 @@ impl Content {
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.bytes())
-    }
-
-    fn page(&self) -> Vec<u8> {
-        random::bytes(self.mixed(), PAGE_BYTES)
     }
 
     /// Hash of all fields.
@@ -230,6 +259,25 @@ mod tests {
         for (index, name) in names.iter().enumerate() {
             assert!(!names[..index].contains(name));
         }
+    }
+
+    #[test]
+    fn one_family_of_large_blobs_compresses_and_members_share_most_pages() {
+        let member = |key, value| Content {
+            key,
+            value,
+            ..content(FAMILY_ABOVE_BYTES + 1)
+        };
+        let compresses = |key: &u32| {
+            let frame = member(*key, 1).part(0..256 << 10);
+            zstd::bulk::compress(&frame, 1).unwrap().len() < frame.len() * 9 / 10
+        };
+        assert_eq!((0..FAMILIES).filter(compresses).count(), 1);
+
+        let (one, two) = (member(1, 1).bytes(), member(1 + FAMILIES, 2).bytes());
+        let pages = one.chunks(PAGE_BYTES).zip(two.chunks(PAGE_BYTES));
+        let different = pages.filter(|(one, two)| one != two).count();
+        assert!((1..=3).contains(&different), "{different}");
     }
 
     #[test]

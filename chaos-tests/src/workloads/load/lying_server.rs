@@ -250,6 +250,20 @@ impl cas_server::ContentAddressableStorage for Liar {
         Ok(Response::new(BatchReadBlobsResponse { responses }))
     }
 
+    async fn split_blob(
+        &self,
+        _: Request<reapi::SplitBlobRequest>,
+    ) -> Result<Response<reapi::SplitBlobResponse>, Status> {
+        Err(Status::unimplemented("no workload calls it"))
+    }
+
+    async fn splice_blob(
+        &self,
+        _: Request<reapi::SpliceBlobRequest>,
+    ) -> Result<Response<reapi::SpliceBlobResponse>, Status> {
+        Err(Status::unimplemented("no workload calls it"))
+    }
+
     type GetTreeStream = Answers<GetTreeResponse>;
 
     async fn get_tree(

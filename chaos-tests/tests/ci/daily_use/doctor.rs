@@ -86,7 +86,9 @@ fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
 #[test]
 fn the_doctor_finds_a_cache_that_takes_no_uploads() {
     Trial::run("doctor-minority", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let mut options = Options::plain();
+        options.settings.push("api.compression=false".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
         fleet.kill_all(&[1, 2])?;
         let ran = weir(trial, &format!("doctor {} --json", fleet.node(0).client))?;
         ran.ends(1, "weir status")?;

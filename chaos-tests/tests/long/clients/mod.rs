@@ -1,6 +1,7 @@
 //! Real build tools, and the cases of BuildStream 2 that the `ci` tests leave out.
 
 mod bazel;
+mod bazel_chunking;
 mod buildstream1;
 mod buildstream2;
 mod buildstream_tls;

@@ -62,18 +62,25 @@ fn reads_stay_as_they_are() {
         offset: 4,
         length: 5,
         repair: true,
+        frames: false,
     };
     check(&get, &[b"\x0a\x01d\x10\x04\x18\x05\x20\x01"]);
-    check(&GetResponse { data: bytes("x") }, &[b"\x0a\x01x"]);
+    let got = GetResponse {
+        data: bytes("x"),
+        uncompressed_bytes: 0,
+    };
+    check(&got, &[b"\x0a\x01x"]);
     let get_batch = GetBatchRequest {
         digests: bytes("d"),
         repair: true,
+        frames: false,
     };
     check(&get_batch, &[b"\x0a\x01d\x10\x01"]);
     let item = get_batch_response::Item {
         code: 5,
         data: bytes("x"),
         message: "m".into(),
+        frames: None,
     };
     let got = GetBatchResponse { items: vec![item] };
     check(&got, &[b"\x0a\x08\x08\x05\x12\x01x\x1a\x01m"]);
@@ -88,6 +95,7 @@ fn writes_stay_as_they_are() {
         }),
         data: bytes("x"),
         commit: true,
+        uncompressed_bytes: 0,
     };
     let start = b"\x0a\x05\x0a\x01d\x10\x04";
     check(&put, &[start, b"\x12\x01x\x18\x01"]);
@@ -100,6 +108,7 @@ fn writes_stay_as_they_are() {
         epoch: 4,
         digests: bytes("d"),
         data: vec![bytes("x")],
+        frames: Vec::new(),
     };
     check(&put_batch, &[b"\x08\x04\x12\x01d\x1a\x01x"]);
     let item = put_batch_response::Item {
@@ -108,6 +117,47 @@ fn writes_stay_as_they_are() {
     };
     let answer = PutBatchResponse { items: vec![item] };
     check(&answer, &[b"\x0a\x05\x08\x05\x12\x01m"]);
+}
+
+#[test]
+fn frames_stay_as_they_are() {
+    const FRAMES: &[u8] = b"\x07\x0a\x05\x0a\x01x\x10\x09";
+    let frames = Frames {
+        frames: vec![frames::Frame {
+            data: bytes("x"),
+            uncompressed_bytes: 9,
+        }],
+    };
+    let get = GetRequest {
+        frames: true,
+        ..GetRequest::default()
+    };
+    check(&get, &[b"\x28\x01"]);
+    let got = GetResponse {
+        data: bytes("x"),
+        uncompressed_bytes: 9,
+    };
+    check(&got, &[b"\x0a\x01x\x10\x09"]);
+    let get_batch = GetBatchRequest {
+        frames: true,
+        ..GetBatchRequest::default()
+    };
+    check(&get_batch, &[b"\x18\x01"]);
+    let item = get_batch_response::Item {
+        frames: Some(frames.clone()),
+        ..Default::default()
+    };
+    check(&item, &[b"\x22", FRAMES]);
+    let put = PutRequest {
+        uncompressed_bytes: 9,
+        ..PutRequest::default()
+    };
+    check(&put, &[b"\x20\x09"]);
+    let put_batch = PutBatchRequest {
+        frames: vec![frames],
+        ..PutBatchRequest::default()
+    };
+    check(&put_batch, &[b"\x22", FRAMES]);
 }
 
 #[test]

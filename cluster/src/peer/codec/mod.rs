@@ -5,6 +5,7 @@
 
 pub(super) mod check_in;
 pub(crate) mod error;
+pub(super) mod frame;
 #[cfg(test)]
 mod golden_tests;
 pub(crate) mod inventory;
@@ -76,7 +77,7 @@ mod tests {
             let refused = digest(&packed[..length]);
             assert!(matches!(refused, Err(Error::Invalid(_))), "{length}");
         }
-        packed[46] = 3;
+        packed[46] = 9;
         let refused = digests(&packed);
         assert!(matches!(refused, Err(Error::Unsupported(_))), "{refused:?}");
     }

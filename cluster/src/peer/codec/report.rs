@@ -8,7 +8,8 @@ use weir_proto::cluster::{
 use crate::{
     NodeId,
     peer::{
-        CertificateReport, RepairReport, Report, ScrubReport, StoreUsage, Traffic, VolumeState,
+        Census, CertificateReport, RepairReport, Report, ScrubReport, StoreUsage, Traffic,
+        VolumeState,
     },
     state::ClusterVersion,
 };
@@ -25,6 +26,16 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
     ReportResponse {
         blobs: report.blobs,
         bytes: report.bytes,
+        uncompressed_bytes: report.uncompressed_bytes,
+        uncompressed_backlog_bytes: report.uncompressed_backlog_bytes,
+        chunked_upload_bytes: report.chunked_upload_bytes,
+        chunked_upload_new_bytes: report.chunked_upload_new_bytes,
+        census: report.census.map(|census| report_response::Census {
+            at: census.at,
+            logical_bytes: census.logical_bytes,
+            deduplicated_bytes: census.deduplicated_bytes,
+            kept_deduplicated_bytes: census.kept_deduplicated_bytes,
+        }),
         capacity_bytes: report.capacity_bytes,
         volume: Some(report_response::Volume {
             state: state.into(),
@@ -101,6 +112,16 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
     Report {
         blobs: message.blobs,
         bytes: message.bytes,
+        uncompressed_bytes: message.uncompressed_bytes,
+        uncompressed_backlog_bytes: message.uncompressed_backlog_bytes,
+        chunked_upload_bytes: message.chunked_upload_bytes,
+        chunked_upload_new_bytes: message.chunked_upload_new_bytes,
+        census: message.census.map(|census| Census {
+            at: census.at,
+            logical_bytes: census.logical_bytes,
+            deduplicated_bytes: census.deduplicated_bytes,
+            kept_deduplicated_bytes: census.kept_deduplicated_bytes,
+        }),
         capacity_bytes: message.capacity_bytes,
         volume: match volume::State::try_from(volume.state) {
             Ok(volume::State::Ok) => VolumeState::Ok,
@@ -169,5 +190,38 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
             expires_at: certificate.expires_at,
             failed_reloads: certificate.failed_reloads,
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn savings_reach_a_peer() {
+        let report = Report {
+            bytes: 1,
+            uncompressed_bytes: 2,
+            uncompressed_backlog_bytes: 3,
+            chunked_upload_bytes: 4,
+            chunked_upload_new_bytes: 5,
+            census: Some(Census {
+                at: 6,
+                logical_bytes: 7,
+                deduplicated_bytes: 8,
+                kept_deduplicated_bytes: 9,
+            }),
+            ..Report::default()
+        };
+        assert_eq!(report_of(report_message(report.clone())), report);
+    }
+
+    #[test]
+    fn a_node_of_the_previous_release_reports_no_savings() {
+        let report = report_of(ReportResponse {
+            bytes: 100,
+            ..ReportResponse::default()
+        });
+        assert_eq!((report.compression_saved_bytes(), report.census), (0, None));
     }
 }

@@ -10,12 +10,23 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tonic::{
     body::Body,
     codegen::{Service, http::Request},
     transport::{Channel, Endpoint},
 };
+
+use crate::{NodeId, peer::identity::NODE_KEY};
+
+/// Sees the bodies of all calls on a channel, to count their bytes.
+pub trait BodyObserver: Send + Sync {
+    /// Wraps the body of a request to a node.
+    fn sent(&self, to: Option<NodeId>, body: Body) -> Body;
+    /// Wraps the body of a response from a node.
+    fn received(&self, from: Option<NodeId>, body: Body) -> Body;
+}
 
 /// Makes the current settings for one address.
 pub(super) type Settings = Box<dyn Fn() -> Result<Endpoint, String> + Send + Sync>;
@@ -42,6 +53,15 @@ pub struct RenewableChannel {
     slot: Arc<Slot>,
     /// The channel that was polled for the next call.
     polled: Option<Channel>,
+    observer: Option<Arc<dyn BodyObserver>>,
+}
+
+impl RenewableChannel {
+    #[must_use]
+    pub fn observed_by(self, observer: Arc<dyn BodyObserver>) -> Self {
+        let observer = Some(observer);
+        Self { observer, ..self }
+    }
 }
 
 impl Renewal {
@@ -72,7 +92,11 @@ impl Renewal {
             open.slots.retain(|slot| slot.strong_count() > 0);
         }
         open.slots.push(Arc::downgrade(&slot));
-        Ok(RenewableChannel { slot, polled: None })
+        Ok(RenewableChannel {
+            slot,
+            polled: None,
+            observer: None,
+        })
     }
 }
 
@@ -88,7 +112,7 @@ impl Slot {
 impl Service<Request<Body>> for RenewableChannel {
     type Response = <Channel as Service<Request<Body>>>::Response;
     type Error = <Channel as Service<Request<Body>>>::Error;
-    type Future = <Channel as Service<Request<Body>>>::Future;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         let current = || Channel::clone(&self.slot.channel.load());
@@ -96,7 +120,15 @@ impl Service<Request<Body>> for RenewableChannel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let polled = self.polled.take();
-        polled.expect("poll_ready precedes call").call(request)
+        let mut channel = self.polled.take().expect("poll_ready precedes call");
+        let Some(observer) = self.observer.clone() else {
+            return channel.call(request).boxed();
+        };
+        let node = request.headers().get(NODE_KEY);
+        let node = node.and_then(|node| node.to_str().ok()?.parse().ok().map(NodeId));
+        let response = channel.call(request.map(|body| observer.sent(node, body)));
+        let observe =
+            move |response: Self::Response| response.map(|body| observer.received(node, body));
+        response.map_ok(observe).boxed()
     }
 }

@@ -64,6 +64,7 @@ fn settings() -> Settings {
         auto_remove_seconds: 0,
         repair_bytes_per_second: 6,
         scrub_seconds: 7,
+        compress_between_zones: false,
         index_only: vec!["t".into()],
     }
 }
@@ -292,6 +293,27 @@ fn blob_purges_stay_as_they_are() {
     }
     check("state", &state);
     check("command", &Command::LiftPurges { hashes });
+}
+
+#[test]
+fn purges_of_chunked_blobs_stay_as_they_are() {
+    let purge = Command::PurgeChunkedBlobs {
+        search: 7,
+        blobs: vec![BTreeSet::from([ContentHash([0xab; 32])])],
+        list: Some(Digest {
+            hash: [0xcd; 32],
+            size: 32,
+            ..Digest::EMPTY
+        }),
+        at: 6,
+    };
+    let mut state = snapshot_header().state;
+    for command in [Command::BeginChunkSearch, purge, Command::BeginChunkSearch] {
+        check("command", &command);
+        crate::state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+    }
+    check("state", &state);
+    check("command", &Command::EndChunkSearch { search: 7 });
 }
 
 #[test]

@@ -34,7 +34,7 @@ pub(in crate::replication) async fn find_copies(
         let shift = |index: &u32| first + index;
         all.unseen.extend(found.unseen.iter().map(shift));
         all.repairable.extend(found.repairable.iter().map(shift));
-        all.is_degraded |= found.is_degraded;
+        all.has_scarce |= found.has_scarce;
     }
     all
 }
@@ -56,7 +56,7 @@ impl Search<'_> {
             if tally.decided.unwrap_or_else(|| tally.is_present()) {
                 continue;
             }
-            copies.is_degraded = true;
+            copies.has_scarce |= tally.quorum.acks() > 0;
             match tally.quorum.acks() {
                 0 => copies.unseen.push(index),
                 acks if acks < usize::from(tally.answers) => copies.repairable.push(index),

@@ -239,8 +239,8 @@ async fn one_copy_is_enough_for_a_reader() {
         .await
         .unwrap()
         .unwrap();
+    assert!(copies.is_degraded());
     assert_eq!((copies.unseen, copies.repairable), (vec![], vec![]));
-    assert!(copies.is_degraded);
 }
 
 #[tokio::test(start_paused = true)]

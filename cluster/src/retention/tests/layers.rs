@@ -10,7 +10,8 @@ use super::*;
 use crate::{
     BlobHash, Error,
     blob::{
-        BlobStore, BlobStream, ByteRange, CopyStatus, Lease, MarkOutcome, Presence, Put, Verified,
+        BlobStore, BlobStream, ByteRange, ChunkList, CopyStatus, Lease, MarkOutcome, Presence, Put,
+        Verified,
     },
     state::ContentHash,
 };
@@ -83,6 +84,10 @@ impl ClusterBlobs for Layer {
             copies.extend(self.inner.locate(part).await);
         }
         copies
+    }
+
+    async fn stored_as(&self, _: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
+        Ok(HashMap::new())
     }
 
     async fn peek(&self, blob: Digest) -> Result<BlobStream, Error> {

@@ -53,6 +53,7 @@ async fn start_elsewhere(cluster: &Cluster, number: usize, volume: Volume) -> no
         member: node::member(99, 0),
         founds: None,
         raft: original.raft.clone(),
+        chunking: None,
         store: original.store.clone(),
         clock_error: Arc::default(),
     };

@@ -165,7 +165,7 @@ mod tests {
         }
         assert_eq!(decode(&manifest, ALL).unwrap(), [digest]);
         // Version, kind, digest function, part.
-        for (at, to) in [(0, 3), (1, 3), (2, 8), (47, 64), (47, 0)] {
+        for (at, to) in [(0, 3), (1, 9), (2, 8), (47, 64), (47, 0)] {
             let mut unknown = manifest.clone();
             unknown[at] = to;
             let refused = decode(&unknown, ALL);

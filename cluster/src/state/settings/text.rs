@@ -4,8 +4,11 @@ use super::{
     ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS, MAX_REPLICAS,
     MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings,
 };
-use crate::types::units::{
-    ValueError, duration_text, exact_bytes, parse_duration_ms, parse_rate, parse_seconds,
+use crate::{
+    state::ClusterVersion,
+    types::units::{
+        ValueError, duration_text, exact_bytes, parse_duration_ms, parse_rate, parse_seconds,
+    },
 };
 
 /// What `1y` is read as.
@@ -30,7 +33,7 @@ pub enum SettingError {
 
 impl Settings {
     /// Names that [`Self::set`] accepts.
-    pub const NAMES: [&str; 10] = [
+    pub const NAMES: [&str; 11] = [
         "replicas",
         "write_quorum",
         "lease",
@@ -40,6 +43,7 @@ impl Settings {
         "auto_remove_after",
         "repair.rate",
         "scrub.every",
+        "compress_between_zones",
         "refs.index_only",
     ];
 
@@ -91,6 +95,13 @@ impl Settings {
                 seconds @ MIN_SCRUB_SECONDS..=YEAR_SECONDS => self.scrub_seconds = seconds,
                 _ => return Err(refuse("a duration from 1h to 1y, e.g. 14d")),
             },
+            "compress_between_zones" => {
+                self.compress_between_zones = match value {
+                    "on" => true,
+                    "off" => false,
+                    _ => return Err(refuse("on or off")),
+                }
+            }
             "refs.index_only" => match (value, prefixes(value)) {
                 ("off", _) => self.index_only = Vec::new(),
                 (_, Some(prefixes)) => self.index_only = prefixes,
@@ -104,6 +115,17 @@ impl Settings {
             _ => return Err(SettingError::Unknown),
         }
         Ok(())
+    }
+
+    /// The settings that a cluster of this version has. The previous release could not restore a
+    /// backup that names a newer one.
+    #[must_use]
+    pub fn list_at(&self, version: ClusterVersion) -> Vec<(&'static str, String)> {
+        let mut list = self.list();
+        if version < ClusterVersion::COMPRESSION {
+            list.retain(|(name, _)| *name != "compress_between_zones");
+        }
+        list
     }
 
     /// Every setting with its value, as [`Self::set`] accepts it.
@@ -132,6 +154,10 @@ impl Settings {
                 ),
             ),
             ("scrub.every", duration_text(self.scrub_seconds)),
+            (
+                "compress_between_zones",
+                off("on".into(), !self.compress_between_zones),
+            ),
             (
                 "refs.index_only",
                 off(self.index_only.join(","), self.index_only.is_empty()),
@@ -170,6 +196,7 @@ mod tests {
             ("auto_remove_after", "36h"),
             ("repair.rate", "100MiB"),
             ("scrub.every", "7d"),
+            ("compress_between_zones", "on"),
             ("refs.index_only", "index,team/a"),
         ] {
             settings.set(name, value).unwrap();
@@ -184,6 +211,7 @@ mod tests {
             auto_remove_seconds: 129_600,
             repair_bytes_per_second: 100 << 20,
             scrub_seconds: 604_800,
+            compress_between_zones: true,
             index_only: vec!["index".into(), "team/a".into()],
         };
         assert_eq!(settings, expected);
@@ -201,6 +229,7 @@ mod tests {
             ("repair.rate", "12"),
             ("repair.rate", "1KiB"),
             ("scrub.every", "5m"),
+            ("compress_between_zones", "zstd"),
             ("refs.index_only", ""),
             ("refs.index_only", "a,,b"),
             ("refs.index_only", "a/"),
@@ -232,6 +261,31 @@ mod tests {
             settings.set("refs.index_only", value).unwrap();
             let is = settings.is_index_only(instance);
             assert_eq!(is, expected, "{instance:?} with {value}");
+        }
+    }
+
+    #[test]
+    fn compression_between_zones_needs_cluster_version_7() {
+        use crate::state::{ClusterState, Command};
+        for (version, is_known) in [(6, false), (7, true)] {
+            let state = ClusterState {
+                version: ClusterVersion(version),
+                ..ClusterState::default()
+            };
+            let list = state.settings.list_at(state.version);
+            let is_listed = list.contains(&("compress_between_zones", "off".into()));
+            assert_eq!(is_listed, is_known);
+            for compress_between_zones in [false, true] {
+                let change = Command::ChangeSettings {
+                    settings: Settings {
+                        compress_between_zones,
+                        ..Settings::default()
+                    },
+                    replaces: Some(Box::default()),
+                };
+                let is_allowed = state.check_version(&change).is_ok();
+                assert_eq!(is_allowed, is_known || !compress_between_zones);
+            }
         }
     }
 

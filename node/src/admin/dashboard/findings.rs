@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use weir_cluster::{Digest, blob::CopyStatus};
+use weir_cluster::{Digest, blob::CopyStatus, retention::ChunkStatus};
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 
 use crate::{
@@ -33,7 +33,7 @@ fn list(found: &Findings, is_hash: bool) -> Markup {
         @for failure in &found.failures {
             article.degraded { "Part of the search failed: " (failure.message()) }
         }
-        @if let Some((digest, holdings)) = &found.blob { (blob(*digest, holdings)) }
+        @if let Some((digest, holdings)) = &found.blob { (blob(*digest, holdings, found.chunks)) }
         @if let Some(explained) = &found.action { (action(explained)) }
         @for row in &found.refs { (present_ref(row)) }
         @for row in &found.removed {
@@ -90,11 +90,15 @@ fn present_ref(row: &RefRow) -> Markup {
     }
 }
 
-fn blob(digest: Digest, holdings: &[(String, CopyStatus)]) -> Markup {
+fn blob(digest: Digest, holdings: &[(String, CopyStatus)], chunks: Option<ChunkStatus>) -> Markup {
     html! {
-        article {
+        article.unavailable[chunks.is_some_and(|it| it.missing > 0)] {
             h3 { "Blob of " (bytes_text(digest.size)) }
             code { (digest.hash_hex()) }
+            @if let Some(chunks) = chunks {
+                p { (chunks_text(chunks)) }
+                p.note { "The table shows the copies of its chunk list. Each chunk has its own owners." }
+            }
             table {
                 tr { th { "Node" } th { "Role" } th { "Copy" } }
                 @for (name, holding) in holdings {
@@ -115,6 +119,22 @@ fn blob(digest: Digest, holdings: &[(String, CopyStatus)]) -> Markup {
     }
 }
 
+fn chunks_text(status: ChunkStatus) -> String {
+    let ChunkStatus {
+        chunks,
+        missing,
+        unknown,
+    } = status;
+    let mut text = format!("Stored as {chunks} chunks, {missing} missing");
+    if unknown > 0 {
+        text += &format!(", {unknown} not found on the nodes that respond");
+    }
+    if missing > 0 {
+        text += ": it cannot be read until it is uploaded again";
+    }
+    text
+}
+
 fn action(explained: &ExplainResultResponse) -> Markup {
     html! {
         article.unavailable[!explained.found] {
@@ -133,5 +153,27 @@ fn action(explained: &ExplainResultResponse) -> Markup {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunked_blob_shows_how_many_chunks_are_missing() {
+        let card = |chunks| blob(Digest::of(b"a"), &[], chunks).into_string();
+        assert!(!card(None).contains("chunk"));
+        let mut status = ChunkStatus {
+            chunks: 40,
+            ..ChunkStatus::default()
+        };
+        let whole = card(Some(status));
+        assert!(whole.contains("Stored as 40 chunks, 0 missing<"), "{whole}");
+        assert!(!whole.contains("unavailable"), "{whole}");
+        (status.missing, status.unknown) = (2, 3);
+        let broken = card(Some(status));
+        assert!(broken.contains("2 missing, 3 not found on"), "{broken}");
+        assert!(broken.contains("unavailable"), "{broken}");
     }
 }

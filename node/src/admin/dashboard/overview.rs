@@ -7,8 +7,8 @@ use weir_cluster::peer::VolumeState;
 
 use super::figure;
 use crate::status::{
-    ClusterStatus, NodeStatus, bytes_text, duration_text, forecast_text, names_text, time_text,
-    used_text,
+    ClusterStatus, DataSizes, NodeStatus, bytes_text, duration_text, forecast_text, names_text,
+    time_text, used_text,
 };
 
 pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
@@ -26,6 +26,7 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
         (zones(status))
         h2 { "Outlook" }
         (space(status))
+        (savings(&status.data))
         (retention(status, retention_rules))
         footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
     }
@@ -128,6 +129,34 @@ fn space(status: &ClusterStatus) -> Markup {
     }
 }
 
+fn savings(data: &DataSizes) -> Markup {
+    let deduplicated = match data.deduplication_counted_at {
+        Some(_) => bytes_text(data.deduplication_saved_bytes),
+        None => "–".into(),
+    };
+    html! {
+        .cards {
+            (figure("Logical size", &bytes_text(data.logical_bytes), &html! {
+                p.note { "of all copies, stored in " (bytes_text(data.stored_bytes)) }
+            }))
+            (figure("Saved by compression", &bytes_text(data.compression_saved_bytes), &html! {
+                @if data.compression_backlog_bytes > 0 {
+                    p.note { (bytes_text(data.compression_backlog_bytes)) " still to compress" }
+                }
+            }))
+            (figure("Saved by deduplication", &deduplicated, &html! {
+                @match data.deduplication_counted_at {
+                    Some(at) => { p.note { "in the blobs of refs, counted at " (time_text(at)) } }
+                    None => { p.note { "the blobs of refs are not counted yet" } }
+                }
+                @if let Some(share) = data.uploads_text() {
+                    p.note { (share) " since the nodes started" }
+                }
+            }))
+        }
+    }
+}
+
 fn retention(status: &ClusterStatus, rules: &str) -> Markup {
     let usage = &status.retention;
     html! {
@@ -135,12 +164,15 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
             h3 { "Retention rules and pins" }
             @if !usage.rules.is_empty() {
                 table {
-                    tr { th { "Kept by" } th { "Refs" } th { "Size" } }
+                    tr { th { "Kept by" } th { "Refs" } th { "Logical size" } }
                     @for row in &usage.rules {
                         tr { td { (row.name) } td { (row.refs) } td { (bytes_text(row.bytes)) } }
                     }
                 }
-                p.note { "counted at " (time_text(usage.at)) }
+                p.note {
+                    "counted at " (time_text(usage.at)) " · all copies of what is kept take about "
+                    (bytes_text(status.data.retained_stored_bytes)) " on disk"
+                }
             }
             @if rules.trim().is_empty() {
                 p { "There are no rules: unpinned data is evicted least recently used first." }
@@ -154,6 +186,25 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn savings_say_what_they_cover() {
+        let mut data = DataSizes {
+            compression_saved_bytes: 2 << 20,
+            compression_backlog_bytes: 1 << 20,
+            ..DataSizes::default()
+        };
+        let page = savings(&data).into_string();
+        for part in ["2.0 MiB", "1.0 MiB still to compress", "not counted yet"] {
+            assert!(page.contains(part), "{part} in {page}");
+        }
+        data.deduplication_saved_bytes = 5 << 20;
+        data.deduplication_counted_at = Some(0);
+        let page = savings(&data).into_string();
+        for part in ["5.0 MiB", "in the blobs of refs, counted at 1970"] {
+            assert!(page.contains(part), "{part} in {page}");
+        }
+    }
 
     #[test]
     fn repair_is_shown_while_it_lasts_with_the_time_left_if_known() {

@@ -13,7 +13,7 @@ use weir_cluster::{
 
 use super::Page;
 use crate::{
-    admin::{clocks, copies, degraded, member_reports::MemberReports},
+    admin::{clocks, copies, data_sizes, degraded, member_reports::MemberReports},
     status::GUARANTEES,
 };
 
@@ -101,6 +101,24 @@ impl Page {
         );
     }
 
+    /// One family for all sizes, since each further one costs two lines of a page that has a limit.
+    pub(super) fn data(&mut self, reports: &MemberReports) {
+        let data = data_sizes::of(reports);
+        self.gauges(
+            "data_bytes",
+            "Sizes of all copies in the cluster; logical is stored plus both savings",
+            ["kind"],
+            [
+                (["logical"], data.logical_bytes),
+                (["stored"], data.stored_bytes),
+                (["compression_saved"], data.compression_saved_bytes),
+                (["deduplication_saved"], data.deduplication_saved_bytes),
+                (["compression_backlog"], data.compression_backlog_bytes),
+                (["retained_stored"], data.retained_stored_bytes),
+            ],
+        );
+    }
+
     /// Refs and bytes that each retention rule keeps; there are 64 rules at most.
     pub(super) fn retention(&mut self, usage: &Usage) {
         type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
@@ -122,7 +140,7 @@ impl Page {
         }
         let help = "Refs that a retention rule keeps, as of the last retention pass";
         self.0.register("retention_refs", help, refs);
-        let help = "Bytes that a retention rule keeps, each blob once";
+        let help = "Logical bytes that a retention rule keeps, each blob once";
         self.0.register("retention_bytes", help, bytes);
     }
 }

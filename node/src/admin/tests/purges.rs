@@ -20,7 +20,8 @@ const SECRET: &[u8] = b"secret";
 
 fn named(content: &[u8]) -> Vec<BlobHashes> {
     let hashes = vec![Digest::of(content).hash_hex()];
-    vec![BlobHashes { hashes, size: None }]
+    let size = Some(content.len() as u64);
+    vec![BlobHashes { hashes, size }]
 }
 
 /// Pushes a ref that contains a blob, with its manifest on one node.
@@ -84,6 +85,7 @@ async fn purge(
             Event::Containing(row) => format!("contains {}", row.uri),
             Event::Removed(row) => format!("removed {}", row.uri),
             Event::Unchecked(row) => format!("unchecked {}", row.uri),
+            Event::Chunks(chunks) => format!("{chunks:?}"),
             Event::Blob(_) | Event::SearchedRefs(_) => continue,
         });
     }
@@ -169,6 +171,32 @@ async fn a_node_that_is_down_leaves_refs_unchecked_and_its_erasure_pending() {
     assert!(list.unconfirmed);
     assert_eq!((list.nodes[0].erased, list.nodes[1].erased), (1, 0));
     assert!(list.nodes[1].obstacle.contains("unreachable"), "{list:?}");
+}
+
+#[tokio::test]
+async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_is_down() {
+    let cluster = Cluster::of(2, 2, 1);
+    cluster.down(2);
+    let mut blobs = named(SECRET);
+    blobs[0].size = None;
+    let request = PurgeBlobsRequest {
+        blobs,
+        confirmed: true,
+        include_pinned: true,
+    };
+    let events = cluster.admin.purge_blobs(request, String::new()).await;
+    let mut events: Vec<_> = events.unwrap().collect().await;
+    refused(
+        events.pop().unwrap(),
+        Code::Unavailable,
+        "nothing was purged",
+    );
+
+    // The node may also fail between the two searches.
+    let hashes = [ContentHash(Digest::of(SECRET).hash)].into();
+    assert!(cluster.admin.purge_with_chunks(&[hashes]).await.is_err());
+    let state = cluster.state();
+    assert!(state.blob_purges.is_empty() && !state.blob_purges.suspends_chunking());
 }
 
 #[tokio::test]

@@ -199,7 +199,7 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
         note(&format!("Damaged: {damage}"));
     }
     let state = &salvage.state;
-    let settings = state.settings.list().into_iter();
+    let settings = state.settings.list_at(state.version).into_iter();
     let nodes = state.members.iter().map(|(id, row)| BackupNode {
         name: row.name.clone(),
         id: id.to_string(),

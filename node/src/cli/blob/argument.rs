@@ -16,8 +16,8 @@ use weir_proto::cluster::BlobHashes;
 /// The hashes of each blob. What looks like a digest is one; `./NAME` is always a file.
 pub(super) fn resolve(arguments: &[String]) -> anyhow::Result<Vec<BlobHashes>> {
     let resolve = |argument: &String| {
-        let hashes = match (parse_digest(argument), argument.as_str()) {
-            (Some(hash), _) => vec![hash],
+        let (hashes, size) = match (parse_digest(argument), argument.as_str()) {
+            (Some(hash), _) => (vec![hash], None),
             (None, "-") => hash_all(io::stdin().lock()).context("cannot read standard input")?,
             (None, path) => File::open(path).and_then(hash_all).with_context(|| {
                 format!(
@@ -27,7 +27,7 @@ pub(super) fn resolve(arguments: &[String]) -> anyhow::Result<Vec<BlobHashes>> {
             })?,
         };
         let hashes = hashes.iter().map(ContentHash::to_string).collect();
-        Ok(BlobHashes { hashes, size: None })
+        Ok(BlobHashes { hashes, size })
     };
     arguments.iter().map(resolve).collect()
 }
@@ -47,14 +47,21 @@ fn parse_digest(text: &str) -> Option<ContentHash> {
     hash_of_hex(digits).filter(|_| is_size).map(ContentHash)
 }
 
-/// Hashes content by each digest function.
-fn hash_all(mut content: impl Read) -> io::Result<Vec<ContentHash>> {
+/// Hashes content by each digest function, and measures it.
+fn hash_all(mut content: impl Read) -> io::Result<(Vec<ContentHash>, Option<u64>)> {
     let mut hashers = DigestFunction::ALL.map(Hasher::new);
     let mut buffer = vec![0; 256 << 10];
+    let mut size = 0;
     loop {
         match content.read(&mut buffer) {
-            Ok(0) => return Ok(hashers.map(|hasher| ContentHash(hasher.finish())).into()),
-            Ok(len) => hashers.iter_mut().for_each(|it| it.update(&buffer[..len])),
+            Ok(0) => {
+                let hashes = hashers.map(|hasher| ContentHash(hasher.finish()));
+                return Ok((hashes.into(), Some(size)));
+            }
+            Ok(len) => {
+                hashers.iter_mut().for_each(|it| it.update(&buffer[..len]));
+                size += len as u64;
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

@@ -9,7 +9,8 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 use weir_proto::cluster::{
-    BlobHashes, PurgeBlobsRequest, RefRow, list_purges_response::Node, purge_blobs_response::Event,
+    BlobHashes, PurgeBlobsRequest, PurgedChunks, RefRow, list_purges_response::Node,
+    purge_blobs_response::Event, purged_chunks,
 };
 
 use super::{argument, explain, fetch_list, node_document, node_line};
@@ -30,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is down erases the blob when it returns.
 ///
 /// A blob is a whole file. An archive or a log that contains the same secret is another blob.
+/// Of a blob that is stored as chunks, the chunks that other blobs share are not erased.
 ///
 /// Exit code: 0 if every node has erased the blobs, 3 if some are pending (see `weir
 /// blob purges`), 1 on failure or if refs remain.
@@ -149,6 +151,7 @@ impl Purge {
                     found.unchecked += 1;
                     self.print_ref("unchecked", &row)?;
                 }
+                Some(Event::Chunks(chunks)) => self.print_chunks(&chunks),
                 None => {}
             }
         }
@@ -205,6 +208,47 @@ impl Purge {
             (true, size) => say(json!({ "hashes": blob.hashes, "size": size })),
             (false, Some(size)) => say(format!("blob {hashes}: {size} bytes")),
             (false, None) => say(format!("blob {hashes}: no running node serves it")),
+        }
+    }
+
+    fn print_chunks(&self, chunks: &PurgedChunks) {
+        if self.json {
+            let documents = |blobs: &[purged_chunks::Blob]| -> Vec<_> {
+                let documents = blobs.iter().map(
+                    |blob| json!({ "hash": blob.hash, "size": blob.size, "chunks": blob.chunks }),
+                );
+                documents.collect()
+            };
+            say(json!({ "chunks": {
+                "erased": chunks.erased,
+                "shared": chunks.shared,
+                "sharing_blobs": chunks.sharing_blobs,
+                "sharing": documents(&chunks.sharing),
+                "incomplete_blobs": chunks.incomplete_blobs,
+                "incomplete": documents(&chunks.incomplete),
+            }}));
+            return;
+        }
+        if chunks.erased + chunks.shared > 0 {
+            say(format!(
+                "chunks: {} to erase, {} stay because {} other blobs share them",
+                chunks.erased, chunks.shared, chunks.sharing_blobs
+            ));
+        }
+        for blob in &chunks.sharing {
+            say(format!(
+                "  {} shared with {}/{}",
+                blob.chunks, blob.hash, blob.size
+            ));
+        }
+        if chunks.incomplete_blobs > 0 {
+            say(format!(
+                "{} other blobs have a purged blob as a chunk, and become misses",
+                chunks.incomplete_blobs
+            ));
+        }
+        for blob in &chunks.incomplete {
+            say(format!("  {}/{}", blob.hash, blob.size));
         }
     }
 

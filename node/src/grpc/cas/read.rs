@@ -16,10 +16,10 @@ use crate::{
     grpc::{
         admission::with_permit,
         arguments::digest_function,
-        status::{from_error, of_blob, short},
+        status::{of_blob, short},
     },
     listen::caller::Connection,
-    service::{compression::compress_batch, reapi_digest},
+    service::{compression::Content, reapi_digest},
 };
 
 /// Largest answer to a batch over the announced limit. gRPC clients refuse messages over 4 MiB unless told otherwise.
@@ -47,35 +47,33 @@ impl Cas {
         let permit = share.acquire(answer_bytes).await?;
         let mut explained = 0;
         let digests: Vec<_> = asked.iter().flatten().copied().collect();
-        let mut answers = self.blobs.read_batch(&caller, &digests).await?;
-        let mut compressed = Vec::new();
         let zstd = compressor::Value::Zstd as i32;
-        if self.compresses && batch.acceptable_compressors.contains(&zstd) {
-            let done = compress_batch(answers).await;
-            (answers, compressed) = done.map_err(|error| from_error(&error))?;
-        }
-        let (mut answers, mut compressed) = (answers.into_iter(), compressed.into_iter());
+        let answers = if self.compresses && batch.acceptable_compressors.contains(&zstd) {
+            self.blobs.read_batch_compressed(&caller, &digests).await?
+        } else {
+            let plain = self.blobs.read_batch(&caller, &digests).await?.into_iter();
+            plain.map(|blob| blob.map(Content::Plain)).collect()
+        };
+        let mut answers = answers.into_iter();
         let responses = batch.digests.into_iter().zip(asked);
         let responses = responses.map(|(wire, asked)| {
-            let mut compressor = compressor::Value::Identity;
             let answer = asked.and_then(|_| {
-                if compressed.next() == Some(true) {
-                    compressor = compressor::Value::Zstd;
-                }
                 let lost = || Err(Error::Internal("a store omitted a result".into()));
                 answers
                     .next()
                     .unwrap_or_else(lost)
                     .map_err(|error| short(&error, &mut explained))
             });
-            let (data, status) = match answer {
-                Ok(bytes) => (bytes, rpc::Status::default()),
-                Err(refused) => (Bytes::new(), of_blob(&Err(refused))),
+            let (identity, ok) = (compressor::Value::Identity as i32, rpc::Status::default());
+            let (data, compressor, status) = match answer {
+                Ok(Content::Plain(bytes)) => (bytes, identity, ok),
+                Ok(Content::Zstd(bytes)) => (bytes, zstd, ok),
+                Err(refused) => (Bytes::new(), identity, of_blob(&Err(refused))),
             };
             batch_read_blobs_response::Response {
                 digest: Some(wire),
                 data,
-                compressor: compressor as i32,
+                compressor,
                 status: Some(status),
             }
         });

@@ -15,10 +15,10 @@
 //! keeps them to send them again. So an upload takes a permit for them before its first
 //! byte is read, and needs no other until they are released.
 //!
-//! Memory for decompressing an upload belongs to that permit, which it keeps to its end. The
-//! encoder of a compressed answer has a budget of its own, as each piece of the answer waits for
-//! memory while the encoder has some. And a batch that grows when it is decompressed takes the
-//! difference from the budget of answers, since it holds some of that of requests.
+//! Memory for decompressing an upload belongs to that permit, which it keeps to its end. A batch
+//! that grows when it is decompressed takes the difference from the budget of answers, since it
+//! holds some of that of requests. Messages that gzip compresses have a budget of their own, for
+//! which nobody waits: without it they are sent as they are.
 //!
 //! A slow client loses its memory when others have waited long for it ([`contention`]).
 //!
@@ -31,13 +31,15 @@ use http::Extensions;
 
 use self::{
     calls::Calls,
+    compressors::Compressors,
     contention::{Contention, ResponseWatch},
-    memory_budget::{MemoryBudget, MemoryPermit, Overloaded},
+    memory_budget::{MemoryBudget, MemoryPermit, Overloaded, Share},
 };
 use crate::config::ApiConfig;
 
 pub(crate) mod call_memory;
 pub(crate) mod calls;
+pub(crate) mod compressors;
 pub(crate) mod contention;
 pub(crate) mod memory_budget;
 pub(crate) mod request;
@@ -56,17 +58,22 @@ pub(crate) const LIST_WEIGHT: u64 = 4;
 pub(crate) struct Limits {
     requests: MemoryBudget,
     pub(crate) answers: MemoryBudget,
-    pub(crate) encoders: MemoryBudget,
+    encoders: MemoryBudget,
+    pub(crate) compressors: Compressors,
+    /// Of SpliceBlob calls, which may read for minutes and must not keep downloads waiting.
+    pub(crate) splices: MemoryBudget,
     pub(crate) calls: Calls,
     pub(crate) max_result_bytes: u64,
-    /// Of `answers` and `encoders`: a client that does not read holds both.
+    /// Of `answers` and `encoders`: a client that does not read holds either.
     responses: Arc<Contention>,
     stall: Duration,
 }
 
-/// Share of `api.memory_bytes` that the encoders of compressed answers may have beside it: a
-/// quarter, for some 50 large downloads at once.
+/// Share of `api.memory_bytes` that messages compressed by gzip may have beside it: a quarter.
 const ENCODERS_SHARE: u64 = 4;
+
+/// Share of `api.memory_bytes` that splices may have beside it: a quarter.
+const SPLICES_SHARE: u64 = 4;
 
 impl Limits {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
@@ -77,7 +84,9 @@ impl Limits {
             requests: MemoryBudget::new(config.memory_bytes, COPIES, patience),
             answers: for_responses(config.memory_bytes),
             encoders: for_responses(config.memory_bytes / ENCODERS_SHARE),
+            splices: MemoryBudget::new(config.memory_bytes / SPLICES_SHARE, 1, patience),
             responses,
+            compressors: Compressors::default(),
             calls: Calls::new(config.calls_per_caller),
             max_result_bytes: config.max_result_bytes,
             stall: config.stall(),
@@ -87,6 +96,11 @@ impl Limits {
     /// Watches a response that will hold memory, for the request with these extensions.
     pub(crate) fn watch_response(&self, request: &Extensions) -> ResponseWatch {
         self.responses.watch(request)
+    }
+
+    /// The memory for compressed messages that the request with these extensions may take.
+    pub(crate) fn encoder_share(&self, request: &Extensions) -> Share {
+        self.encoders.share(request.get())
     }
 
     /// Waits for memory for `bytes` that a request has more than were received, since they came

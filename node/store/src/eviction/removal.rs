@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use parking_lot::Mutex;
 use weir_cluster::{
     Digest, Error,
-    blob::Verified,
     results::{ResultEvent, ResultEvents},
     types::key::{ActionKey, BlobKind},
 };
@@ -17,7 +17,7 @@ use crate::{
     files::{self, FileNames},
     index::{Index, LargeEntry},
     layout::{
-        Extent,
+        Body, Encoding, Extent,
         record::{self, NewRecord},
     },
     lease_state::AtomicLeaseState,
@@ -47,6 +47,9 @@ pub(crate) struct Remover {
     pub(crate) quarantine: Arc<Quarantine>,
     /// Records which action results were evicted.
     pub(crate) results: ResultEvents,
+    /// Held while a segment is emptied and removed, since the compressor does that too. A blocking
+    /// mutex: the appender, which its holders wait for, never takes it.
+    pub(crate) emptying: Mutex<()>,
 }
 
 impl Remover {
@@ -76,6 +79,7 @@ impl Remover {
         now: u32,
         should_evict: EvictIf<'_>,
     ) -> Result<bool, Error> {
+        let _emptying = self.emptying.lock();
         let Some(segment) = self.segments.get(number) else {
             return Ok(true);
         };
@@ -113,8 +117,13 @@ impl Remover {
 
     /// Removes a segment that nothing in the index leads to.
     fn remove_segment(&self, segment: &Segment) -> Result<(), Error> {
-        let number = segment.number;
         self.volume.check_writable()?;
+        self.delete_segment(segment)
+    }
+
+    /// The same without a check of the volume, to finish a rewrite while the store closes.
+    pub(crate) fn delete_segment(&self, segment: &Segment) -> Result<(), Error> {
+        let number = segment.number;
         self.volume
             .remove_file(&segments::path(number), "cannot remove a segment")?;
         self.segments.remove(number);
@@ -128,6 +137,7 @@ impl Remover {
     /// Only for segments that blobs were dropped from: another in which nothing is
     /// found may be one that could not be read.
     pub(crate) fn remove_emptied(&self, numbers: &BTreeSet<u32>) -> Result<Vec<u32>, Error> {
+        let _emptying = self.emptying.lock();
         let mut growing = Vec::new();
         for number in numbers {
             let Some(segment) = self.segments.get(*number) else {
@@ -142,36 +152,47 @@ impl Remover {
         Ok(growing)
     }
 
-    /// Moves blobs to a new segment. A damaged one is quarantined.
+    /// Reads a small blob as it is stored, and passes it to `check`. `None` if it is damaged, and
+    /// then it is quarantined.
+    pub(crate) fn read_to_move(
+        &self,
+        segment: &Arc<Segment>,
+        (digest, extent): (&Digest, Extent),
+        check: impl FnOnce(&Body) -> bool,
+    ) -> Result<Option<Body>, Error> {
+        let file = self.segments.file(segment);
+        let defect = match file.and_then(|file| record::read(&*file, digest, extent)) {
+            Ok(Some(body)) if check(&body) => return Ok(Some(body)),
+            Ok(Some(_)) => Defect::HASH,
+            Ok(None) => Defect::CHECKSUM,
+            Err(error) => Defect::Unread(error),
+        };
+        match self.quarantine.small(digest, extent.location, &defect) {
+            Error::Corrupt(_) => Ok(None),
+            fenced => Err(fenced),
+        }
+    }
+
+    /// Moves blobs to a new segment, compressed if they were. A damaged one is quarantined.
     fn move_blobs(&self, segment: &Arc<Segment>, held: &[(Digest, Extent)]) -> Result<(), Error> {
         let mut records = Vec::new();
         let mut bytes = 0;
         for (index, (digest, extent)) in held.iter().enumerate() {
-            let file = self.segments.file(segment);
-            let read = file.and_then(|file| record::read(&*file, digest, *extent));
-            let blob = match read {
-                Ok(Some(body)) => Verified::check(*digest, body).map_err(|_| Defect::HASH),
-                Ok(None) => Err(Defect::CHECKSUM),
-                Err(error) => Err(Defect::Unread(error)),
-            };
-            match blob {
-                Ok(blob) => {
-                    // One that was removed meanwhile is not appended.
-                    let lease_state = self.index.lease_state(digest).unwrap_or_default();
-                    let record = NewRecord::new(blob, self.clock.now(), lease_state);
-                    bytes += record.len();
-                    records.push((record, extent.location));
+            let is_intact = |body: &Body| body.is_of(digest);
+            if let Some(body) = self.read_to_move(segment, (digest, *extent), is_intact)? {
+                // One that was removed meanwhile is not appended.
+                let lease_state = self.index.lease_state(digest).unwrap_or_default();
+                let mut record = NewRecord::copy(*digest, body, self.clock.now(), lease_state);
+                if extent.encoding() == Encoding::Examined {
+                    record.set_examined();
                 }
-                Err(defect) => match self.quarantine.small(digest, extent.location, &defect) {
-                    Error::Corrupt(_) => {}
-                    fenced => return Err(fenced),
-                },
+                bytes += record.len();
+                records.push((record, extent.location));
             }
             if !records.is_empty() && (bytes >= COPY_BYTES || index + 1 == held.len()) {
                 bytes = 0;
                 let records = std::mem::take(&mut records);
-                // A record has no mark of a retention pass, and a start skips what the checkpoint
-                // says of a segment that is gone.
+                // A record has no mark of a retention pass.
                 let marks: Vec<_> = records.iter().filter_map(|(it, _)| it.mark()).collect();
                 self.leases.persist_blocking(&marks)?;
                 self.queue.copy(records)?;

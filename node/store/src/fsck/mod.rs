@@ -97,12 +97,12 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
             .open(&segments::path(number))
             .map_err(OpenError::io("cannot open a segment"))?;
         let header = read_exact_at(&*file, SEGMENT_HEADER as usize, 0);
-        let version = header.ok().and_then(|header| segment::version_of(&header));
-        if let Some(version) = version
-            && version != segment::VERSION
-        {
-            return Err(UnknownFormat::Version(version).into());
+        let header = header.unwrap_or_default();
+        segment::check_version(number, &header)?;
+        if number == segment::GUARD {
+            continue;
         }
+        let version = segment::version_of(&header);
         let mut bad = Vec::new();
         let scanned = scan(
             &*file,

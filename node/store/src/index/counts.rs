@@ -19,7 +19,7 @@ use weir_cluster::{
     types::ids::SLOTS,
 };
 
-use crate::lease_state::LeaseState;
+use crate::{layout::Footprint, lease_state::LeaseState};
 
 /// See the [module](self).
 pub(crate) struct Counts {
@@ -27,12 +27,15 @@ pub(crate) struct Counts {
     changes: AtomicU64,
     blobs: AtomicU64,
     bytes: AtomicU64,
+    /// Sums of the footprints.
+    saved: AtomicU64,
+    backlog: AtomicU64,
     slot_blobs: Box<[AtomicU32]>,
     slot_sums: Box<[AtomicU64]>,
     /// Segments that small blobs are in. A blocking mutex: held for one operation on
     /// the map.
     live: Mutex<HashMap<u32, Live>>,
-    /// Bytes of isolated instances, by namespace. A blocking mutex: held for one operation on
+    /// Stored bytes of isolated instances, by namespace. A blocking mutex: held for one operation on
     /// the map.
     isolated: Mutex<HashMap<u32, u64>>,
 }
@@ -46,6 +49,19 @@ struct Live {
     /// First end of a lease when they were written, or [`crate::lease_state::KEPT`]; leases are
     /// never shortened.
     leased_until: u32,
+    /// Latest use of any, when it was written.
+    any_use: u32,
+    /// Bytes of those that the compressor has yet to examine.
+    backlog: u64,
+}
+
+/// A segment that holds blobs, as the compressor sees it. Ordered by age.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SegmentUse {
+    /// Its rank for eviction or, if all its blobs have a second chance, their last use.
+    pub(crate) last_use: u32,
+    pub(crate) number: u32,
+    pub(crate) backlog: u64,
 }
 
 impl Counts {
@@ -55,6 +71,8 @@ impl Counts {
             changes: AtomicU64::new(0),
             blobs: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
+            saved: AtomicU64::new(0),
+            backlog: AtomicU64::new(0),
             slot_blobs: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
             slot_sums: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             live: Mutex::default(),
@@ -65,6 +83,28 @@ impl Counts {
     /// Number of blobs and of their bytes.
     pub(crate) fn totals(&self) -> (u64, u64) {
         (self.blobs.load(Relaxed), self.bytes.load(Relaxed))
+    }
+
+    /// Sum of the footprints of all blobs.
+    pub(crate) fn footprint(&self) -> Footprint {
+        Footprint {
+            saved: self.saved.load(Relaxed),
+            backlog: self.backlog.load(Relaxed),
+        }
+    }
+
+    /// The segments that hold blobs, in no order.
+    pub(crate) fn segments(&self) -> Vec<SegmentUse> {
+        let live = self.live.lock();
+        let segments = live.iter().map(|(number, live)| SegmentUse {
+            last_use: match live.last_use {
+                0 => live.any_use,
+                last_use => last_use,
+            },
+            number: *number,
+            backlog: live.backlog,
+        });
+        segments.collect()
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -89,7 +129,7 @@ impl Counts {
         summaries
     }
 
-    /// Bytes of an isolated instance, by the namespace of its blobs.
+    /// Stored bytes of an isolated instance, by the namespace of its blobs.
     pub(crate) fn bytes_of(&self, namespace: u32) -> u64 {
         self.isolated.lock().get(&namespace).copied().unwrap_or(0)
     }
@@ -108,7 +148,8 @@ impl Counts {
     }
 
     /// Counts a new blob.
-    pub(crate) fn added(&self, digest: &Digest) {
+    pub(crate) fn added(&self, digest: &Digest, footprint: Footprint) {
+        self.add_footprint(footprint);
         self.blobs.fetch_add(1, Relaxed);
         self.bytes.fetch_add(digest.size, Relaxed);
         let slot = digest.slot().index();
@@ -116,14 +157,15 @@ impl Counts {
         self.slot_sums[slot].fetch_add(fingerprint(digest), Relaxed);
         if digest.space.namespace > 0 {
             let mut isolated = self.isolated.lock();
-            *isolated.entry(digest.space.namespace).or_default() += digest.size;
+            *isolated.entry(digest.space.namespace).or_default() += stored(digest, footprint);
         }
         // Last: whoever sees the new version sees the new sums.
         self.changes.fetch_add(1, Release);
     }
 
     /// Counts a blob that was removed.
-    pub(crate) fn removed(&self, digest: &Digest) {
+    pub(crate) fn removed(&self, digest: &Digest, footprint: Footprint) {
+        self.remove_footprint(footprint);
         self.blobs.fetch_sub(1, Relaxed);
         self.bytes.fetch_sub(digest.size, Relaxed);
         let slot = digest.slot().index();
@@ -132,48 +174,72 @@ impl Counts {
         if digest.space.namespace > 0
             && let Some(bytes) = self.isolated.lock().get_mut(&digest.space.namespace)
         {
-            *bytes -= digest.size;
+            *bytes -= stored(digest, footprint);
         }
         self.changes.fetch_add(1, Release);
     }
 
+    /// Counts a blob that is stored in another way now, which is no change of content.
+    pub(crate) fn rewritten(&self, digest: &Digest, old: Footprint, new: Footprint) {
+        self.add_footprint(new);
+        self.remove_footprint(old);
+        if digest.space.namespace > 0
+            && let Some(bytes) = self.isolated.lock().get_mut(&digest.space.namespace)
+        {
+            *bytes = *bytes + stored(digest, new) - stored(digest, old);
+        }
+    }
+
     /// Counts a small blob into a segment.
-    pub(crate) fn added_to(&self, segment: u32, lease_state: LeaseState) {
-        enter(&mut self.live.lock(), segment, lease_state);
+    pub(crate) fn added_to(&self, segment: u32, lease_state: LeaseState, footprint: Footprint) {
+        let mut live = self.live.lock();
+        let live = live.entry(segment).or_insert(Live {
+            blobs: 0,
+            last_use: 0,
+            leased_until: u32::MAX,
+            any_use: 0,
+            backlog: 0,
+        });
+        live.blobs += 1;
+        live.backlog += footprint.backlog;
+        live.leased_until = live.leased_until.min(lease_state.protected_until());
+        live.any_use = live.any_use.max(lease_state.last_use());
+        if !lease_state.is_touched() {
+            live.last_use = live.last_use.max(lease_state.last_use());
+        }
     }
 
     /// Counts a small blob out of a segment.
-    pub(crate) fn removed_from(&self, segment: u32) {
-        leave(&mut self.live.lock(), segment);
-    }
-
-    /// Counts a small blob that moved to another segment, which is no change of
-    /// content.
-    pub(crate) fn moved(&self, from: u32, to: u32, lease_state: LeaseState) {
+    pub(crate) fn removed_from(&self, segment: u32, footprint: Footprint) {
         let mut live = self.live.lock();
-        leave(&mut live, from);
-        enter(&mut live, to, lease_state);
-    }
-}
-
-fn enter(live: &mut HashMap<u32, Live>, segment: u32, lease_state: LeaseState) {
-    let live = live.entry(segment).or_insert(Live {
-        blobs: 0,
-        last_use: 0,
-        leased_until: u32::MAX,
-    });
-    live.blobs += 1;
-    live.leased_until = live.leased_until.min(lease_state.protected_until());
-    if !lease_state.is_touched() {
-        live.last_use = live.last_use.max(lease_state.last_use());
-    }
-}
-
-fn leave(live: &mut HashMap<u32, Live>, segment: u32) {
-    if let Some(left) = live.get_mut(&segment) {
-        left.blobs -= 1;
-        if left.blobs == 0 {
-            live.remove(&segment);
+        if let Some(left) = live.get_mut(&segment) {
+            left.blobs -= 1;
+            left.backlog -= footprint.backlog;
+            if left.blobs == 0 {
+                live.remove(&segment);
+            }
         }
     }
+
+    /// Takes a small blob out of the backlog of its segment.
+    pub(crate) fn examined_in(&self, segment: u32, footprint: Footprint) {
+        if let Some(live) = self.live.lock().get_mut(&segment) {
+            live.backlog -= footprint.backlog;
+        }
+    }
+
+    fn add_footprint(&self, footprint: Footprint) {
+        self.saved.fetch_add(footprint.saved, Relaxed);
+        self.backlog.fetch_add(footprint.backlog, Relaxed);
+    }
+
+    fn remove_footprint(&self, footprint: Footprint) {
+        self.saved.fetch_sub(footprint.saved, Relaxed);
+        self.backlog.fetch_sub(footprint.backlog, Relaxed);
+    }
+}
+
+/// Bytes of a blob on disk, without headers and checksums.
+fn stored(digest: &Digest, footprint: Footprint) -> u64 {
+    digest.size.saturating_sub(footprint.saved)
 }

@@ -4,7 +4,7 @@ use weir_cluster::{BlobHash, Digest, Keyspace, types::key::ActionKey};
 
 use super::{Index, LargeEntry, SmallEntry, shard_of};
 use crate::{
-    layout::{Location, Prefix, contents::ContentsEntry},
+    layout::{FileExtent, Location, Prefix, contents::ContentsEntry},
     lease_state::{AtomicLeaseState, LeaseState},
 };
 
@@ -98,6 +98,22 @@ impl Index {
         };
         let found = shard.large.find(self.key(&hash), is_it);
         found.map(LargeEntry::copy)
+    }
+
+    /// Extent of a large blob. Counts as no use.
+    pub(crate) fn file_extent(&self, digest: &Digest) -> Option<FileExtent> {
+        let shard = self.read(shard_of(&digest.hash));
+        let is_it = |entry: &LargeEntry| entry.digest == *digest;
+        Some(shard.large.find(self.key(&digest.hash), is_it)?.extent)
+    }
+
+    /// Restores last use, lease and mark of a blob, if it is stored.
+    pub(crate) fn restore_lease_of(&self, digest: &Digest, written: LeaseState) {
+        let shard = self.read(shard_of(&digest.hash));
+        if let Some(lease_state) = self.find_lease_state(&shard, digest) {
+            self.note_mark(written.pass);
+            lease_state.merge(written);
+        }
     }
 
     /// Restores last use, lease and mark of a blob, in every namespace that has it, by the prefix

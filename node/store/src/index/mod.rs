@@ -7,6 +7,7 @@
 
 mod counts;
 mod lookup;
+mod rewrite;
 mod table;
 mod touch;
 
@@ -19,11 +20,11 @@ use weir_cluster::{
     blob::{Lease, SMALL_BLOB_BYTES},
 };
 
-pub(crate) use self::touch::Touch;
 use self::{counts::Counts, table::Table};
+pub(crate) use self::{counts::SegmentUse, touch::Touch};
 use crate::{
     layout::{
-        Extent, FileExtent, Location, SmallKey,
+        Extent, FileExtent, Footprint, Location, SmallKey,
         checkpoint::{self, SHARDS},
         u64_at,
     },
@@ -66,6 +67,8 @@ pub(crate) struct Index {
     pass: AtomicU32,
     /// `true` if a retention pass has ever kept a blob here.
     has_marks: AtomicBool,
+    /// `true` if the compressor has ever examined a blob here.
+    has_encodings: AtomicBool,
     /// `true` if the cluster is known to run retention passes.
     expects_passes: AtomicBool,
     /// Pass that renews the marks that a crash has lost; 0 if none are.
@@ -86,6 +89,10 @@ impl SmallEntry {
         self.key.digest()
     }
 
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.extent.footprint(self.key.size())
+    }
+
     fn is(&self, digest: &Digest) -> bool {
         self.key.is(digest)
     }
@@ -101,6 +108,7 @@ impl Index {
             lease_seconds: AtomicU32::new(Lease::SHORT.seconds),
             pass: AtomicU32::new(0),
             has_marks: AtomicBool::new(false),
+            has_encodings: AtomicBool::new(false),
             expects_passes: AtomicBool::new(false),
             marks_lost_until: AtomicU32::new(0),
             counts: Counts::new(),
@@ -136,47 +144,28 @@ impl Index {
 
     /// Adds a small blob, or moves it to where it is now.
     pub(crate) fn put_small(&self, digest: Digest, extent: Extent, lease_state: LeaseState) {
-        let segment = extent.location.segment;
         self.note_mark(lease_state.pass);
+        self.note_encoding(extent.encoding());
         let mut shard = self.write(shard_of(&digest.hash));
         match shard.small.find_mut(self.key(&digest.hash), &digest) {
             Some(held) => {
-                let current = self.moment(0).without_expired_mark(lease_state);
-                self.counts
-                    .moved(held.extent.location.segment, segment, current);
-                held.extent = extent;
+                self.set_extent(held, extent, lease_state);
                 held.lease_state.merge(lease_state);
             }
             None => {
                 let entry = SmallEntry::new(SmallKey::of(&digest), extent, lease_state);
+                let (segment, footprint) = (extent.location.segment, entry.footprint());
                 shard.small.insert(entry, |entry| self.key(&entry.key.hash));
-                self.counts.added(&digest);
-                self.counts.added_to(segment, lease_state);
+                self.counts.added(&digest, footprint);
+                self.counts.added_to(segment, lease_state, footprint);
             }
-        }
-    }
-
-    /// Records the new place of a small blob, unless it was removed or moved
-    /// otherwise meanwhile. Ends its second chance.
-    pub(crate) fn move_small(&self, digest: &Digest, from: Location, to: Extent) {
-        let mut shard = self.write(shard_of(&digest.hash));
-        let found = shard.small.find_mut(self.key(&digest.hash), digest);
-        if let Some(entry) = found
-            && entry.extent.location == from
-        {
-            entry.extent = to;
-            entry.lease_state.clear_second_chance();
-            let lease_state = self
-                .moment(0)
-                .without_expired_mark(entry.lease_state.load());
-            self.counts
-                .moved(from.segment, to.location.segment, lease_state);
         }
     }
 
     /// Adds a large blob; does nothing if it is there.
     pub(crate) fn put_large(&self, digest: Digest, extent: FileExtent, lease_state: LeaseState) {
         self.note_mark(lease_state.pass);
+        self.note_encoding(extent.encoding());
         let mut shard = self.write(shard_of(&digest.hash));
         let entry = shard.large.entry(
             self.key(&digest.hash),
@@ -189,7 +178,7 @@ impl Index {
                 extent,
                 lease_state: AtomicLeaseState::new(lease_state),
             });
-            self.counts.added(&digest);
+            self.counts.added(&digest, extent.footprint(digest.size));
         }
     }
 
@@ -203,17 +192,17 @@ impl Index {
         let mut shard = self.write(shard_of(&digest.hash));
         let key = self.key(&digest.hash);
         let found = shard.small.find(key, |entry| entry.is(digest));
-        let goes = found.is_some_and(|entry| {
-            entry.extent.location == location && condition(&entry.lease_state)
-        });
-        if goes {
+        let removed = found
+            .filter(|entry| entry.extent.location == location && condition(&entry.lease_state))
+            .map(SmallEntry::footprint);
+        if let Some(footprint) = removed {
             shard
                 .small
                 .remove(key, digest, |entry| self.key(&entry.key.hash));
-            self.counts.removed(digest);
-            self.counts.removed_from(location.segment);
+            self.counts.removed(digest, footprint);
+            self.counts.removed_from(location.segment, footprint);
         }
-        goes
+        removed.is_some()
     }
 
     /// Removes a large blob if `condition` holds for it, and returns its extent.
@@ -229,7 +218,8 @@ impl Index {
         match found {
             Ok(entry) if condition(&entry.get().lease_state) => {
                 let (entry, _) = entry.remove();
-                self.counts.removed(digest);
+                self.counts
+                    .removed(digest, entry.extent.footprint(digest.size));
                 Some(entry.extent)
             }
             _ => None,
@@ -272,8 +262,10 @@ impl Index {
         for entry in entries {
             let (segment, lease_state) = (entry.extent.location.segment, entry.lease_state.load());
             self.note_mark(lease_state.pass);
-            self.counts.added(&entry.digest());
-            self.counts.added_to(segment, lease_state);
+            self.note_encoding(entry.extent.encoding());
+            self.counts.added(&entry.digest(), entry.footprint());
+            self.counts
+                .added_to(segment, lease_state, entry.footprint());
             held.small.insert(entry, |entry| self.key(&entry.key.hash));
         }
     }

@@ -7,12 +7,13 @@
 //! section, for each shard: packed keyspace [6] without its namespace, shard u16, bytes of
 //!         small and of large entries u32 each, CRC-32C of those and what follows u32
 //!         small: hash [32] size u24 kind u8 namespace u32 segment u32 offset u32 access u32
-//!                lease u32 retention pass u32
+//!                lease u32 retention pass u32 stored length / 8 u24 encoding u8
 //!         large: hash [32] size u56 kind u8 namespace u32 access u32 lease u32 retention pass u32
+//!                stored length u56 encoding u8
 //! ```
 //!
-//! Version 5 has no retention passes. It is written where none has kept a blob yet, so that a
-//! weir from before them reads it.
+//! Version 6 has no stored lengths and encodings, and version 5 no retention passes either. The
+//! oldest version that can describe the index is written, so that earlier releases read it.
 //!
 //! It lists the small blobs that lie before its position; records from there on are
 //! found by a scan. It can be rebuilt from segments and files, but for the last uses and
@@ -29,7 +30,7 @@ use weir_cluster::{
 };
 
 use super::{
-    Encoding, Extent, FileExtent, Location, SmallKey,
+    Extent, FileExtent, Location, SmallKey,
     key::{number_of, space_of},
     u32_at, u64_at,
 };
@@ -42,25 +43,49 @@ pub(crate) const PATH: &str = "index.checkpoint";
 pub(crate) const SHARDS: usize = 64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"WrIx");
-/// 2: shards go by the first bits of the hash. 3: numbers ascend. 4: sections name
-/// their keyspace. 5: entries name their namespace. 6: and the retention pass that keeps
-/// the blob.
-const VERSION: u32 = 6;
-const WITHOUT_PASSES: u32 = 5;
 const HEADER: usize = 40;
 const SECTION_HEADER: usize = 20;
-const SMALL: usize = 60;
 /// Bits of the size of a large blob; those above it are for its keyspace.
 const LARGE_SIZE: u64 = (1 << 56) - 1;
-const LARGE: usize = 56;
-/// Bytes of a retention pass, the last part of an entry.
-const PASS: usize = 4;
+/// Bytes of the longest entry.
+const ENTRY_MAX: usize = 64;
+
+/// Version of a checkpoint. 2: shards go by the first bits of the hash. 3: numbers ascend.
+/// 4: sections name their keyspace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Version {
+    /// Entries name their namespace.
+    Namespaces = 5,
+    /// And the retention pass that keeps the blob.
+    Passes = 6,
+    /// And its stored length and encoding.
+    Encodings = 7,
+}
+
+impl Version {
+    /// Bytes of the entry of a small blob.
+    fn small(self) -> usize {
+        match self {
+            Self::Namespaces => 56,
+            Self::Passes => 60,
+            Self::Encodings => ENTRY_MAX,
+        }
+    }
+
+    /// Bytes of the entry of a large blob.
+    fn large(self) -> usize {
+        match self {
+            Self::Namespaces => 52,
+            Self::Passes => 56,
+            Self::Encodings => ENTRY_MAX,
+        }
+    }
+}
 
 /// Header of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// `true` if its entries have retention passes.
-    pub(crate) has_passes: bool,
+    pub(crate) version: Version,
     /// Higher than that of every checkpoint before it.
     pub(crate) number: u64,
     /// Store time at which it was written.
@@ -74,14 +99,14 @@ pub(crate) struct Head {
 /// Entries of one shard.
 pub(crate) struct Section {
     pub(crate) shard: usize,
-    has_passes: bool,
+    version: Version,
     small: Vec<u8>,
     large: Vec<u8>,
 }
 
 /// Encoder of one section. All small blobs must be added before the first large one.
 pub(crate) struct SectionWriter {
-    has_passes: bool,
+    version: Version,
     bytes: Vec<u8>,
     /// End of the small entries in `bytes`.
     small_end: usize,
@@ -89,7 +114,7 @@ pub(crate) struct SectionWriter {
 
 /// Upper bound of the length of a checkpoint with so many blobs.
 pub(crate) fn max_len(blobs: u64) -> u64 {
-    (HEADER + SHARDS * SECTION_HEADER) as u64 + blobs * SMALL as u64
+    (HEADER + SHARDS * SECTION_HEADER) as u64 + blobs * ENTRY_MAX as u64
 }
 
 /// An intact checkpoint, read section by section.
@@ -133,13 +158,13 @@ impl Reader {
         let shard = usize::from(u16::from_le_bytes([header[6], header[7]]));
         let section = Section {
             shard,
-            has_passes: self.head.has_passes,
+            version: self.head.version,
             small,
             large,
         };
         let fits = shard < SHARDS
-            && section.small.len().is_multiple_of(section.entry(SMALL))
-            && section.large.len().is_multiple_of(section.entry(LARGE));
+            && section.small.len().is_multiple_of(section.version.small())
+            && section.large.len().is_multiple_of(section.version.large());
         Ok(fits.then_some(section))
     }
 
@@ -162,38 +187,35 @@ impl Reader {
 impl Section {
     /// Number of small blobs in it.
     pub(crate) fn small_len(&self) -> usize {
-        self.small.len() / self.entry(SMALL)
-    }
-
-    /// Bytes of an entry that takes so many with a retention pass.
-    fn entry(&self, bytes: usize) -> usize {
-        entry_bytes(bytes, self.has_passes)
+        self.small.len() / self.version.small()
     }
 
     pub(crate) fn small(&self) -> impl Iterator<Item = (SmallKey, Extent, LeaseState)> {
-        self.small.chunks_exact(self.entry(SMALL)).map(|entry| {
-            let mut hash = [0; 32];
-            hash.copy_from_slice(&entry[..32]);
-            let key = SmallKey {
-                hash,
-                size_and_kind: u32_at(entry, 32),
-                namespace: u32_at(entry, 36),
-            };
-            let location = Location {
-                segment: u32_at(entry, 40),
-                offset: u32_at(entry, 44),
-            };
-            (
-                key,
-                Extent::plain(location, key.size()),
-                lease_state_at(entry, 48),
-            )
-        })
+        self.small
+            .chunks_exact(self.version.small())
+            .filter_map(|entry| {
+                let mut hash = [0; 32];
+                hash.copy_from_slice(&entry[..32]);
+                let key = SmallKey {
+                    hash,
+                    size_and_kind: u32_at(entry, 32),
+                    namespace: u32_at(entry, 36),
+                };
+                let location = Location {
+                    segment: u32_at(entry, 40),
+                    offset: u32_at(entry, 44),
+                };
+                let extent = match self.version {
+                    Version::Encodings => Extent::unpack(location, u32_at(entry, 60))?,
+                    _ => Extent::plain(location, key.size()),
+                };
+                Some((key, extent, lease_state_at(entry, 48)))
+            })
     }
 
     pub(crate) fn large(&self) -> impl Iterator<Item = (Digest, FileExtent, LeaseState)> {
         self.large
-            .chunks_exact(self.entry(LARGE))
+            .chunks_exact(self.version.large())
             .filter_map(|entry| {
                 let mut hash = [0; 32];
                 hash.copy_from_slice(&entry[..32]);
@@ -203,23 +225,16 @@ impl Section {
                     size: size_and_kind & LARGE_SIZE,
                     space: space_of((size_and_kind >> 56) as u32, u32_at(entry, 40)),
                 };
-                Some((
-                    digest,
-                    FileExtent::plain(digest.size)?,
-                    lease_state_at(entry, 44),
-                ))
+                let extent = match self.version {
+                    Version::Encodings => FileExtent::unpack(u64_at(entry, 56))?,
+                    _ => FileExtent::plain(digest.size)?,
+                };
+                Some((digest, extent, lease_state_at(entry, 44)))
             })
     }
 }
 
-fn entry_bytes(with_pass: usize, has_passes: bool) -> usize {
-    match has_passes {
-        true => with_pass,
-        false => with_pass - PASS,
-    }
-}
-
-/// Reads the end of an entry.
+/// Reads last use, lease and retention pass of an entry.
 fn lease_state_at(entry: &[u8], at: usize) -> LeaseState {
     LeaseState {
         access: u32_at(entry, at),
@@ -235,11 +250,7 @@ impl Head {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut out = [0; HEADER];
         out[..4].copy_from_slice(&MAGIC.to_le_bytes());
-        let version = match self.has_passes {
-            true => VERSION,
-            false => WITHOUT_PASSES,
-        };
-        out[4..8].copy_from_slice(&version.to_le_bytes());
+        out[4..8].copy_from_slice(&(self.version as u32).to_le_bytes());
         out[8..16].copy_from_slice(&self.number.to_le_bytes());
         out[16..20].copy_from_slice(&self.time.to_le_bytes());
         out[20..24].copy_from_slice(&self.position.segment.to_le_bytes());
@@ -255,13 +266,14 @@ impl Head {
         if u32_at(bytes, 0) != MAGIC || u32_at(bytes, 36) != crc32c::crc32c(&bytes[..36]) {
             return Ok(None);
         }
-        let has_passes = match u32_at(bytes, 4) {
-            VERSION => true,
-            WITHOUT_PASSES => false,
+        let version = match u32_at(bytes, 4) {
+            5 => Version::Namespaces,
+            6 => Version::Passes,
+            7 => Version::Encodings,
             unknown => return Err(UnknownFormat::Version(unknown)),
         };
         Ok(Some(Self {
-            has_passes,
+            version,
             number: u64_at(bytes, 8),
             time: u32_at(bytes, 16),
             position: Location {
@@ -278,17 +290,15 @@ impl SectionWriter {
     /// Starts a section with capacity for so many entries.
     pub(crate) fn new(head: &Head, small: usize, large: usize) -> Self {
         let mut bytes = vec![0; SECTION_HEADER];
-        bytes.reserve(small * SMALL + large * LARGE);
+        bytes.reserve((small + large) * ENTRY_MAX);
         Self {
-            has_passes: head.has_passes,
+            version: head.version,
             bytes,
             small_end: SECTION_HEADER,
         }
     }
 
     pub(crate) fn add_small(&mut self, key: &SmallKey, extent: Extent, lease_state: LeaseState) {
-        // Entries store neither length nor encoding: another encoding needs another version.
-        let Encoding::Plain = extent.encoding;
         debug_assert_eq!(self.bytes.len(), self.small_end);
         let Location { segment, offset } = extent.location;
         self.bytes.extend_from_slice(&key.hash);
@@ -296,6 +306,9 @@ impl SectionWriter {
             [key.size_and_kind, key.namespace, segment, offset],
             lease_state,
         );
+        if self.version == Version::Encodings {
+            self.bytes.extend_from_slice(&extent.pack().to_le_bytes());
+        }
         self.small_end = self.bytes.len();
     }
 
@@ -305,16 +318,18 @@ impl SectionWriter {
         extent: FileExtent,
         lease_state: LeaseState,
     ) {
-        let Encoding::Plain = extent.encoding;
         let kind = u64::from(number_of(digest.space)) << 56;
         let size_and_kind = digest.size & LARGE_SIZE | kind;
         self.bytes.extend_from_slice(&digest.hash);
         self.bytes.extend_from_slice(&size_and_kind.to_le_bytes());
         self.end_entry([digest.space.namespace], lease_state);
+        if self.version == Version::Encodings {
+            self.bytes.extend_from_slice(&extent.pack().to_le_bytes());
+        }
     }
 
     fn end_entry<const N: usize>(&mut self, numbers: [u32; N], lease_state: LeaseState) {
-        let pass = self.has_passes.then_some(lease_state.pass);
+        let pass = (self.version >= Version::Passes).then_some(lease_state.pass);
         let lease = [lease_state.access, lease_state.lease_end];
         for number in numbers.into_iter().chain(lease).chain(pass) {
             self.bytes.extend_from_slice(&number.to_le_bytes());
@@ -346,7 +361,7 @@ mod tests {
             offset: 4,
         };
         let head = Head {
-            has_passes: false,
+            version: Version::Namespaces,
             number: 1,
             time: 2,
             position,
@@ -357,16 +372,15 @@ mod tests {
         let numbers = [5, 1, 0, 2, 3, 4, 5, 6].map(u32::to_le_bytes);
         assert_eq!(bytes[..36], [b"WrIx", numbers.as_flattened()].concat());
         assert_eq!(Head::parse(&bytes), Ok(Some(head)));
-        let with_passes = Head {
-            has_passes: true,
-            ..head
-        };
-        assert_eq!(with_passes.encode()[4], 6);
-        assert_eq!(Head::parse(&with_passes.encode()), Ok(Some(with_passes)));
-        bytes[4] = 7;
+        for (version, number) in [(Version::Passes, 6), (Version::Encodings, 7)] {
+            let newer = Head { version, ..head };
+            assert_eq!(newer.encode()[4], number);
+            assert_eq!(Head::parse(&newer.encode()), Ok(Some(newer)));
+        }
+        bytes[4] = 8;
         assert_eq!(Head::parse(&bytes), Ok(None), "damaged");
         let crc = crc32c::crc32c(&bytes[..36]);
         bytes[36..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(Head::parse(&bytes), Err(UnknownFormat::Version(7)));
+        assert_eq!(Head::parse(&bytes), Err(UnknownFormat::Version(8)));
     }
 }

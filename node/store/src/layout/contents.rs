@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(parse(&table[..40]), Ok(Some(vec![listed(&entry)])));
         assert_eq!(parse(&table[..39]), Ok(None));
         let mut results = [&table[..40], &table[..40]].concat();
-        results[40] = 3;
+        results[40] = 9;
         assert!(matches!(parse(&results), Err(UnknownFormat::Keyspace(_))));
     }
 }

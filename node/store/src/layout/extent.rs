@@ -4,12 +4,29 @@ use std::ops::Range;
 
 use super::{ALIGN, record::record_len, trailer::file_len};
 
+/// Smallest blob that the compressor examines. Smaller ones would save a few bytes at best.
+const LEAST_COMPRESSED_BYTES: u32 = 256;
+
 /// How the stored bytes represent a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Encoding {
     /// The blob's own bytes. Every upload is written this way.
-    Plain,
+    Plain = 0,
+    /// Plain, and the compressor has found that it is not worth rewriting. Only the index and the
+    /// checkpoint know that.
+    Examined = 1,
+    /// [Frames](super::frames), of which at least one is compressed.
+    Compressed = 2,
+}
+
+/// What a stored blob adds to the statistics of compression, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Footprint {
+    /// Disk space that compression saves.
+    pub(crate) saved: u64,
+    /// Its size if the compressor has yet to examine it, else 0.
+    pub(crate) backlog: u64,
 }
 
 /// Start of a record in a segment.
@@ -37,6 +54,13 @@ pub(crate) struct FileExtent {
     pub(super) encoding: Encoding,
 }
 
+impl Encoding {
+    fn of(number: u8) -> Option<Self> {
+        let all = [Self::Plain, Self::Examined, Self::Compressed];
+        all.into_iter().find(|encoding| *encoding as u8 == number)
+    }
+}
+
 impl Location {
     pub(crate) fn at(segment: u32, byte_offset: u64) -> Self {
         let offset = (byte_offset / ALIGN) as u32;
@@ -50,11 +74,54 @@ impl Location {
 
 impl Extent {
     pub(super) fn plain(location: Location, size: u32) -> Self {
-        let [low, middle, high, ..] = (record_len(size) / ALIGN).to_le_bytes();
+        Self::new(location, record_len(size), Encoding::Plain)
+    }
+
+    pub(super) fn new(location: Location, stored_len: u64, encoding: Encoding) -> Self {
+        let [low, middle, high, ..] = (stored_len / ALIGN).to_le_bytes();
         Self {
             location,
             units: [low, middle, high],
-            encoding: Encoding::Plain,
+            encoding,
+        }
+    }
+
+    /// Length and encoding, as a checkpoint has them.
+    pub(super) fn pack(self) -> u32 {
+        let [low, middle, high] = self.units;
+        u32::from_le_bytes([low, middle, high, self.encoding as u8])
+    }
+
+    pub(super) fn unpack(location: Location, packed: u32) -> Option<Self> {
+        let [low, middle, high, encoding] = packed.to_le_bytes();
+        Some(Self {
+            location,
+            units: [low, middle, high],
+            encoding: Encoding::of(encoding)?,
+        })
+    }
+
+    pub(crate) fn encoding(self) -> Encoding {
+        self.encoding
+    }
+
+    /// The same record, once the compressor has decided to leave it as it is.
+    pub(crate) fn examined(mut self) -> Self {
+        if self.encoding == Encoding::Plain {
+            self.encoding = Encoding::Examined;
+        }
+        self
+    }
+
+    /// Footprint of the blob of `size` bytes in this record.
+    pub(crate) fn footprint(self, size: u32) -> Footprint {
+        let is_backlog = self.encoding == Encoding::Plain && size >= LEAST_COMPRESSED_BYTES;
+        Footprint {
+            saved: match self.encoding {
+                Encoding::Compressed => record_len(size).saturating_sub(self.stored_len()),
+                _ => 0,
+            },
+            backlog: if is_backlog { size.into() } else { 0 },
         }
     }
 
@@ -88,6 +155,46 @@ impl FileExtent {
             stored_len: file_len(size)?,
             encoding: Encoding::Plain,
         })
+    }
+
+    pub(super) fn compressed(stored_len: u64) -> Self {
+        Self {
+            stored_len,
+            encoding: Encoding::Compressed,
+        }
+    }
+
+    /// Length and encoding, as a checkpoint has them.
+    pub(super) fn pack(self) -> u64 {
+        self.stored_len | u64::from(self.encoding as u8) << 56
+    }
+
+    pub(super) fn unpack(packed: u64) -> Option<Self> {
+        Some(Self {
+            stored_len: packed & ((1 << 56) - 1),
+            encoding: Encoding::of((packed >> 56) as u8)?,
+        })
+    }
+
+    pub(crate) fn encoding(self) -> Encoding {
+        self.encoding
+    }
+
+    /// The same file, once the compressor has decided to leave it as it is.
+    pub(crate) fn examined(mut self) -> Self {
+        if self.encoding == Encoding::Plain {
+            self.encoding = Encoding::Examined;
+        }
+        self
+    }
+
+    /// Footprint of the blob of `size` bytes in this file.
+    pub(crate) fn footprint(self, size: u64) -> Footprint {
+        let is_backlog = self.encoding == Encoding::Plain;
+        Footprint {
+            saved: file_len(size).map_or(0, |plain| plain.saturating_sub(self.stored_len)),
+            backlog: if is_backlog { size } else { 0 },
+        }
     }
 
     /// Length of the file, including its trailer.

@@ -9,7 +9,7 @@ const SIZE_BITS: u32 = 24;
 const _: () = assert!(SMALL_BLOB_BYTES < 1 << SIZE_BITS);
 
 /// The digest of a small blob in 40 bytes.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct SmallKey {
     pub(crate) hash: [u8; 32],
     /// The size in three bytes, and above it kind and digest function: 0 for the SHA-256 blobs
@@ -65,12 +65,15 @@ fn size_and_kind(digest: &Digest) -> u32 {
 const RESULTS: u32 = 1;
 /// Bit of BLAKE3 there.
 const BLAKE3: u32 = 2;
+/// Bit of chunk lists there.
+const CHUNK_LISTS: u32 = 4;
 
 /// Number of a keyspace without its namespace, in one byte.
 pub(super) fn number_of(space: Keyspace) -> u32 {
     let kind = match space.kind {
         BlobKind::Cas => 0,
         BlobKind::ActionResult => RESULTS,
+        BlobKind::ChunkList => CHUNK_LISTS,
     };
     let function = match space.function {
         DigestFunction::Sha256 => 0,
@@ -85,8 +88,9 @@ pub(super) fn space_of(number: u32, namespace: u32) -> Keyspace {
     if number & BLAKE3 > 0 {
         space = space.hashed_by(DigestFunction::Blake3);
     }
-    match number & RESULTS {
-        0 => space,
-        _ => space.results(),
+    match number & !BLAKE3 {
+        RESULTS => space.results(),
+        CHUNK_LISTS => space.chunk_lists(),
+        _ => space,
     }
 }

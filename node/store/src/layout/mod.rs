@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! segment      header │ record │ record │ … │ table of contents
-//! file         bytes of one large blob │ trailer
+//! file         bytes or frames of one large blob │ trailer
 //! checkpoint   header │ one section of entries for each shard of the index
 //! ```
 //!
@@ -15,6 +15,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod checksums;
 pub(crate) mod contents;
 mod extent;
+pub(crate) mod frames;
 mod key;
 pub(crate) mod record;
 pub(crate) mod scan;
@@ -24,7 +25,8 @@ pub(crate) mod trailer;
 use weir_cluster::blob::SMALL_BLOB_BYTES;
 
 pub(crate) use self::{
-    extent::{Encoding, Extent, FileExtent, Location},
+    extent::{Encoding, Extent, FileExtent, Footprint, Location},
+    frames::Body,
     key::{Prefix, SmallKey, prefix_of},
 };
 

@@ -10,6 +10,9 @@
 //!
 //! Numbers are little-endian, checksums CRC-32C. The header's checksum covers
 //! all of it but itself.
+//!
+//! That is version 3. Version 4 is a compressed blob: its body is [frames](super::frames), and
+//! their table replaces the checksums. Zeros fill the header to the same length.
 
 use std::{io, ops::Range};
 
@@ -20,7 +23,7 @@ use weir_cluster::{
     disk::{DiskFile, read_exact_at},
 };
 
-use super::{ALIGN, Encoding, Extent, Location, checksums::Checksums, u32_at};
+use super::{ALIGN, Body, Encoding, Extent, Location, checksums::Checksums, frames, u32_at};
 use crate::{
     error::UnknownFormat,
     lease_state::{LeaseGrant, LeaseState, Renewal, Source},
@@ -32,6 +35,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"WrRc");
 /// 2: with last use and lease. 3: with keyspace.
 const VERSION: u8 = 3;
+const COMPRESSED: u8 = 4;
 const FIXED: usize = 72;
 
 /// The longest header: that of a blob of [`SMALL_BLOB_BYTES`].
@@ -45,16 +49,19 @@ pub(crate) struct Header {
     pub(crate) time: u32,
     /// Last use and lease at that time.
     pub(crate) lease_state: LeaseState,
-    /// Checksums of the body's blocks, as they are on disk.
-    crcs: Vec<u8>,
+    is_compressed: bool,
+    /// Checksums of the body's blocks, or the table of its frames, as they are on disk.
+    table: Vec<u8>,
 }
 
 /// A record ready to be written.
 pub(crate) struct NewRecord {
     pub(crate) digest: Digest,
     pub(crate) header: Vec<u8>,
-    /// The bytes of the blob, in pieces.
+    /// The bytes of the blob in pieces, or its frames.
     pub(crate) body: Vec<Bytes>,
+    body_len: u64,
+    encoding: Encoding,
     pub(crate) source: Source,
     pub(crate) lease_state: LeaseState,
 }
@@ -80,32 +87,69 @@ impl NewRecord {
     /// above [`SMALL_BLOB_BYTES`].
     pub(crate) fn new(blob: impl Into<VerifiedPieces>, time: u32, lease_state: LeaseState) -> Self {
         let blob = blob.into();
-        let (digest, body) = (blob.digest(), blob.into_pieces());
-        debug_assert!((1..=SMALL_BLOB_BYTES).contains(&digest.size));
-        let size = digest.size as u32;
-        let mut header = vec![0; header_len(size)];
-        header[..4].copy_from_slice(&MAGIC.to_le_bytes());
-        header[4] = VERSION;
-        header[6..12].copy_from_slice(&digest.space.pack());
-        header[12..16].copy_from_slice(&time.to_le_bytes());
-        header[16..20].copy_from_slice(&size.to_le_bytes());
-        header[24..56].copy_from_slice(&digest.hash);
-        header[56..60].copy_from_slice(&lease_state.access.to_le_bytes());
-        header[60..64].copy_from_slice(&lease_state.lease_end.to_le_bytes());
+        Self::plain(blob.digest(), blob.into_pieces(), time, lease_state)
+    }
+
+    /// Encodes another record of a stored blob. The caller verifies that `body` is that blob.
+    pub(crate) fn copy(digest: Digest, body: Body, time: u32, lease_state: LeaseState) -> Self {
+        match body {
+            Body::Plain(bytes) => Self::plain(digest, vec![bytes], time, lease_state),
+            Body::Frames(frames) => {
+                let table = frames.iter().map(frames::entry);
+                let header = encode_header(COMPRESSED, &digest, time, lease_state, table);
+                let body: Vec<_> = frames.iter().map(|it| it.encoded().clone()).collect();
+                Self {
+                    digest,
+                    header,
+                    body_len: body.iter().map(|frame| frame.len() as u64).sum(),
+                    body,
+                    encoding: Encoding::Compressed,
+                    source: Source::Put,
+                    lease_state,
+                }
+            }
+        }
+    }
+
+    fn plain(digest: Digest, body: Vec<Bytes>, time: u32, lease_state: LeaseState) -> Self {
         let mut checksums = Checksums::new(BLOCK_BYTES);
         body.iter().for_each(|piece| checksums.update(piece));
-        for (place, crc) in header[FIXED..].chunks_mut(4).zip(checksums.finish()) {
-            place.copy_from_slice(&crc.to_le_bytes());
-        }
-        let crc = header_crc(&header);
-        header[20..24].copy_from_slice(&crc.to_le_bytes());
+        let table = checksums.finish().into_iter().map(u32::to_le_bytes);
         Self {
             digest,
-            header,
+            header: encode_header(VERSION, &digest, time, lease_state, table),
             body,
+            body_len: digest.size,
+            encoding: Encoding::Plain,
             source: Source::Put,
             lease_state,
         }
+    }
+
+    /// Notes that the compressor need not examine the blob again.
+    pub(crate) fn set_examined(&mut self) {
+        if self.encoding == Encoding::Plain {
+            self.encoding = Encoding::Examined;
+        }
+    }
+
+    /// The bytes of the blob; `None` if a frame is damaged.
+    pub(crate) fn blob(&self) -> Option<Bytes> {
+        if self.encoding != Encoding::Compressed {
+            return Some(self.body.concat().into());
+        }
+        let stored = self.body.iter().cloned().enumerate();
+        let frames = stored.map(|(number, it)| frames::frame(it, self.digest.size, number));
+        Body::Frames(frames.collect()).into_bytes()
+    }
+
+    /// The whole record in one buffer.
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.len() as usize);
+        bytes.extend_from_slice(&self.header);
+        self.body.iter().for_each(|it| bytes.extend_from_slice(it));
+        bytes.extend_from_slice(self.padding());
+        bytes
     }
 
     /// Encodes the record of a blob that is stored now, where a use grants `grant`.
@@ -119,19 +163,44 @@ impl NewRecord {
     /// Zeros that follow the body.
     pub(crate) fn padding(&self) -> &'static [u8] {
         const ZEROS: [u8; ALIGN as usize] = [0; ALIGN as usize];
-        let size = self.digest.size;
-        &ZEROS[..(size.next_multiple_of(ALIGN) - size) as usize]
+        &ZEROS[..(self.body_len.next_multiple_of(ALIGN) - self.body_len) as usize]
     }
 
     /// Length of the whole record.
     pub(crate) fn len(&self) -> u64 {
-        record_len(self.digest.size as u32)
+        self.header.len() as u64 + self.body_len.next_multiple_of(ALIGN)
     }
 
     /// Extent of the record once it is written at `location`.
     pub(crate) fn extent(&self, location: Location) -> Extent {
-        Extent::plain(location, self.digest.size as u32)
+        Extent::new(location, self.len(), self.encoding)
     }
+}
+
+fn encode_header<const ENTRY: usize>(
+    version: u8,
+    digest: &Digest,
+    time: u32,
+    lease_state: LeaseState,
+    table: impl Iterator<Item = [u8; ENTRY]>,
+) -> Vec<u8> {
+    debug_assert!((1..=SMALL_BLOB_BYTES).contains(&digest.size));
+    let size = digest.size as u32;
+    let mut header = vec![0; header_len(size)];
+    header[..4].copy_from_slice(&MAGIC.to_le_bytes());
+    header[4] = version;
+    header[6..12].copy_from_slice(&digest.space.pack());
+    header[12..16].copy_from_slice(&time.to_le_bytes());
+    header[16..20].copy_from_slice(&size.to_le_bytes());
+    header[24..56].copy_from_slice(&digest.hash);
+    header[56..60].copy_from_slice(&lease_state.access.to_le_bytes());
+    header[60..64].copy_from_slice(&lease_state.lease_end.to_le_bytes());
+    for (place, entry) in header[FIXED..].chunks_mut(ENTRY).zip(table) {
+        place.copy_from_slice(&entry);
+    }
+    let crc = header_crc(&header);
+    header[20..24].copy_from_slice(&crc.to_le_bytes());
+    header
 }
 
 impl Header {
@@ -140,9 +209,11 @@ impl Header {
         let Some(header) = intact(bytes) else {
             return Ok(None);
         };
-        if header[4] != VERSION {
-            return Err(UnknownFormat::Version(header[4].into()));
-        }
+        let is_compressed = match header[4] {
+            VERSION => false,
+            COMPRESSED => true,
+            unknown => return Err(UnknownFormat::Version(unknown.into())),
+        };
         let space = Keyspace::unpack_at(header, 6)?;
         let size = u32_at(header, 16);
         let mut digest = Digest {
@@ -151,6 +222,13 @@ impl Header {
             space,
         };
         digest.hash.copy_from_slice(&header[24..56]);
+        let mut table = &header[FIXED..];
+        if is_compressed {
+            table = &table[..frames::table_len(digest.size) as usize];
+            if !frames::is_valid(table, digest.size) {
+                return Ok(None);
+            }
+        }
         Ok(Some(Self {
             digest,
             time: u32_at(header, 12),
@@ -159,63 +237,90 @@ impl Header {
                 lease_end: u32_at(header, 60),
                 pass: 0,
             },
-            crcs: header[FIXED..].to_vec(),
+            is_compressed,
+            table: table.to_vec(),
         }))
     }
 
     /// Extent of the record, if this header is at `location`.
     pub(super) fn extent(&self, location: Location) -> Extent {
-        Extent::plain(location, self.digest.size as u32)
+        let len = (self.body().end as u64).next_multiple_of(ALIGN);
+        match self.is_compressed {
+            true => Extent::new(location, len, Encoding::Compressed),
+            false => Extent::new(location, len, Encoding::Plain),
+        }
     }
 
     /// Byte range of the body within the record.
     pub(super) fn body(&self) -> Range<usize> {
-        let start = FIXED + self.crcs.len();
-        start..start + self.digest.size as usize
+        let start = header_len(self.digest.size as u32);
+        let len = match self.is_compressed {
+            true => frames::entries(&self.table).map(|(len, _)| len).sum(),
+            false => self.digest.size as usize,
+        };
+        start..start + len
     }
 
     /// `true` if the body matches size and checksums.
-    pub(super) fn matches(&self, body: &[u8]) -> bool {
+    pub(super) fn matches(&self, mut body: &[u8]) -> bool {
+        if self.is_compressed {
+            return body.len() == self.body().len()
+                && frames::entries(&self.table).all(|(len, crc)| {
+                    let frame = body.split_off(..len);
+                    frame.is_some_and(|frame| crc32c::crc32c(frame) == crc)
+                });
+        }
         body.len() as u64 == self.digest.size
             && body
                 .chunks(BLOCK_BYTES)
-                .zip(self.crcs.chunks(4))
+                .zip(self.table.chunks(4))
                 .all(|(block, crc)| crc32c::crc32c(block).to_le_bytes() == crc)
+    }
+
+    /// `true` if the blob in a body that [matches](Self::matches) hashes to the digest.
+    pub(super) fn is_proven_by(&self, body: &[u8]) -> bool {
+        match self.is_compressed {
+            true => self.split(Bytes::copy_from_slice(body)).is_of(&self.digest),
+            false => self.digest.is_of(body),
+        }
+    }
+
+    /// Splits a body that matches into its frames, if it has any.
+    fn split(&self, mut body: Bytes) -> Body {
+        if !self.is_compressed {
+            return Body::Plain(body);
+        }
+        let entries = frames::entries(&self.table).enumerate();
+        let frame =
+            |(number, (len, _))| frames::frame(body.split_to(len), self.digest.size, number);
+        Body::Frames(entries.map(frame).collect())
     }
 }
 
-/// Reads a blob from its record; `None` if the record is damaged or belongs to another blob.
+/// Reads a blob as it is stored; `None` if the record is damaged or belongs to another blob.
 pub(crate) fn read(
     file: &dyn DiskFile,
     digest: &Digest,
     extent: Extent,
-) -> io::Result<Option<Bytes>> {
+) -> io::Result<Option<Body>> {
     let record = read_exact_at(
         file,
         extent.stored_len() as usize,
         extent.location.byte_offset(),
     )?;
-    Ok(decode(record, digest, extent)?)
+    Ok(decode(record, digest)?)
 }
 
 /// Like [`read`], for a record that is already in memory.
-pub(crate) fn decode(
-    record: Vec<u8>,
-    digest: &Digest,
-    extent: Extent,
-) -> Result<Option<Bytes>, UnknownFormat> {
-    let body = checked_body(&record, digest)?;
-    Ok(body.map(|body| match extent.encoding {
-        Encoding::Plain => Bytes::from(record).slice(body),
-    }))
+pub(crate) fn decode(record: Vec<u8>, digest: &Digest) -> Result<Option<Body>, UnknownFormat> {
+    let header = checked_header(&record, digest)?;
+    Ok(header.map(|header| header.split(Bytes::from(record).slice(header.body()))))
 }
 
 /// `true` if `bytes` start with an intact record whose blob hashes to `digest`.
-pub(crate) fn verify(bytes: &[u8], digest: &Digest, extent: Extent) -> bool {
-    let body = checked_body(bytes, digest).ok().flatten();
-    body.is_some_and(|body| match extent.encoding {
-        Encoding::Plain => digest.is_of(&bytes[body]),
-    })
+pub(crate) fn verify(bytes: &[u8], digest: &Digest) -> bool {
+    let header = checked_header(bytes, digest).ok().flatten();
+    header.is_some_and(|header| header.is_proven_by(&bytes[header.body()]))
 }
 
 /// Identifies a record that is not in the index; `None` if its header is damaged.
@@ -229,12 +334,11 @@ pub(crate) fn identify(
     Ok(header.map(|header| (header.digest, header.extent(location))))
 }
 
-/// Range of the body in `record`, if the record is that of `digest` and its checksums match.
-fn checked_body(record: &[u8], digest: &Digest) -> Result<Option<Range<usize>>, UnknownFormat> {
-    let header = Header::parse(record)?.filter(|header| header.digest == *digest);
-    Ok(header.and_then(|header| {
-        let body = header.body();
-        header.matches(record.get(body.clone())?).then_some(body)
+/// Header of `record`, if the record is that of `digest` and its checksums match.
+fn checked_header(record: &[u8], digest: &Digest) -> Result<Option<Header>, UnknownFormat> {
+    Ok(Header::parse(record)?.filter(|header| {
+        let body = record.get(header.body());
+        header.digest == *digest && body.is_some_and(|body| header.matches(body))
     }))
 }
 
@@ -255,7 +359,10 @@ fn header_crc(header: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{blob::Verified, testing::sample};
+    use weir_cluster::{
+        blob::{Frame, Verified},
+        testing::sample,
+    };
 
     use super::*;
 
@@ -319,9 +426,43 @@ mod tests {
         };
         assert_eq!(changed(4, 9), UnknownFormat::Version(9));
         // Kind, digest function.
-        for (at, to) in [(6, 3), (7, 2)] {
+        for (at, to) in [(6, 9), (7, 2)] {
             let unknown = changed(at, to);
             assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");
         }
+    }
+
+    #[test]
+    fn compressed_records_stay_as_they_are() {
+        let digest = Digest {
+            hash: [0xab; 32],
+            size: (256 << 10) + 2,
+            ..Digest::EMPTY
+        };
+        let (bytes, len) = (Bytes::from_static(b"zstd!"), 256 << 10);
+        let frames = vec![Frame::Zstd { bytes, len }, Frame::Plain("ab".into())];
+        let body = Body::Frames(frames.clone());
+        let record = NewRecord::copy(digest, body, 7, LeaseState::default());
+        let expected = [
+            &b"WrRc\x04\0\x01\x01\0\0\0\0"[..],
+            &[7, 0, 0, 0, 2, 0, 4, 0],
+            &record.header[20..24],
+            &[0xab; 32],
+            &[0; 16],
+            &[5, 0, 0, 0],
+            &crc32c::crc32c(b"zstd!").to_le_bytes(),
+            &[2, 0, 0, 0],
+            &crc32c::crc32c(b"ab").to_le_bytes(),
+            &[0; 8],
+            b"zstd!ab\0",
+        ];
+        assert_eq!(record.to_vec(), expected.concat());
+        let body = decode(record.to_vec(), &digest).unwrap().unwrap();
+        assert_eq!(body.clone().into_frames(), frames);
+        assert_eq!(
+            body.into_bytes(),
+            None,
+            "the checksum fits, but it is no zstd frame"
+        );
     }
 }

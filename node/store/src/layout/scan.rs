@@ -135,7 +135,7 @@ pub(crate) fn scan(
         unreadable |= body.is_err();
         let intact = body.is_ok_and(|body| {
             header.matches(body)
-                && ((in_step && verify == Verify::Checksums) || header.digest.is_of(body))
+                && ((in_step && verify == Verify::Checksums) || header.is_proven_by(body))
         });
         if intact {
             damaged.drain(..).for_each(&mut visit);

@@ -4,8 +4,13 @@
 //! ```text
 //! 0 magic u32   4 version u32   8 segment number u32   12 CRC-32C of those u32
 //! ```
+//!
+//! Segment 0 is the *format guard*: only a header, of version 5. It is written before the first
+//! compressed blob. Every release checks the versions of all segments before it reads a blob, so
+//! one that would mistake compressed files for damage rejects the store instead.
 
 use super::u32_at;
+use crate::error::UnknownFormat;
 
 /// Most bytes that one group commit writes, and so the most that a power cut can tear. It takes a
 /// disk a few milliseconds, so no write waits long behind a large group.
@@ -17,7 +22,26 @@ pub(crate) const SEGMENT_HEADER: u64 = 16;
 const MAGIC: u32 = u32::from_le_bytes(*b"WrSg");
 /// 2: records have last use and lease. 3: a table of contents at the end. 4: keys name
 /// their keyspace.
-pub(crate) const VERSION: u32 = 4;
+const VERSION: u32 = 4;
+
+/// Number of the format guard. Segments with records start at 1.
+pub(crate) const GUARD: u32 = 0;
+const GUARD_VERSION: u32 = 5;
+
+/// Rejects a segment whose header has an unknown version. Damage is left to the scan.
+pub(crate) fn check_version(number: u32, header: &[u8]) -> Result<(), UnknownFormat> {
+    match version_of(header) {
+        Some(version) if version != version_for(number) => Err(UnknownFormat::Version(version)),
+        _ => Ok(()),
+    }
+}
+
+fn version_for(number: u32) -> u32 {
+    match number {
+        GUARD => GUARD_VERSION,
+        _ => VERSION,
+    }
+}
 
 /// Format version in the header of a segment; `None` if these bytes are no intact
 /// header.
@@ -32,7 +56,7 @@ pub(crate) fn version_of(bytes: &[u8]) -> Option<u32> {
 pub(crate) fn header(number: u32) -> [u8; SEGMENT_HEADER as usize] {
     let mut header = [0; SEGMENT_HEADER as usize];
     header[..4].copy_from_slice(&MAGIC.to_le_bytes());
-    header[4..8].copy_from_slice(&VERSION.to_le_bytes());
+    header[4..8].copy_from_slice(&version_for(number).to_le_bytes());
     header[8..12].copy_from_slice(&number.to_le_bytes());
     let crc = crc32c::crc32c(&header[..12]);
     header[12..].copy_from_slice(&crc.to_le_bytes());
@@ -45,10 +69,11 @@ mod tests {
 
     #[test]
     fn headers_stay_as_they_are_and_damage_is_detected() {
-        for number in [0, 1, 255, u32::MAX] {
+        for number in [1, 255, u32::MAX] {
             assert_eq!(version_of(&header(number)), Some(VERSION));
         }
         assert_eq!(header(7)[..12], *b"WrSg\x04\0\0\0\x07\0\0\0");
+        assert_eq!(header(GUARD)[..12], *b"WrSg\x05\0\0\0\0\0\0\0");
         let mut damaged = header(1);
         damaged[9] ^= 1;
         assert_eq!(version_of(&damaged), None);

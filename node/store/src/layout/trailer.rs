@@ -11,25 +11,31 @@
 //! ```
 //!
 //! Numbers are little-endian.
+//!
+//! That is version 3. Version 4 is a compressed blob: the file holds [frames](super::frames), and
+//! their table replaces the checksums. Such a file is always shorter than the plain one.
 
 use std::{io, ops::Range};
 
 use bytes::Bytes;
 use weir_cluster::{
     Digest, Keyspace,
+    blob::{FRAME_BYTES, Frame},
     disk::{DiskFile, read_exact_at},
 };
 
-use super::{Encoding, FileExtent, checksums::Checksums, u32_at, u64_at};
+use super::{FileExtent, checksums::Checksums, frames, u32_at, u64_at};
 use crate::{error::UnknownFormat, lease_state::LeaseState};
 
-/// Bytes under one checksum.
+/// Bytes of the blob under one checksum.
 const BLOCK_BYTES: u64 = 256 << 10;
+const _: () = assert!(BLOCK_BYTES == FRAME_BYTES as u64);
 
 const FOOTER: usize = 80;
 const MAGIC: u32 = u32::from_le_bytes(*b"WrFl");
 /// 2: with last use and lease. 3: with keyspace.
 const VERSION: u8 = 3;
+const COMPRESSED: u8 = 4;
 
 /// Parsed trailer of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,6 +48,8 @@ pub(crate) struct Trailer {
     pub(crate) lease_state: LeaseState,
     /// Checksum of each block.
     crcs: Vec<u32>,
+    /// Offset of each frame, and the end of the last; empty for a plain file.
+    offsets: Vec<u64>,
 }
 
 /// Checksums for the blocks of a new file.
@@ -68,8 +76,28 @@ fn encode(digest: &Digest, time: u32, lease_state: LeaseState, crcs: &[u32]) -> 
     for crc in crcs {
         out.extend_from_slice(&crc.to_le_bytes());
     }
+    with_footer(out, VERSION, digest, time, lease_state)
+}
+
+/// Encodes the trailer of a compressed file, from the table of its frames.
+pub(crate) fn encode_compressed(
+    digest: &Digest,
+    time: u32,
+    lease_state: LeaseState,
+    table: Vec<u8>,
+) -> Vec<u8> {
+    with_footer(table, COMPRESSED, digest, time, lease_state)
+}
+
+fn with_footer(
+    mut out: Vec<u8>,
+    version: u8,
+    digest: &Digest,
+    time: u32,
+    lease_state: LeaseState,
+) -> Vec<u8> {
     out.extend_from_slice(&MAGIC.to_le_bytes());
-    out.extend_from_slice(&[VERSION, 0]);
+    out.extend_from_slice(&[version, 0]);
     out.extend_from_slice(&digest.space.pack());
     out.extend_from_slice(&(BLOCK_BYTES as u32).to_le_bytes());
     out.extend_from_slice(&digest.size.to_le_bytes());
@@ -85,26 +113,29 @@ fn encode(digest: &Digest, time: u32, lease_state: LeaseState, crcs: &[u32]) -> 
 
 /// Reads the trailer of the blob's file; `None` if it is not intact.
 pub(crate) fn read(file: &dyn DiskFile, digest: &Digest) -> io::Result<Option<Trailer>> {
-    if Some(file.len()?) != file_len(digest.size) {
-        return Ok(None);
-    }
-    let Ok(len) = usize::try_from(len(digest.size)) else {
+    let stored_len = file.len()?;
+    let len = match file_len(digest.size) {
+        Some(plain) if stored_len == plain => len(digest.size),
+        Some(plain) if stored_len < plain => frames::table_len(digest.size) + FOOTER as u64,
+        _ => return Ok(None),
+    };
+    let (Some(start), Ok(len)) = (stored_len.checked_sub(len), usize::try_from(len)) else {
         return Ok(None);
     };
-    let bytes = read_exact_at(file, len, digest.size)?;
-    Ok(parse(&bytes)?.filter(|trailer| trailer.digest == *digest))
+    let trailer = parse(&read_exact_at(file, len, start)?)?;
+    Ok(trailer.filter(|it| it.digest == *digest && it.extent.stored_len() == stored_len))
 }
 
 fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
     let Some(len) = bytes.len().checked_sub(FOOTER) else {
         return Ok(None);
     };
-    let (crcs, footer) = bytes.split_at(len);
+    let (table, footer) = bytes.split_at(len);
     let (covered, crc) = bytes.split_at(bytes.len() - 4);
     if u32_at(footer, 0) != MAGIC || u32_at(crc, 0) != crc32c::crc32c(covered) {
         return Ok(None);
     }
-    if footer[4] != VERSION {
+    if ![VERSION, COMPRESSED].contains(&footer[4]) {
         return Err(UnknownFormat::Version(footer[4].into()));
     }
     let space = Keyspace::unpack_at(footer, 6)?;
@@ -117,7 +148,22 @@ fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
         space,
     };
     digest.hash.copy_from_slice(&footer[24..56]);
-    Ok(FileExtent::plain(digest.size).map(|extent| Trailer {
+    let (extent, crcs, offsets) = if footer[4] == VERSION {
+        let crcs = table.chunks_exact(4).map(|crc| u32_at(crc, 0));
+        (FileExtent::plain(digest.size), crcs.collect(), Vec::new())
+    } else if frames::is_valid(table, digest.size) {
+        let (mut offsets, mut end) = (vec![0], 0);
+        offsets.extend(frames::entries(table).map(|(len, _)| {
+            end += len as u64;
+            end
+        }));
+        let extent = FileExtent::compressed(end + bytes.len() as u64);
+        let crcs = frames::entries(table).map(|(_, crc)| crc);
+        (Some(extent), crcs.collect(), offsets)
+    } else {
+        return Ok(None);
+    };
+    Ok(extent.map(|extent| Trailer {
         digest,
         extent,
         time: u32_at(footer, 56),
@@ -126,7 +172,8 @@ fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
             lease_end: u32_at(footer, 64),
             pass: 0,
         },
-        crcs: crcs.chunks_exact(4).map(|crc| u32_at(crc, 0)).collect(),
+        crcs,
+        offsets,
     }))
 }
 
@@ -134,19 +181,41 @@ impl Trailer {
     /// The range of the file that holds a part of the blob: whole blocks, since checksums cover
     /// those.
     pub(crate) fn stored_range(&self, part: &Range<u64>) -> Range<u64> {
-        let end = part.end.next_multiple_of(BLOCK_BYTES);
-        part.start / BLOCK_BYTES * BLOCK_BYTES..end.min(self.digest.size)
+        let blocks = blocks_of(part);
+        self.offset(blocks.start)..self.offset(blocks.end)
     }
 
-    /// Extracts a part of the blob from the bytes of its [`Self::stored_range`]; `None` if a
-    /// checksum does not match.
+    /// `true` if a part of the blob cannot be read without decompression.
+    pub(crate) fn is_compressed(&self, part: &Range<u64>) -> bool {
+        let (stored, blocks) = (self.stored_range(part), blocks_of(part));
+        stored.end - stored.start < self.plain_offset(blocks.end) - self.plain_offset(blocks.start)
+    }
+
+    /// Extracts a part of the blob from the bytes of its [`Self::stored_range`]; `None` if they
+    /// are damaged.
     pub(crate) fn decode(&self, stored: Vec<u8>, part: &Range<u64>) -> Option<Bytes> {
-        let start = self.stored_range(part).start;
+        let blocks = blocks_of(part);
+        let start = self.plain_offset(blocks.start);
         let wanted = (part.start - start) as usize..(part.end - start) as usize;
-        let is_intact = self.matches((start / BLOCK_BYTES) as usize, &stored);
-        is_intact.then(|| match self.extent.encoding {
-            Encoding::Plain => Bytes::from(stored).slice(wanted),
-        })
+        if !self.matches(blocks.clone(), &stored) {
+            return None;
+        }
+        let mut stored = Bytes::from(stored);
+        if !self.is_compressed(part) {
+            return Some(stored.slice(wanted));
+        }
+        let frames = blocks.map(|block| {
+            let bytes = stored.split_to(self.stored_len(block));
+            frames::frame(bytes, self.digest.size, block)
+        });
+        frames::decompress(frames.collect(), wanted)
+    }
+
+    /// Like [`Self::decode`] for exactly one block, which stays as it is stored.
+    pub(crate) fn frame(&self, stored: Vec<u8>, block: &Range<u64>) -> Option<Frame> {
+        let blocks = blocks_of(block);
+        let is_intact = self.matches(blocks.clone(), &stored);
+        is_intact.then(|| frames::frame(stored.into(), self.digest.size, blocks.start))
     }
 
     /// Reads a part of the blob; `None` if a checksum does not match. Blocks.
@@ -160,14 +229,34 @@ impl Trailer {
         Ok(self.decode(stored, part))
     }
 
-    /// `true` if the checksums match `bytes`, which start at block `first` and end at the end of a
-    /// block or of the blob.
-    fn matches(&self, first: usize, bytes: &[u8]) -> bool {
-        let mut crcs = self.crcs.iter().skip(first);
-        bytes
-            .chunks(BLOCK_BYTES as usize)
-            .all(|block| crcs.next() == Some(&crc32c::crc32c(block)))
+    /// `true` if the checksums match the stored bytes of these blocks.
+    fn matches(&self, mut blocks: Range<usize>, mut bytes: &[u8]) -> bool {
+        let mut crcs = self.crcs.iter().skip(blocks.start);
+        blocks.all(|block| {
+            let stored = bytes.split_off(..self.stored_len(block));
+            stored.is_some_and(|stored| crcs.next() == Some(&crc32c::crc32c(stored)))
+        })
     }
+
+    fn stored_len(&self, block: usize) -> usize {
+        (self.offset(block + 1) - self.offset(block)) as usize
+    }
+
+    /// Offset of a block in the file.
+    fn offset(&self, block: usize) -> u64 {
+        let offset = self.offsets.get(block).copied();
+        offset.unwrap_or_else(|| self.plain_offset(block))
+    }
+
+    /// Offset of a block in the blob.
+    fn plain_offset(&self, block: usize) -> u64 {
+        (block as u64 * BLOCK_BYTES).min(self.digest.size)
+    }
+}
+
+/// Numbers of the blocks that hold a part of a blob.
+fn blocks_of(part: &Range<u64>) -> Range<usize> {
+    (part.start / BLOCK_BYTES) as usize..part.end.div_ceil(BLOCK_BYTES) as usize
 }
 
 /// Splits a range of a blob at block boundaries.
@@ -255,7 +344,7 @@ mod tests {
             parse(&sealed(&covered)).unwrap_err()
         };
         assert_eq!(changed(4, 9), UnknownFormat::Version(9));
-        for (at, to) in [(6, 3), (7, 2)] {
+        for (at, to) in [(6, 9), (7, 2)] {
             let unknown = changed(at, to);
             assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");
         }
@@ -274,6 +363,34 @@ mod tests {
                 .chunks(piece)
                 .for_each(|piece| checksums.update(piece));
             assert_eq!(checksums.finish(), expected, "pieces of {piece}");
+        }
+    }
+
+    #[test]
+    fn compressed_trailers_stay_as_they_are() {
+        let digest = Digest {
+            hash: [0xab; 32],
+            size: BLOCK_BYTES + 2,
+            ..Digest::EMPTY
+        };
+        let table = |last_len| vec![5, 0, 0, 0, 7, 0, 0, 0, last_len, 0, 0, 0, 8, 0, 0, 0];
+        let encode = |table| encode_compressed(&digest, 5, LeaseState::default(), table);
+        let covered = [
+            &table(2)[..],
+            b"WrFl\x04\0\x01\x01\0\0\0\0\0\0\x04\0",
+            &[2, 0, 4, 0, 0, 0, 0, 0],
+            &[0xab; 32],
+            &[5, 0, 0, 0],
+            &[0; 16],
+        ]
+        .concat();
+        let crc = crc32c::crc32c(&covered).to_le_bytes();
+        assert_eq!(encode(table(2)), [&covered[..], &crc].concat());
+        let trailer = parse(&encode(table(2))).unwrap().unwrap();
+        assert_eq!(trailer.extent.stored_len(), 7 + 16 + 80);
+        assert_eq!(trailer.stored_range(&(BLOCK_BYTES..digest.size)), 5..7);
+        for impossible in [0, 3] {
+            assert_eq!(parse(&encode(table(impossible))), Ok(None));
         }
     }
 }

@@ -335,7 +335,7 @@ mod tests {
             replay_record(&index, &record).unwrap_err()
         };
         assert_eq!(changed(0, 9), UnknownFormat::Version(9));
-        for (at, to) in [(2, 3), (3, 2)] {
+        for (at, to) in [(2, 9), (3, 2)] {
             let unknown = changed(at, to);
             assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");
         }

@@ -4,7 +4,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_cluster::{
     BlobHash, Digest, Error,
-    blob::{BlobStore, BlobStream, ByteRange, Lease, Put, SMALL_BLOB_BYTES, Verified, put_blob},
+    blob::{
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, SMALL_BLOB_BYTES,
+        Verified, put_blob,
+    },
 };
 
 use super::LocalStore;
@@ -37,20 +40,23 @@ impl BlobStore for LocalStore {
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let range = range.bytes_of(digest)?;
-        let here = self.touch(&digest);
-        if !here.is_present() {
-            return Err(Error::NotFound(digest));
-        }
-        let renewal = here.renewal();
-        self.leases.queue(renewal.as_slice());
+        self.touch_for_read(digest)?;
         self.reader.stream(digest, range).await
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
-        let touched = digests.iter().map(|digest| self.touch(digest));
-        let renewed: Vec<_> = touched.filter_map(Touch::renewal).collect();
-        self.leases.queue(&renewed);
+        self.touch_all_for_read(digests);
         self.reader.read_all(digests).await
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.touch_for_read(digest)?;
+        self.reader.frames(digest).await
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.touch_all_for_read(digests);
+        self.reader.read_all_frames(digests).await
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
@@ -116,6 +122,21 @@ impl LocalStore {
             false => self.large_writer.begin(digest, source).await?,
         };
         Ok(Put::Upload(upload))
+    }
+
+    fn touch_for_read(&self, digest: Digest) -> Result<(), Error> {
+        let here = self.touch(&digest);
+        if !here.is_present() {
+            return Err(Error::NotFound(digest));
+        }
+        self.leases.queue(here.renewal().as_slice());
+        Ok(())
+    }
+
+    fn touch_all_for_read(&self, digests: &[Digest]) {
+        let touched = digests.iter().map(|digest| self.touch(digest));
+        let renewed: Vec<_> = touched.filter_map(Touch::renewal).collect();
+        self.leases.queue(&renewed);
     }
 
     /// Marks the blob as used, if it is stored, and renews its lease as the cluster

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use weir_cluster::{
     Digest, Error, Keyspace, Slot,
     blob::{
-        BlobStore, BlobStream, ByteRange, Held, Inventory, Put, SMALL_BLOB_BYTES, Summaries,
-        Verified, Version, put_verified,
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Put,
+        SMALL_BLOB_BYTES, Summaries, Verified, Version, put_verified,
     },
     types::{ids::SLOTS, key::ActionKey},
 };
@@ -116,6 +116,14 @@ impl Inventory for LocalStore {
 
     async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         self.reader.read_all(digests).await
+    }
+
+    async fn read_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.reader.frames(digest).await
+    }
+
+    async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.reader.read_all_frames(digests).await
     }
 
     async fn adopt(&self, blob: Held) -> Result<Put, Error> {

@@ -26,6 +26,7 @@ use crate::{
     checkpoint::Checkpointer,
     clean_stop,
     clock::Clock,
+    compressor::Compressor,
     eviction::{Eviction, candidates::CandidateList, removal::Remover, shares::Shares},
     files::FileNames,
     index::Index,
@@ -42,6 +43,15 @@ use crate::{
     volume::Volume,
     write::{large::LargeWriter, small::SmallWriter},
 };
+
+/// Effect and progress of compression in a store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CompressionStats {
+    /// Disk space that the stored blobs would take in addition without compression.
+    pub saved_bytes: u64,
+    /// Size of the blobs that the compressor has not examined yet, also while it is disabled.
+    pub backlog_bytes: u64,
+}
 
 /// Blob store on one volume. See the [crate] documentation.
 pub struct LocalStore {
@@ -67,6 +77,7 @@ pub struct LocalStore {
     pub(crate) large_writer: Arc<LargeWriter>,
     pub(crate) eraser: Arc<Eraser>,
     pub(crate) scrub: Arc<Scrub>,
+    pub(crate) compressor: Arc<Compressor>,
     /// The background threads, maintenance first. A blocking mutex: held to take the handles.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -88,9 +99,10 @@ impl LocalStore {
         let usage = self
             .statistics
             .usage(now, volume.used(), volume.high_water());
-        Report {
+        let compression = self.compression();
+        let report = Report {
             blobs,
-            bytes,
+            bytes: bytes.saturating_sub(compression.saved_bytes),
             capacity_bytes: volume.capacity(),
             volume: state,
             why,
@@ -99,7 +111,33 @@ impl LocalStore {
             version: env!("CARGO_PKG_VERSION").into(),
             scrub: self.scrub_report(),
             ..Report::default()
+        };
+        report.with_compression(compression.saved_bytes, compression.backlog_bytes)
+    }
+
+    /// Statistics of compression. Reads two counters.
+    #[must_use]
+    pub fn compression(&self) -> CompressionStats {
+        let footprint = self.index.counts().footprint();
+        CompressionStats {
+            saved_bytes: footprint.saved,
+            backlog_bytes: footprint.backlog,
         }
+    }
+
+    /// Starts compression in the background, unless [`StoreConfig::compression`] is off. From then
+    /// on, releases without compression may reject the store.
+    ///
+    /// [`StoreConfig::compression`]: crate::StoreConfig::compression
+    pub fn enable_compression(&self) {
+        self.compressor.control.enable();
+    }
+
+    /// Compresses the backlog at full speed and waits for the end, for tests and benchmarks. Works
+    /// without [`Self::enable_compression`], and has the same consequence for earlier releases.
+    pub async fn compress_now(&self) -> Result<(), Error> {
+        let compressor = self.compressor.clone();
+        blocking(move || compressor.compress_all()).await?
     }
 
     /// Memory of what became of action results. The store notes which it evicts.
@@ -144,6 +182,7 @@ impl LocalStore {
         // Maintenance first: it waits for the appender's answers.
         self.maintenance.stop();
         self.scrub.stop(drain);
+        self.compressor.control.stop();
         let threads = std::mem::take(&mut *self.threads.lock());
         let running = !threads.is_empty();
         let mut threads = threads.into_iter();

@@ -17,6 +17,8 @@ use crate::{
     admission::Admission,
     blocking::ReadPool,
     checkpoint::Checkpointer,
+    compressor::Compressor,
+    compressor_control::CompressorControl,
     config::StoreConfig,
     error::OpenError,
     eviction::{
@@ -85,6 +87,7 @@ impl LocalStore {
         let queue = Arc::new(Queue::new());
         let purged = Arc::new(Purged::default());
         let maintenance = Arc::new(MaintenanceQueue::default());
+        let control = Arc::new(CompressorControl::new(config.compression));
         let checkpointer = Arc::new(Checkpointer::new(
             volume.clone(),
             clock.clone(),
@@ -130,6 +133,7 @@ impl LocalStore {
             leases: leases.clone(),
             quarantine: quarantine.clone(),
             results: ResultEvents::default(),
+            emptying: Mutex::default(),
         });
         let eviction = Arc::new(Eviction {
             volume: volume.clone(),
@@ -149,6 +153,24 @@ impl LocalStore {
             queue: queue.clone(),
             purged: purged.clone(),
             maintenance: maintenance.clone(),
+            compressor: control.clone(),
+        });
+        let compressor = Arc::new(Compressor {
+            segment_bytes: config.segment_bytes,
+            control: control.clone(),
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            names: names.clone(),
+            segments: segments.clone(),
+            queue: queue.clone(),
+            checkpointer: checkpointer.clone(),
+            reader: reader.clone(),
+            maintenance: maintenance.clone(),
+            candidates: candidates.clone(),
+            remover: remover.clone(),
+            has_guard: false.into(),
+            postponed: Mutex::default(),
         });
 
         let admission = Arc::new(Admission {
@@ -159,6 +181,7 @@ impl LocalStore {
             maintenance: maintenance.clone(),
             candidates: candidates.clone(),
             shares: shares.clone(),
+            compressor: control,
             horizon,
             kept: Mutex::default(),
         });
@@ -216,6 +239,7 @@ impl LocalStore {
             large_writer,
             eraser,
             scrub,
+            compressor,
             threads: Mutex::default(),
         }
     }
@@ -262,9 +286,11 @@ impl LocalStore {
             tail: Tail::default(),
         };
         let (scrub, stall) = (self.scrub.clone(), self.volume.stall.clone());
+        let compressor = self.compressor.clone();
         Ok(vec![
             spawn("store-maintain", move || maintenance.run())?,
             spawn("store-scrub", move || scrub.run())?,
+            spawn("store-compress", move || compressor.run())?,
             spawn("store-append", move || appender.run())?,
             spawn("store-watchdog", move || stall.run())?,
         ])

@@ -140,7 +140,10 @@ impl Evictor {
     /// another round should follow. A failure is reported to the next write that asks.
     pub(super) fn free_ahead(&mut self) -> bool {
         let volume = &self.volume;
-        let want = volume.used().saturating_sub(volume.high_water());
+        // What compression will probably free is not evicted, as long as uploads have space left.
+        let spare = volume.limit().saturating_sub(volume.high_water());
+        let expected = self.admission.compressible_bytes().min(spare) / 2;
+        let want = volume.used().saturating_sub(volume.high_water() + expected);
         let evictable = self.evict(0, want).unwrap_or(0);
         (self.round_bytes()..want).contains(&evictable)
     }

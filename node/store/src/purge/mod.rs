@@ -14,7 +14,8 @@
 //! interrupted at any point and repeated.
 //!
 //! Writers check for a purge where they commit: the appender when it plans a group, a large upload
-//! under the lock of its name. Erasure waits for both before it searches.
+//! under the lock of its name. Erasure waits for both before it searches. It also pauses the
+//! compressor, which removes its temporary file and moves nothing past the search.
 
 mod files;
 mod segments;
@@ -24,6 +25,7 @@ use std::{path::Path, sync::Arc};
 use weir_cluster::{Error, blob::SMALL_BLOB_BYTES};
 
 use crate::{
+    compressor_control::CompressorControl,
     files::{FileNames, sync_directory},
     index::Index,
     maintenance_queue::MaintenanceQueue,
@@ -41,12 +43,14 @@ pub(crate) struct Eraser {
     pub(crate) queue: Arc<Queue>,
     pub(crate) purged: Arc<Purged>,
     pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) compressor: Arc<CompressorControl>,
 }
 
 impl Eraser {
     /// Removes all purged blobs from the disk. Blocks.
     pub(crate) fn erase(&self) -> Result<(), Error> {
         self.volume.check_writable()?;
+        let _paused = self.compressor.pause();
         self.names.wait_for_changes();
         let first_clean = self.queue.seal()?;
         // Writes that had passed their check may have added some since.

@@ -20,7 +20,7 @@ use super::Eraser;
 use crate::{
     index::Index,
     layout::{
-        Location, Prefix,
+        Body, Location, Prefix,
         contents::{self, ContentsEntry},
         prefix_of, record,
     },
@@ -99,10 +99,10 @@ impl Search<'_> {
         let Some((digest, extent)) = identified else {
             return Ok(false);
         };
-        if digest.space.kind == BlobKind::Cas {
+        if digest.space.kind != BlobKind::ActionResult {
             return Ok(true);
         }
-        let body = record::read(file, &digest, extent)?;
+        let body = record::read(file, &digest, extent)?.and_then(Body::into_bytes);
         Ok(body
             .is_some_and(|body| !stored_inlines_purged(&body, |hash| self.purges.contains(hash))))
     }

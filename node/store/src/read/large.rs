@@ -6,12 +6,15 @@
 use std::{io, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use tokio::sync::OwnedSemaphorePermit;
 use weir_cluster::{
     Digest, Error,
-    blob::BlobStream,
-    disk::{DiskFile, is_process_limit},
+    blob::{BlobStream, FrameStream},
+    disk::{DiskFile, is_process_limit, read_exact_at},
 };
 
 use super::Reader;
@@ -23,6 +26,9 @@ use crate::{
 
 /// Parts of a stream that are read from the disk at once, so that it reads ahead of what is sent.
 const PARTS_AHEAD: usize = 4;
+
+/// Checks and decodes the stored bytes of a part of a blob; `None` if they are damaged.
+type Decode<T> = fn(&Trailer, Vec<u8>, &Range<u64>) -> Option<T>;
 
 /// Open file of a large blob.
 pub(crate) struct OpenFile {
@@ -78,18 +84,28 @@ impl OpenFile {
 
     /// Reads a part of the blob. Blocks.
     pub(crate) fn read(&self, part: Range<u64>) -> Result<Bytes, Error> {
-        let read = self.trailer.read_part(&*self.file, &part);
-        let checked = read.map_err(|error| self.quarantine(&Defect::Unread(error)))?;
-        checked.ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
+        self.read_as(&part, Trailer::decode)
+    }
+
+    /// Identity of the file: see [`DiskFile::id`].
+    pub(crate) fn id(&self) -> io::Result<(u64, u64)> {
+        self.file.id()
+    }
+
+    fn read_as<T>(&self, part: &Range<u64>, decode: Decode<T>) -> Result<T, Error> {
+        let Range { start, end } = self.trailer.stored_range(part);
+        let stored = read_exact_at(&*self.file, (end - start) as usize, start);
+        let stored = stored.map_err(|error| self.quarantine(&Defect::Unread(error)))?;
+        decode(&self.trailer, stored, part).ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
     }
 
     /// Reads a part if it is in memory, without waiting for the disk. `None` also if it is
-    /// damaged: [`Self::read`] does what is to be done then.
-    fn read_cached(&self, part: &Range<u64>) -> Option<Bytes> {
+    /// damaged: [`Self::read_as`] does what is to be done then.
+    fn read_cached<T>(&self, part: &Range<u64>, decode: Decode<T>) -> Option<T> {
         let Range { start, end } = self.trailer.stored_range(part);
         let mut bytes = vec![0; (end - start) as usize];
         let is_cached = self.file.read_cached(&mut bytes, start);
-        is_cached.then(|| self.trailer.decode(bytes, part))?
+        is_cached.then(|| decode(&self.trailer, bytes, part))?
     }
 
     /// Quarantines the replica, unless another has taken its place.
@@ -106,23 +122,37 @@ impl OpenFile {
         self.file.uncache(start, end - start);
     }
 
-    /// The bytes of a range. What is in memory is copied where the stream is polled, so that it
-    /// is sent by the CPU that has it; the rest is read on blocking threads.
+    /// The bytes of a range.
     pub(crate) fn stream(self, range: Range<u64>) -> BlobStream {
+        self.blocks(range, Trailer::decode, Trailer::is_compressed)
+    }
+
+    /// All frames, as they are stored.
+    pub(crate) fn frames(self) -> FrameStream {
+        let size = self.trailer.digest.size;
+        self.blocks(0..size, Trailer::frame, |_, _| false)
+    }
+
+    /// Streams a range block by block. What is in memory is copied where the stream is polled, so
+    /// that it is sent by the CPU that has it. The rest, and blocks that are slow to decode, are
+    /// read on blocking threads.
+    fn blocks<T: Send + 'static>(
+        self,
+        range: Range<u64>,
+        decode: Decode<T>,
+        is_slow: fn(&Trailer, &Range<u64>) -> bool,
+    ) -> BoxStream<'static, Result<T, Error>> {
         let open = Arc::new(self);
         let parts = stream::iter(trailer::split_at_blocks(range)).map(move |part| {
             let open = open.clone();
             async move {
-                match open.read_cached(&part) {
-                    Some(bytes) => Ok(bytes),
-                    None => {
-                        open.reader
-                            .clone()
-                            .pool
-                            .run(move || open.read(part))
-                            .await?
-                    }
+                if !is_slow(&open.trailer, &part)
+                    && let Some(decoded) = open.read_cached(&part, decode)
+                {
+                    return Ok(decoded);
                 }
+                let reader = open.reader.clone();
+                reader.pool.run(move || open.read_as(&part, decode)).await?
             }
         });
         let read = parts.buffered(PARTS_AHEAD);

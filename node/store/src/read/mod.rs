@@ -3,23 +3,27 @@
 pub(crate) mod large;
 mod small;
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{TryStreamExt, stream};
 use weir_cluster::{
     Digest, Error,
-    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
+    blob::{BlobStream, Frame, FrameStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
 };
 
 use self::large::OpenFile;
 use crate::{
-    blocking::ReadPool, files::OpenFileLimit, index::Index, quarantine::Quarantine,
+    blocking::ReadPool, files::OpenFileLimit, index::Index, layout::Body, quarantine::Quarantine,
     segments::Segments, volume::Volume,
 };
 
 /// Most bytes of a batch that are copied from the page cache on the async thread: some 100 µs.
 const READ_IN_PLACE_BYTES: u64 = 1 << 20;
+
+/// Most bytes of a request that are decompressed on the async thread. That takes about as long, and
+/// for less a switch of threads would cost more than the work.
+const DECOMPRESS_IN_PLACE_BYTES: u64 = 64 << 10;
 
 /// Reads blobs without counting that as a use, and quarantines damaged ones.
 pub(crate) struct Reader {
@@ -36,29 +40,30 @@ impl Reader {
     pub(crate) async fn stream(
         self: &Arc<Self>,
         digest: Digest,
-        range: std::ops::Range<u64>,
+        range: Range<u64>,
     ) -> Result<BlobStream, Error> {
         if range.is_empty() && (digest.is_empty_blob() || self.index.contains(&digest)) {
             return Ok(Box::pin(stream::empty()));
         }
         if digest.size > SMALL_BLOB_BYTES {
-            let reader = self.clone();
-            let open = self
-                .pool
-                .run(move || OpenFile::open(reader, &digest))
-                .await??;
-            return Ok(open.stream(range));
+            return Ok(self.open(digest).await?.stream(range));
         }
-        let bytes = match self.read_cached(&digest) {
-            Some(bytes) => bytes,
-            None => {
-                let reader = self.clone();
-                self.pool.run(move || reader.read_small(&digest)).await??
-            }
-        };
-        let bytes = bytes.slice(range.start as usize..range.end as usize);
+        let part = move |body: Body| body.into_part(range.start as usize..range.end as usize);
+        let bytes = self
+            .read_one(digest, DECOMPRESS_IN_PLACE_BYTES, part)
+            .await?;
         debug_assert!(bytes.len() <= STREAM_BUFFER_BYTES);
         Ok(Box::pin(stream::once(async { Ok(bytes) })))
+    }
+
+    /// Streams the frames of a blob as they are stored. Counts as no use of it.
+    pub(crate) async fn frames(self: &Arc<Self>, digest: Digest) -> Result<FrameStream, Error> {
+        let frames = match digest.size {
+            _ if digest.is_empty_blob() => Vec::new(),
+            ..=SMALL_BLOB_BYTES => self.read_one(digest, u64::MAX, as_frames).await?,
+            _ => return Ok(self.open(digest).await?.frames()),
+        };
+        Ok(Box::pin(stream::iter(frames.into_iter().map(Ok))))
     }
 
     /// Reads whole blobs; one result per digest, in order. Counts as no use of
@@ -67,29 +72,8 @@ impl Reader {
         self: &Arc<Self>,
         digests: &[Digest],
     ) -> Vec<Result<Bytes, Error>> {
-        let mut results = vec![Ok(Bytes::new()); digests.len()];
-        let mut small = self.in_disk_order(digests);
-        small.retain(|index| {
-            let digest = digests[*index];
-            !digest.is_empty_blob() && digest.size <= SMALL_BLOB_BYTES
-        });
-        let bytes: u64 = small.iter().map(|index| digests[*index].size).sum();
-        if bytes <= READ_IN_PLACE_BYTES {
-            small.retain(|index| {
-                let cached = self.read_cached(&digests[*index]);
-                cached.map(|bytes| results[*index] = Ok(bytes)).is_none()
-            });
-        }
-        if !small.is_empty() {
-            let reader = self.clone();
-            let wanted: Vec<_> = small.iter().map(|index| digests[*index]).collect();
-            let read = move || wanted.iter().map(|it| reader.read_small(it)).collect();
-            let read: Result<Vec<_>, _> = self.pool.run(read).await;
-            let read = read.unwrap_or_else(|error| vec![Err(error); small.len()]);
-            for (index, result) in small.into_iter().zip(read) {
-                results[index] = result;
-            }
-        }
+        let small = self.read_all_small(digests, DECOMPRESS_IN_PLACE_BYTES, Body::into_bytes);
+        let mut results = small.await;
         for (digest, result) in digests.iter().zip(&mut results) {
             if digest.size > SMALL_BLOB_BYTES {
                 *result = match self.stream(*digest, 0..digest.size).await {
@@ -100,4 +84,89 @@ impl Reader {
         }
         results
     }
+
+    /// Like [`Self::read_all`], but returns the frames as they are stored.
+    pub(crate) async fn read_all_frames(
+        self: &Arc<Self>,
+        digests: &[Digest],
+    ) -> Vec<Result<Vec<Frame>, Error>> {
+        let mut results = self.read_all_small(digests, u64::MAX, as_frames).await;
+        for (digest, result) in digests.iter().zip(&mut results) {
+            if digest.size > SMALL_BLOB_BYTES {
+                *result = match self.frames(*digest).await {
+                    Ok(frames) => frames.try_collect().await,
+                    Err(error) => Err(error),
+                };
+            }
+        }
+        results
+    }
+
+    async fn open(self: &Arc<Self>, digest: Digest) -> Result<OpenFile, Error> {
+        let reader = self.clone();
+        self.pool
+            .run(move || OpenFile::open(reader, &digest))
+            .await?
+    }
+
+    /// Reads a small blob. If it is compressed, `decode` runs on the async thread only for a size
+    /// up to `budget`.
+    async fn read_one<T: Send + 'static>(
+        self: &Arc<Self>,
+        digest: Digest,
+        mut budget: u64,
+        decode: impl Fn(Body) -> Option<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        if let Some(decoded) = self.read_cached(&digest, &mut budget).and_then(&decode) {
+            return Ok(decoded);
+        }
+        let reader = self.clone();
+        self.pool
+            .run(move || reader.read_small(&digest, decode))
+            .await?
+    }
+
+    /// Reads the small blobs of a batch, with one `budget` for all. The results of the others are
+    /// empty.
+    async fn read_all_small<T: Clone + Default + Send + 'static>(
+        self: &Arc<Self>,
+        digests: &[Digest],
+        mut budget: u64,
+        decode: fn(Body) -> Option<T>,
+    ) -> Vec<Result<T, Error>> {
+        let mut results = vec![Ok(T::default()); digests.len()];
+        let mut small = self.in_disk_order(digests);
+        small.retain(|index| {
+            let digest = digests[*index];
+            !digest.is_empty_blob() && digest.size <= SMALL_BLOB_BYTES
+        });
+        let bytes: u64 = small.iter().map(|index| digests[*index].size).sum();
+        if bytes <= READ_IN_PLACE_BYTES {
+            small.retain(|index| {
+                let cached = self.read_cached(&digests[*index], &mut budget);
+                let decoded = cached.and_then(decode);
+                decoded.map(|it| results[*index] = Ok(it)).is_none()
+            });
+        }
+        if !small.is_empty() {
+            let reader = self.clone();
+            let wanted: Vec<_> = small.iter().map(|index| digests[*index]).collect();
+            let read = move || {
+                wanted
+                    .iter()
+                    .map(|it| reader.read_small(it, decode))
+                    .collect()
+            };
+            let read: Result<Vec<_>, _> = self.pool.run(read).await;
+            let read = read.unwrap_or_else(|error| vec![Err(error); small.len()]);
+            for (index, result) in small.into_iter().zip(read) {
+                results[index] = result;
+            }
+        }
+        results
+    }
+}
+
+fn as_frames(body: Body) -> Option<Vec<Frame>> {
+    Some(body.into_frames())
 }

@@ -1,31 +1,38 @@
 //! Reads of small blobs from segments. Every record is checked against its
 //! checksums; a damaged one is quarantined, so that repair brings the blob again.
 
-use bytes::Bytes;
 use weir_cluster::{Digest, Error};
 
 use super::Reader;
 use crate::{
-    layout::{Location, record},
+    layout::{Body, Encoding, Location, record},
     quarantine::Defect,
 };
 
-/// Most lookups of a blob that keeps moving. Each move is an eviction of its segment.
+/// Most lookups of a blob that keeps moving. Each move is an eviction or a rewrite of its segment.
 const LOOKUPS_MAX: u32 = 8;
 
 impl Reader {
-    /// Reads a whole blob if its record is in the page cache. Also `None` if anything is wrong
-    /// with it: [`Self::read_small`] finds out what.
-    pub(super) fn read_cached(&self, digest: &Digest) -> Option<Bytes> {
+    /// Reads a blob if its record is in the page cache and, if it is compressed, its size can be
+    /// taken from `budget`. Also `None` if anything is wrong with it: [`Self::read_small`] finds
+    /// out what.
+    pub(super) fn read_cached(&self, digest: &Digest, budget: &mut u64) -> Option<Body> {
         let extent = self.index.extent(digest)?;
+        if extent.encoding() == Encoding::Compressed {
+            *budget = budget.checked_sub(digest.size)?;
+        }
         let segment = self.segments.get(extent.location.segment)?;
         let mut stored = vec![0; extent.stored_len() as usize];
         let is_cached = segment.read_cached(&mut stored, extent.location.byte_offset());
-        is_cached.then(|| record::decode(stored, digest, extent).ok()?)?
+        is_cached.then(|| record::decode(stored, digest).ok()?)?
     }
 
-    /// Reads a whole blob from its segment. Blocks.
-    pub(super) fn read_small(&self, digest: &Digest) -> Result<Bytes, Error> {
+    /// Reads a blob from its segment. It is damaged if `decode` returns `None`. Blocks.
+    pub(super) fn read_small<T>(
+        &self,
+        digest: &Digest,
+        decode: impl Fn(Body) -> Option<T>,
+    ) -> Result<T, Error> {
         for _ in 0..LOOKUPS_MAX {
             let Some(extent) = self.index.extent(digest) else {
                 return Err(Error::NotFound(*digest));
@@ -35,10 +42,11 @@ impl Reader {
                 continue;
             };
             let file = self.segments.file(&segment);
-            return match file.and_then(|file| record::read(&*file, digest, extent)) {
+            let read = file.and_then(|file| record::read(&*file, digest, extent));
+            return match read.map(|body| body.and_then(&decode)) {
                 // Its segment was evicted before the file was opened.
                 Err(_) if self.index.locate(digest) != Some(location) => continue,
-                Ok(Some(bytes)) => Ok(bytes),
+                Ok(Some(decoded)) => Ok(decoded),
                 Ok(None) => Err(self.quarantine.small(digest, location, &Defect::CHECKSUM)),
                 Err(error) => Err(self
                     .quarantine

@@ -219,8 +219,8 @@ impl<'a> Pass<'a> {
         let segment = self.replicas.segments.get(next.segment);
         let group = match segment {
             Some(_) => take_group(&mut next.waiting),
-            // The segment was evicted, and eviction verifies the blobs that it
-            // moves.
+            // The segment was evicted or rewritten, and blobs are verified when they
+            // move.
             None => Vec::new(),
         };
         let is_done = next.waiting.is_empty() || segment.is_none();
@@ -262,7 +262,7 @@ impl<'a> Pass<'a> {
             let verified = match &span {
                 Some(span) => {
                     let at = (extent.range().start - start) as usize;
-                    record::verify(&span[at..], digest, *extent)
+                    record::verify(&span[at..], digest)
                         .then_some(())
                         .ok_or(MISMATCH)
                 }

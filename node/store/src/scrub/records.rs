@@ -36,7 +36,7 @@ pub(super) fn verify_one(
     extent: Extent,
 ) -> Result<(), Defect> {
     match record::read(file, digest, extent) {
-        Ok(Some(body)) if digest.is_of(&body) => Ok(()),
+        Ok(Some(body)) if body.is_of(digest) => Ok(()),
         Ok(_) => Err(MISMATCH),
         Err(error) => Err(Defect::Unread(error)),
     }

@@ -37,6 +37,8 @@ pub(crate) enum Job {
     },
     /// Seals the active segment. The answer is the number of the next one.
     Seal {
+        /// `true` if the caller takes that number for a segment of its own.
+        takes_number: bool,
         answer: oneshot::Sender<Result<u32, Error>>,
     },
 }
@@ -99,7 +101,21 @@ impl Queue {
 
     /// Seals the active segment and returns the number of the next one. Blocks.
     pub(crate) fn seal(&self) -> Result<u32, Error> {
-        self.submit(|answer| Job::Seal { answer })
+        let takes_number = false;
+        self.submit(|answer| Job::Seal {
+            takes_number,
+            answer,
+        })
+    }
+
+    /// Returns the number for a segment that is written elsewhere. Seals the active segment, since
+    /// only the newest may grow. Blocks.
+    pub(crate) fn take_number(&self) -> Result<u32, Error> {
+        let takes_number = true;
+        self.submit(|answer| Job::Seal {
+            takes_number,
+            answer,
+        })
     }
 
     fn submit<T>(

@@ -11,8 +11,10 @@ use weir_cluster::{
     testing::{Keep, SimDisk, sample},
 };
 
-use super::LEASE_OVER;
-use crate::{Capacity, LocalStore, StoreConfig, fsck, layout::checkpoint, segments};
+use super::{LEASE_OVER, compressible};
+use crate::{
+    Capacity, LocalStore, StoreConfig, fsck, layout::checkpoint, leases::marker, segments,
+};
 
 /// A blob, and after how many operations its put was answered.
 struct Acknowledged {
@@ -32,7 +34,10 @@ fn tiny() -> StoreConfig {
 }
 
 async fn put(store: &LocalStore, disk: &SimDisk, seed: u64, len: usize) -> Acknowledged {
-    let bytes = sample(seed, len);
+    upload(store, disk, sample(seed, len)).await
+}
+
+async fn upload(store: &LocalStore, disk: &SimDisk, bytes: Bytes) -> Acknowledged {
     let digest = put_bytes(store, bytes.clone()).await.unwrap();
     Acknowledged {
         digest,
@@ -288,4 +293,65 @@ async fn checkpoints_between_writes_survive_a_cut_anywhere() {
     let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
     cut.remove(Path::new(checkpoint::PATH)).unwrap();
     check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
+}
+
+#[tokio::test]
+async fn compression_survives_a_cut_anywhere() {
+    let disk = SimDisk::new();
+    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+    let mut blobs = Vec::new();
+    for (seed, len) in [(1, 20_000), (2, 20_000), (3, (1 << 20) + 9), (4, 900)] {
+        blobs.push(upload(&store, &disk, compressible(seed, len)).await);
+        if seed == 1 {
+            store.write_checkpoint();
+        }
+    }
+    let from = disk.operations();
+    store.compress_now().await.unwrap();
+    assert!(store.compression().saved_bytes > 600_000);
+    blobs.push(put(&store, &disk, 5, 900).await);
+    drop(store);
+    check_cuts(&disk, from, &blobs, 1).await;
+    // And from the files alone, where both forms may exist.
+    for at in from..=disk.operations() {
+        let cut = disk.after_power_cut(at, Keep::Sampled(at as u64));
+        assert!(fsck::check(&cut).unwrap().is_clean(), "cut after {at}");
+        cut.remove(Path::new(checkpoint::PATH)).unwrap();
+        let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
+        for blob in &blobs[..4] {
+            let read = store.get_batch(&[blob.digest]).await.remove(0);
+            assert!(read.unwrap() == blob.bytes, "cut after {at}");
+        }
+    }
+}
+
+/// The marks are only in the checkpoint, which lists the blobs as they were before.
+#[tokio::test]
+async fn leases_and_marks_survive_a_cut_anywhere_in_a_rewrite() {
+    let disk = SimDisk::new();
+    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+    let mut digests = Vec::new();
+    for len in [9_000, (1 << 20) + 9] {
+        digests.push(put_bytes(&*store, compressible(1, len)).await.unwrap());
+    }
+    store.clock.advance(LEASE_OVER);
+    let lease = Lease {
+        pass: 3,
+        ..Lease::SHORT
+    };
+    store.find_missing(&digests, lease).await.unwrap();
+    store.leases.close();
+    marker::remove(&disk).unwrap();
+    store.write_checkpoint();
+    let states = |store: &LocalStore| [0, 1].map(|it| store.index.lease_state(&digests[it]));
+    let (from, expected) = (disk.operations(), states(&store));
+    store.compress_now().await.unwrap();
+    drop(store);
+    for at in from..=disk.operations() {
+        for keep in [Keep::Nothing, Keep::Everything] {
+            let cut = disk.after_power_cut(at, keep);
+            let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
+            assert_eq!(states(&store), expected, "cut after {at}, {keep:?}");
+        }
+    }
 }

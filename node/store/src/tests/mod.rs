@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tempfile::TempDir;
 use weir_cluster::{
     blob::{BlobStore, Lease, put_bytes},
@@ -11,6 +12,7 @@ use weir_cluster::{
 
 use super::{Capacity, LocalStore, StoreConfig, eviction::policy::Demand};
 
+mod compression;
 mod contents;
 mod crash;
 mod eviction;
@@ -62,6 +64,16 @@ pub(super) fn small() -> StoreConfig {
         segment_bytes: 64 << 10,
         ..StoreConfig::default()
     }
+}
+
+/// Bytes that compress to about a third.
+pub(super) fn compressible(seed: u64, len: usize) -> Bytes {
+    let mut bytes = sample(seed, len).to_vec();
+    for block in bytes.chunks_mut(96) {
+        let random = block.len().min(26);
+        block[random..].fill(0);
+    }
+    bytes.into()
 }
 
 pub(super) fn real_disk(dir: &TempDir) -> Arc<dyn Disk> {

@@ -13,6 +13,7 @@ use weir_cluster::{
     testing::{SimDisk, sample},
 };
 
+use super::compressible;
 use crate::{Capacity, LocalStore, StoreConfig};
 
 #[derive(Debug, Clone)]
@@ -38,6 +39,7 @@ enum Step {
     Clean {
         bytes: u64,
     },
+    Compress,
     Checkpoint,
     Close,
     Crash,
@@ -55,11 +57,20 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
             .prop_map(|(pick, offset, length)| Step::Read { pick, offset, length }),
         2 => (1..20_000u32).prop_map(|seconds| Step::Pass { seconds }),
         2 => (1..300_000u64).prop_map(|bytes| Step::Clean { bytes }),
+        3 => Just(Step::Compress),
         1 => Just(Step::Checkpoint),
         1 => Just(Step::Close),
         1 => Just(Step::Crash),
     ];
     prop::collection::vec(step, 1..60)
+}
+
+/// Two of three blobs are compressible.
+fn content(seed: u64, len: usize) -> Bytes {
+    match seed % 3 {
+        0 => sample(seed, len),
+        _ => compressible(seed, len),
+    }
 }
 
 struct Run {
@@ -112,7 +123,7 @@ impl Run {
     async fn step(&mut self, step: Step) {
         match step {
             Step::Put { seed, len } => {
-                let bytes = sample(seed, len);
+                let bytes = content(seed, len);
                 let digest = Digest::of(&bytes);
                 match put_bytes(&*self.store, bytes.clone()).await {
                     Ok(_) => {
@@ -125,7 +136,7 @@ impl Run {
             }
             Step::Batch { seed, count, len } => {
                 let blobs: Vec<_> = (seed..seed + count)
-                    .map(|seed| Verified::of(sample(seed, len)))
+                    .map(|seed| Verified::of(content(seed, len)))
                     .collect();
                 let answers = self.store.put_batch(blobs.clone()).await;
                 assert_eq!(answers.len(), blobs.len());
@@ -150,6 +161,7 @@ impl Run {
             Step::Clean { bytes } => {
                 self.store.evict(bytes);
             }
+            Step::Compress => self.store.compress_now().await.unwrap(),
             Step::Checkpoint => self.store.write_checkpoint(),
             Step::Close => {
                 self.store.close();

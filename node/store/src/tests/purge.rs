@@ -17,7 +17,7 @@ use weir_cluster::{
 };
 use weir_proto::cluster::{ActionRecord, Value};
 
-use super::small;
+use super::{compressible, small};
 use crate::{Capacity, LocalStore, StoreConfig, files, fsck, segments};
 
 const LARGE: usize = (1 << 20) + 9;
@@ -300,4 +300,44 @@ async fn an_erasure_survives_a_power_cut_anywhere() {
             assert!(fsck::check(&cut).unwrap().is_clean(), "{context}");
         }
     }
+}
+
+#[tokio::test]
+async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let secrets = [(1, 9_000), (2, 9_000), (3, 9_000), (4, LARGE)];
+    let [live, forgotten, inlined, large] = secrets.map(|(seed, len)| compressible(seed, len));
+    let (mut erased, mut kept) = (Vec::new(), Vec::new());
+    for (seed, blob) in (10..).zip([
+        Verified::of(live.clone()),
+        Verified::of(forgotten.clone()),
+        value_record(1, &inlined),
+        Verified::of(large.clone()),
+    ]) {
+        // Each in a segment of its own, which is too long to be absorbed.
+        kept.push(
+            put_bytes(&*store, compressible(seed, 52_000))
+                .await
+                .unwrap(),
+        );
+        erased.push(put_blob(&*store, blob).await.unwrap());
+    }
+    store.compress_now().await.unwrap();
+    // What the disk holds of them is their frames.
+    let mut traces = Vec::new();
+    for frames in store.read_frames_batch(&erased).await {
+        let frame = frames.unwrap().remove(0);
+        assert!(frame.encoded().len() < frame.plain_len());
+        traces.push(frame.encoded().slice(100..132));
+        assert_eq!(files_with(&disk, &traces[traces.len() - 1]).len(), 1);
+    }
+    let dropped = store.drop_copies(&[listed(&store, erased[1]).await]).await;
+    assert_eq!(dropped.unwrap(), 1);
+    purge(&store, &[&live, &forgotten, &inlined, &large]).await;
+    for trace in traces {
+        assert_erased(&disk, &trace);
+    }
+    assert!(are_readable(&store, &kept).await);
+    assert!(store.report().blobs == 4 && store.report().bytes < 2 * 52_000);
 }

@@ -145,7 +145,7 @@ async fn unknown_keyspaces_in_tables_and_names_are_refused() {
         crc: 56,
     };
     let unknown = copy();
-    section.change(&unknown, 40, 3);
+    section.change(&unknown, 40, 9);
     refused(&unknown);
 
     let unknown = copy();
@@ -158,13 +158,13 @@ async fn unknown_keyspaces_in_tables_and_names_are_refused() {
         covered: start..len - 4,
         crc: len - 4,
     };
-    table.change(&unknown, start, 3);
+    table.change(&unknown, start, 9);
     refused(&unknown);
     assert_eq!(unknown.open(&segment).unwrap().len().unwrap(), len);
 
     let unknown = copy();
     let file = files::path(&stored[1]);
-    let result = format!("{}-3-1-0", file.file_name().unwrap().display());
+    let result = format!("{}-9-1-0", file.file_name().unwrap().display());
     unknown.rename(&file, &file.with_file_name(result)).unwrap();
     refused(&unknown);
 }

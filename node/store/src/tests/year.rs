@@ -4,7 +4,7 @@
 //! changed or lost beside it; and the number of refs follows what is kept, not the history.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -15,7 +15,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use weir_cluster::{
     Digest, Keyspace, NodeId, Slot,
-    blob::{BlobStore, Held, Inventory, Verified},
+    blob::{BlobStore, ClusterBlobs, Held, Inventory, Verified, put_bytes},
+    chunking::{ChunkList, Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
     placement::view::{self, View},
     raft::Consensus,
     replication::Replicated,
@@ -27,6 +28,7 @@ use weir_cluster::{
     testing::{Faults, FaultyPeers, MemoryConsensus, SimDisk, sample},
 };
 
+use super::compressible;
 use crate::{Capacity, LocalStore, StoreConfig};
 
 const NODES: u64 = 4;
@@ -35,7 +37,7 @@ const DAY: u64 = 86_400;
 /// Day 0 as a Unix second.
 const BEGIN: u64 = 20_000 * DAY;
 
-/// Artifacts of a day, and the bytes of each of their blobs.
+/// Artifacts of a day, and the bytes of each of their blobs; twice that if it is compressible.
 const ARTIFACTS: u64 = 6;
 const BLOB_BYTES: usize = 12_000;
 
@@ -60,6 +62,15 @@ struct Year {
     refused: u64,
     /// Revisions of refs that are kept and whole.
     whole: BTreeSet<u64>,
+    /// The lists of the chunked blobs.
+    images: HashMap<Digest, Arc<ChunkList>>,
+}
+
+/// An image of 1.25 MiB that compresses well, and shares most of its chunks with the one before.
+fn image(day: u64) -> Vec<u8> {
+    let version = |block| if block < 64 { day / 60 } else { 1_000 + day };
+    let blocks = (0..80).map(|block| sample(version(block) << 48 | block, 512).repeat(32));
+    blocks.flatten().collect()
 }
 
 fn member(id: u64) -> Member {
@@ -102,6 +113,7 @@ impl Year {
             down: None,
             refused: 0,
             whole: BTreeSet::new(),
+            images: HashMap::new(),
         }
     }
 
@@ -134,9 +146,21 @@ impl Year {
             (unique + 2, ArtifactParts::BUILD_TREE),
             (unique + 3, ArtifactParts::SOURCES),
         ] {
-            let bytes = sample(seed, BLOB_BYTES);
+            let bytes = match seed % 2 {
+                0 => sample(seed, BLOB_BYTES),
+                _ => compressible(seed, 2 * BLOB_BYTES),
+            };
             closure.push((Digest::of(&bytes), part));
             blobs.push(bytes.to_vec());
+        }
+        if element == 1 && day.is_multiple_of(5) {
+            let blobs = self.blobs();
+            let Ok(image) = put_bytes(&*blobs, image(day).into()).await else {
+                self.refused += 1;
+                return;
+            };
+            self.images.extend(blobs.stored_as(&[image]).await.unwrap());
+            closure.push((image, ArtifactParts::FILES));
         }
         let manifest = manifest::encode(Keyspace::SHARED, closure.clone());
         let digest = Digest::of(&manifest);
@@ -152,7 +176,7 @@ impl Year {
         let key = RefKey::new(RefKind::Blob, "", uri, vec![]);
         let lease = self.rules.lease(&key, None);
         let needed = closure.iter().map(|(blob, _)| *blob).chain([digest]);
-        for blob in needed {
+        for blob in needed.flat_map(|blob| self.parts(blob)) {
             for owner in self.owners(blob) {
                 let store = &self.stores[&owner];
                 store.find_missing(&[blob], lease).await.unwrap();
@@ -177,10 +201,23 @@ impl Year {
         self.consensus.applied_refs(None, usize::MAX).await.unwrap()
     }
 
-    fn blobs(&self) -> Arc<Replicated> {
+    /// What the stores hold for a blob.
+    fn parts(&self, blob: Digest) -> Vec<Digest> {
+        match blob.size > MAX_CHUNK_BYTES {
+            true => self.images[&blob].parts().collect(),
+            false => vec![blob],
+        }
+    }
+
+    fn blobs(&self) -> Arc<Chunked> {
         let (me, peers) = (NodeId(1), Arc::new(self.peers.clone()));
         let local = Arc::clone(&self.stores[&me]) as _;
-        Arc::new(Replicated::new(me, local, peers, self.view.clone()))
+        let replicated = Arc::new(Replicated::new(me, local, peers, self.view.clone()));
+        let config = ChunkingConfig {
+            above_bytes: Some(MAX_CHUNK_BYTES),
+            ..ChunkingConfig::default()
+        };
+        Arc::new(Chunked::new(replicated, self.consensus.state(), config))
     }
 
     fn admin(&self) -> RetentionAdmin {
@@ -331,10 +368,9 @@ impl Year {
             return Some(manifest);
         };
         let listed = holder.read_batch(&[manifest]).await.remove(0).unwrap();
-        let mut blobs = manifest::decode(&listed, found.parts())
-            .unwrap()
-            .into_iter();
-        blobs.find(|blob| self.holder(*blob).is_none())
+        let blobs = manifest::decode(&listed, found.parts()).unwrap();
+        let mut parts = blobs.into_iter().flat_map(|blob| self.parts(blob));
+        parts.find(|part| self.holder(*part).is_none())
     }
 
     /// A node that answers and has the blob.
@@ -372,6 +408,9 @@ async fn what_is_kept_stays_whole_for_a_year_and_the_rest_goes() {
             year.push(day, element).await;
         }
         year.repair(None).await;
+        for store in year.stores.values() {
+            store.compress_now().await.unwrap();
+        }
         year.sweep().await;
         kept += year.check(day).await;
         counts.push(year.refs().await.len());
@@ -382,7 +421,13 @@ async fn what_is_kept_stays_whole_for_a_year_and_the_rest_goes() {
         year.refused
     );
     assert!(kept > 5_000, "{kept} are too few to say anything");
+    assert!(year.images.len() > 50, "{} images", year.images.len());
     assert!(year.refused < pushed / 20, "{} refused", year.refused);
+    assert!(
+        year.stores
+            .values()
+            .all(|it| it.compression().saved_bytes > 0)
+    );
     let most = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
     let (first, second) = (most(&counts[60..200]), most(&counts[225..]));
     assert!(second < first * 3 / 2, "{second} refs after {first}");

@@ -1,4 +1,4 @@
-//! Appender thread: the only writer of segments, with group commits.
+//! Appender thread: the only writer of the active segment, with group commits.
 //!
 //! It takes all waiting jobs, writes them with one call, syncs once, adds them to
 //! the index, then answers. Nothing is visible before it is durable, so "present"
@@ -123,10 +123,16 @@ impl Appender {
                 Job::DurablePosition { answer } => {
                     let _ = answer.send(written.clone().and_then(|()| self.durable_position()));
                 }
-                Job::Seal { answer } => {
+                Job::Seal {
+                    takes_number,
+                    answer,
+                } => {
                     self.seal();
                     let sealed = self.volume.check_writable();
-                    let _ = answer.send(sealed.map(|()| self.segments.next()));
+                    let _ = answer.send(sealed.and_then(|()| match takes_number {
+                        true => self.take_number(),
+                        false => Ok(self.segments.next()),
+                    }));
                 }
             }
         }
@@ -257,11 +263,7 @@ impl Appender {
         }
         self.volume.check_root()?;
         self.volume.refresh_limit(self.index.checkpoint_len());
-        let number = self.segments.next();
-        if number == u32::MAX {
-            return Err(Error::Exhausted("all segment numbers are used up".into()));
-        }
-        self.segments.skip_to(number + 1);
+        let number = self.take_number()?;
         // A blob that is larger than a segment gets one that is large enough.
         let least = SEGMENT_HEADER + len + self.tail.contents.len_with(1);
         let allocated = self.segment_bytes.max(least);
@@ -276,6 +278,15 @@ impl Appender {
         self.tail.active = Some(segment.clone());
         self.tail.zeroed = 0;
         Ok(segment)
+    }
+
+    fn take_number(&self) -> Result<u32, Error> {
+        let number = self.segments.next();
+        if number == u32::MAX {
+            return Err(Error::Exhausted("all segment numbers are used up".into()));
+        }
+        self.segments.skip_to(number + 1);
+        Ok(number)
     }
 
     /// Seals the active segment with its table of contents, and releases the space

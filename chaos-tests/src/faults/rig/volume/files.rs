@@ -111,6 +111,12 @@ impl Volume {
         Ok(file.sync_all()?)
     }
 
+    /// `true` if a file that [`files`](Self::files) listed is gone or shorter, as it is after the
+    /// node has compressed it.
+    pub fn has_shrunk(&self, path: &Path, length: u64) -> bool {
+        !fs::metadata(self.outside().join(path)).is_ok_and(|now| now.len() >= length)
+    }
+
     /// The files below a folder of the volume with their sizes, in the order
     /// of their names; paths are relative to the volume.
     pub fn files(&self, below: &Path) -> Result<Vec<(PathBuf, u64)>> {
@@ -120,7 +126,11 @@ impl Volume {
         while let Some(dir) = open.pop() {
             for entry in fs::read_dir(&dir).with_context(|| format!("{}", dir.display()))? {
                 let entry = entry?;
-                let data = entry.metadata()?;
+                let data = match entry.metadata() {
+                    // A running node removes files.
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    data => data?,
+                };
                 if data.is_dir() {
                     open.push(entry.path());
                 } else {

@@ -1,0 +1,146 @@
+//! Purges of chunked blobs.
+//!
+//! Protects: the chunks that only a purged blob uses are on no disk afterwards, also of a node that
+//! was down; other blobs stay whole; a corrected blob is cached during the erasure and after it.
+
+use std::{fs, io::ErrorKind, path::Path, time::Duration};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        runtime::single_threaded,
+        support::{ask, documents, sample, says},
+        wait::until,
+    },
+    workloads::load::{
+        connection::{Connection, upload_name},
+        content::Digest,
+    },
+};
+
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// `true` if a file below a directory contains these bytes.
+fn is_on_disk(directory: &Path, secret: &[u8]) -> Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let is_found = match fs::read(&path) {
+            _ if path.is_dir() => is_on_disk(&path, secret)?,
+            Ok(bytes) => contains(&bytes, secret),
+            // A running node replaces files.
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => return Err(error.into()),
+        };
+        if is_found {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn contains(bytes: &[u8], secret: &[u8]) -> bool {
+    (0..bytes.len()).any(|at| bytes[at] == secret[0] && bytes[at..].starts_with(secret))
+}
+
+fn upload(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<()> {
+    single_threaded()?.block_on(async {
+        let connection = Connection::at(0, &fleet.node(node).client, STEP_LIMIT)?;
+        let name = upload_name(Digest::of(blob), 1);
+        Ok(connection.write(&name, blob.clone(), 0).await?)
+    })
+}
+
+fn is_readable(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<bool> {
+    single_threaded()?.block_on(async {
+        let connection = Connection::at(0, &fleet.node(node).client, STEP_LIMIT)?;
+        let read = connection.read(Digest::of(blob), 0, 0).await;
+        Ok(read.is_ok_and(|read| read == blob[..]))
+    })
+}
+
+/// The numbers of chunks that a purge of a blob would erase and spare; none if it is stored whole.
+fn chunks_of(fleet: &Fleet, blob: &Bytes) -> Result<Option<(u64, u64)>> {
+    let report = documents(fleet, &["blob", "purge", &Digest::of(blob).hex()])?;
+    Ok(report.iter().find_map(|document| {
+        let chunks = &document["chunks"];
+        chunks["erased"].as_u64().zip(chunks["shared"].as_u64())
+    }))
+}
+
+#[test]
+fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
+    Trial::run("purge-chunks", LIMIT, |trial| {
+        let mut options = Options::plain();
+        options.settings.push("store.segment_bytes=1048576".into());
+        options
+            .settings
+            .push("api.chunk_above_bytes=1048576".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let data = [0, 1, 2].map(|node| fleet.node(node).data_outside());
+
+        // All of it is incompressible, so the secret is on disk as it is.
+        let (base, update, secret) = (sample(1, 2 << 20), sample(2, 3 << 20), sample(3, 32));
+        let image = |parts: &[&[u8]]| Bytes::from(parts.concat());
+        let (front, back) = update.split_at(2 << 20);
+        let release = image(&[&base, b"release"]);
+        let leaky = image(&[&base, front, &secret, back]);
+        let corrected = image(&[&base, &update]);
+        upload(&fleet, 0, &release)?;
+        upload(&fleet, 0, &leaky)?;
+        for data in &data {
+            until("the secret on each disk", STEP_LIMIT, || {
+                Ok(is_on_disk(data, &secret)?.then_some(()))
+            })?;
+        }
+        fleet.kill(2);
+        fleet.wait_other_leader(2)?;
+
+        trial.step("purge while a node is down");
+        let (erased, shared) = chunks_of(&fleet, &leaky)?.unwrap_or_default();
+        ensure!(erased > 0 && shared > 0, "{erased} erased, {shared} shared");
+        let (hash, admin) = (Digest::of(&leaky).hex(), fleet.node(0).admin.clone());
+        let purge = ["blob", "purge", &hash, "--yes", "--node", &admin];
+        let (status, said) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
+        ensure!(status.code() == Some(3), "{status}: {said}");
+        says(&said, &format!("{}: pending", fleet.node(2).name))?;
+        says(
+            &said,
+            &format!("shared with {}", Digest::of(&release).hex()),
+        )?;
+        ensure!(!is_on_disk(&data[0], &secret)? && !is_on_disk(&data[1], &secret)?);
+        ensure!(is_on_disk(&data[2], &secret)?);
+        ensure!(!is_readable(&fleet, 0, &leaky)? && is_readable(&fleet, 1, &release)?);
+
+        trial.step("a corrected image is cached meanwhile");
+        upload(&fleet, 0, &corrected)?;
+        ensure!(is_readable(&fleet, 1, &corrected)?);
+        ensure!(chunks_of(&fleet, &corrected)?.is_none());
+
+        trial.step("the node returns while another restarts");
+        fleet.kill(1);
+        fleet.start_all(&[1, 2])?;
+        fleet.wait_leader()?;
+        until("the erasure on all nodes", STEP_LIMIT, || {
+            let said = ask(&fleet, 0, &["blob", "purges"])?;
+            Ok(said.contains("erased on all nodes").then_some(()))
+        })?;
+        fleet.wait_settled()?;
+
+        trial.step("the erased chunks can be stored again");
+        let next = image(&[&base, &update, b"next"]);
+        upload(&fleet, 0, &next)?;
+        ensure!(chunks_of(&fleet, &next)?.is_some());
+        for blob in [&release, &corrected, &next] {
+            ensure!(is_readable(&fleet, 2, blob)?);
+        }
+        fleet.stop_all(&[0, 1, 2])?;
+        for data in &data {
+            ensure!(!is_on_disk(data, &secret)?, "{}", data.display());
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,130 @@
+//! Compression on the network: gzip for a real BuildStream, and zstd between zones.
+
+use std::{
+    io::{Read, Write},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree,
+    harness::{
+        fleet::{Fleet, Options},
+        ports,
+    },
+    workloads::{
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes},
+        client::BlockingClient,
+    },
+};
+
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// Starts a relay to a port of a node. Returns its URL, and its count of downloaded bytes.
+fn counting_relay(node: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let url = format!("http://{}", listener.local_addr()?);
+    let downloaded = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&downloaded);
+    thread::spawn(move || -> Result<()> {
+        loop {
+            let (client, server) = (listener.accept()?.0, TcpStream::connect(node)?);
+            forward(client.try_clone()?, server.try_clone()?, Arc::default());
+            forward(server, client, Arc::clone(&counter));
+        }
+    });
+    Ok((url, downloaded))
+}
+
+fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>) {
+    thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            bytes.fetch_add(len, Ordering::SeqCst);
+            if to.write_all(&buffer[..len]).is_err() {
+                break;
+            }
+        }
+        let _ = to.shutdown(Shutdown::Write);
+    });
+}
+
+#[test]
+fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip() {
+    Trial::run("bst2-gzip", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let text = (0..60_000).map(|line| format!("line {line} of a long build log\n"));
+        let images = [("log".to_owned(), text.collect::<String>().into_bytes())];
+        let project = Project::write_images(&trial.dir().join("project"), &images)?;
+        let [plain, gzip] = ports::free()?;
+        let mut options = Options {
+            nodes: 1,
+            cluster: vec!["replicas=1".into(), "write_quorum=1".into()],
+            ..Options::plain()
+        };
+        options.settings.extend([
+            format!("listen.client_extra=[\"{plain}\", \"{gzip}\"]"),
+            format!("listen.gzip_ports=[{}]", gzip.port()),
+        ]);
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let remotes = Remotes::artifacts(&fleet.node(0).client);
+        let builder = Machine::new(trial, &bst, "builder", &remotes)?;
+        builder
+            .build(&project, "log.bst")?
+            .insist_none_failed("Push")?;
+        let built = builder.checkout(&project, "log.bst")?;
+
+        let pull = |name: &str, port: SocketAddr| -> Result<usize> {
+            let (url, downloaded) = counting_relay(port)?;
+            let reader = Machine::new(trial, &bst, name, &Remotes::artifacts(&url))?;
+            reader.pull(&project, "log.bst", Deps::None)?;
+            tree::same(&built, &reader.checkout(&project, "log.bst")?)?;
+            Ok(downloaded.load(Ordering::SeqCst))
+        };
+        let (plain, gzip) = (pull("plain", plain)?, pull("gzip", gzip)?);
+        ensure!(plain > 1_400_000, "{plain} bytes without gzip");
+        ensure!(gzip < plain / 4, "{gzip} bytes with gzip, {plain} without");
+        Ok(())
+    });
+}
+
+fn peer_bytes(fleet: &Fleet, node: usize, direction: &str, zone: &str) -> Result<u64> {
+    let (_, page) = fleet.get(node, "/metrics")?;
+    let series = format!("weir_peer_bytes_total{{direction=\"{direction}\",zone=\"{zone}\"}} ");
+    let value = page.lines().find_map(|line| line.strip_prefix(&series));
+    Ok(value.with_context(|| format!("no {series}"))?.parse()?)
+}
+
+#[test]
+fn the_metric_shows_that_only_writes_to_other_zones_are_compressed() {
+    const BLOB_BYTES: u64 = 8 << 20;
+    Trial::run("zone-bytes", LIMIT, |trial| {
+        let options = Options {
+            // Nodes 0 and 2 share a zone.
+            zones: vec!["a".into(), "b".into()],
+            cluster: vec!["write_quorum=3".into(), "compress_between_zones=on".into()],
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let blob = "weir".repeat(BLOB_BYTES as usize / 4);
+        BlockingClient::of(fleet.node(0))?.upload(blob.into())?;
+        for (node, direction) in [(0, "sent"), (2, "received")] {
+            let bytes = peer_bytes(&fleet, node, direction, "same")?;
+            ensure!(bytes >= BLOB_BYTES, "node {node} {direction} {bytes}");
+        }
+        for (node, direction) in [(0, "sent"), (1, "received")] {
+            let bytes = peer_bytes(&fleet, node, direction, "other")?;
+            let is_compressed = (1..BLOB_BYTES / 2).contains(&bytes);
+            ensure!(is_compressed, "node {node} {direction} {bytes}");
+        }
+        ensure!(peer_bytes(&fleet, 1, "received", "same")? == 0);
+        Ok(())
+    });
+}

@@ -1,0 +1,94 @@
+//! Gets this node the list of the chunks that a purge erases, and keeps it available to the others.
+
+use std::{collections::BTreeSet, io, path::Path, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::time::sleep;
+use weir_cluster::{
+    Digest, Error,
+    blob::{BlobStore, ClusterBlobs, Verified, put_blob},
+    chunking::purge::erasure_list,
+    disk::{Disk, read_exact_at, replace_file},
+    replication::Replicated,
+    state::ChunkErasure,
+    task::spawn_blocking,
+};
+
+/// This node's copy of the latest list. Without it, repair could restore erased chunks after a
+/// restart, from a node that has not erased them yet.
+const FILE: &str = "chunks";
+
+/// Pause before a list that could not be read is requested again.
+const FETCH_RETRY: Duration = Duration::from_secs(2);
+
+/// The chunks of an erasure.
+pub(super) struct ErasedChunks {
+    pub(super) erasure: ChunkErasure,
+    pub(super) hashes: BTreeSet<[u8; 32]>,
+}
+
+/// The places where a list is: the cluster, and a file of this node.
+#[derive(Clone)]
+pub(crate) struct ChunkLists {
+    pub(crate) blobs: Replicated,
+    pub(crate) directory: Arc<dyn Disk>,
+}
+
+impl ChunkLists {
+    /// The chunks of an erasure, if this node has fetched them before. Blocks.
+    pub(super) fn saved(&self, erasure: ChunkErasure) -> Option<ErasedChunks> {
+        let list = self.read_file(erasure.list)?;
+        let hashes = erasure_list::decode(list.bytes());
+        Some(ErasedChunks { erasure, hashes })
+    }
+
+    /// Reads the chunks of an erasure from the cluster, however many attempts it takes.
+    pub(super) async fn fetch(&self, erasure: ChunkErasure) -> ErasedChunks {
+        let mut attempts = 0_u64;
+        let list = loop {
+            attempts += 1;
+            match self.blobs.peek_whole(erasure.list).await {
+                Ok(list) => break list,
+                Err(error) if attempts.is_power_of_two() => {
+                    tracing::warn!(%error, attempts, "cannot read the list of purged chunks; will retry");
+                }
+                Err(_) => {}
+            }
+            sleep(FETCH_RETRY).await;
+        };
+        // A full or read-only volume must not keep the purge from taking effect.
+        if let Err(error) = self.write_file(list.clone()).await {
+            tracing::warn!(%error, "cannot save the list of purged chunks");
+        }
+        let hashes = erasure_list::decode(&list);
+        ErasedChunks { erasure, hashes }
+    }
+
+    /// Renews the lease of a list, or uploads this node's copy if the cluster has lost it.
+    pub(super) async fn renew(&self, list: Digest) -> Result<(), Error> {
+        if self
+            .blobs
+            .find_missing(&[list], erasure_list::LEASE)
+            .await?
+            .is_empty()
+        {
+            return Ok(());
+        }
+        let this = self.clone();
+        let saved = spawn_blocking(move || this.read_file(list)).await;
+        let saved = saved.ok().flatten().ok_or(Error::NotFound(list))?;
+        put_blob(&self.blobs, saved).await.map(drop)
+    }
+
+    fn read_file(&self, list: Digest) -> Option<Verified> {
+        let file = self.directory.open(Path::new(FILE)).ok()?;
+        let bytes = read_exact_at(&*file, list.size as usize, 0).ok()?;
+        Verified::check(list, bytes.into()).ok()
+    }
+
+    async fn write_file(&self, list: Bytes) -> io::Result<()> {
+        let directory = Arc::clone(&self.directory);
+        let writing = spawn_blocking(move || replace_file(&*directory, Path::new(FILE), &list));
+        writing.await.map_err(io::Error::other)?
+    }
+}

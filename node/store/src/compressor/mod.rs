@@ -1,0 +1,216 @@
+//! Compressor: a background thread that rewrites plain blobs as zstd frames.
+//!
+//! Uploads are written plain, and form the *backlog*. A round takes the most recently used
+//! [segments](segment) and [files](mod@file) of the backlog, since those will stay longest. Each is
+//! rewritten into a temporary file, verified against the digests, synced and renamed. Only then
+//! does the plain form go, so a power cut leaves either form or both.
+//!
+//! The temporary file does not count as used space, or it would cause the evictions that
+//! compression is meant to prevent. It may take what uploads could still use, and one segment of
+//! the store's reserve.
+
+mod file;
+mod output;
+mod segment;
+mod throttle;
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use weir_cluster::{Digest, Error};
+
+use self::throttle::Throttle;
+use crate::{
+    checkpoint::Checkpointer,
+    clock::Clock,
+    compressor_control::CompressorControl,
+    error::closed,
+    eviction::{candidates::CandidateList, removal::Remover},
+    files::FileNames,
+    index::Index,
+    layout::Encoding,
+    maintenance_queue::MaintenanceQueue,
+    read::Reader,
+    segments::{Segments, queue::Queue},
+    volume::Volume,
+};
+
+/// zstd level. Level 1 is a third faster, and stores 5 % more.
+const LEVEL: i32 = 3;
+
+/// Part of the examined bytes that a rewrite must save: a 64th.
+const LEAST_SAVING: u64 = 64;
+
+/// Interval between two checks for a backlog.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Time that a backlog collects before a round, unless the store is nearly full. Also the shortest
+/// interval at which the active segment is sealed for compression.
+const COLLECT: Duration = Duration::from_secs(15);
+
+/// Pause after a failure, such as a full disk.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// Most segments and files of one round. Newer uploads come first in the next.
+const ROUND_LEN: usize = 256;
+
+/// See the [module](self). All methods block.
+pub(crate) struct Compressor {
+    pub(crate) segment_bytes: u64,
+    pub(crate) control: Arc<CompressorControl>,
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) names: Arc<FileNames>,
+    pub(crate) segments: Arc<Segments>,
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) remover: Arc<Remover>,
+    /// `true` once this process has written the [format guard](crate::layout::segment).
+    pub(crate) has_guard: AtomicBool,
+    /// Files that did not fit, with the space that each probably needs. A blocking mutex: only
+    /// whoever compresses takes it.
+    pub(crate) postponed: Mutex<HashMap<Digest, u64>>,
+}
+
+/// Reason why work was abandoned.
+enum Abort {
+    /// The compressor was paused or stopped.
+    Interrupted,
+    Failed(Error),
+}
+
+impl From<Error> for Abort {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Work {
+    Segment(u32),
+    File(Digest),
+}
+
+impl Compressor {
+    /// Runs until it is stopped.
+    pub(crate) fn run(&self) {
+        let mut throttle = Throttle::background(self);
+        let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
+        while self.control.idle(CHECK_EVERY) {
+            let is_busy = throttle.is_busy();
+            let is_needed = self.control.release_writes(self.free_bytes());
+            let is_collected = collecting_since.elapsed() >= COLLECT;
+            if !self.control.is_enabled() || self.index.counts().footprint().backlog == 0 {
+                collecting_since = Instant::now();
+            } else if (is_needed || is_collected || self.is_nearly_full())
+                && Instant::now() >= not_before
+                && self.volume.check_writable().is_ok()
+                && let Some(_working) = self.control.begin_work()
+            {
+                // Under load the active segment fills up soon enough.
+                let with_active = is_needed || (is_collected && !is_busy);
+                let saved = self.index.counts().footprint().saved;
+                if let Err(Abort::Failed(error)) = self.compress(&mut throttle, with_active) {
+                    if !self.volume.is_closed() {
+                        tracing::warn!(%error, "compression is suspended for a while");
+                    }
+                    not_before = Instant::now() + RETRY;
+                }
+                if is_collected {
+                    collecting_since = Instant::now();
+                }
+                // Writes go on waiting as long as rounds save space.
+                let is_waiting = self.control.release_writes(self.free_bytes());
+                if !is_waiting || self.index.counts().footprint().saved > saved {
+                    continue;
+                }
+            }
+            if is_needed {
+                self.control.reject_writes();
+            }
+        }
+    }
+
+    /// Compresses the whole backlog without rests.
+    pub(crate) fn compress_all(&self) -> Result<(), Error> {
+        let _paused = self.control.pause();
+        match self.compress(&mut Throttle::none(self), true) {
+            Ok(()) => Ok(()),
+            Err(Abort::Interrupted) => Err(closed()),
+            Err(Abort::Failed(error)) => Err(error),
+        }
+    }
+
+    /// Runs rounds until one has covered all that was left.
+    fn compress(&self, throttle: &mut Throttle<'_>, mut with_active: bool) -> Result<(), Abort> {
+        throttle.start();
+        loop {
+            let round = self.plan_round(std::mem::take(&mut with_active));
+            for work in &round {
+                self.volume.check_writable()?;
+                match *work {
+                    Work::Segment(number) => self.compress_segment(number, throttle)?,
+                    Work::File(digest) => self.compress_file(&digest, throttle)?,
+                }
+                throttle.pace()?;
+            }
+            if round.len() < ROUND_LEN {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The most recently used segments and files of the backlog.
+    fn plan_round(&self, with_active: bool) -> Vec<Work> {
+        let keep_newest = |found: &mut Vec<(u32, Work)>| {
+            found.sort_by_key(|(last_use, _)| Reverse(*last_use));
+            found.truncate(ROUND_LEN);
+        };
+        let is_sealed = |number| self.segments.get(number).is_some_and(|it| !it.is_active());
+        let segments = self.index.counts().segments().into_iter();
+        let mut found: Vec<_> = segments
+            .filter(|it| it.backlog > 0 && (with_active || is_sealed(it.number)))
+            .map(|it| (it.last_use, Work::Segment(it.number)))
+            .collect();
+        let (mut postponed, space) = (self.postponed.lock(), self.temporary_bytes());
+        postponed.retain(|digest, needed| *needed > space && self.index.contains(digest));
+        self.index.each_shard(|shard| {
+            for file in &shard.large {
+                if file.extent.encoding() == Encoding::Plain
+                    && !postponed.contains_key(&file.digest)
+                {
+                    found.push((file.lease_state.access(), Work::File(file.digest)));
+                }
+                if found.len() >= 4 * ROUND_LEN {
+                    keep_newest(&mut found);
+                }
+            }
+        });
+        keep_newest(&mut found);
+        found.into_iter().map(|(_, work)| work).collect()
+    }
+
+    /// Space that is left for uploads.
+    fn free_bytes(&self) -> u64 {
+        self.volume.limit().saturating_sub(self.volume.used())
+    }
+
+    /// Space that a temporary file may take.
+    fn temporary_bytes(&self) -> u64 {
+        self.free_bytes() + self.segment_bytes
+    }
+
+    /// `true` if eviction is near.
+    fn is_nearly_full(&self) -> bool {
+        self.volume.used() > self.volume.high_water() / 8 * 7
+    }
+}

@@ -1,0 +1,150 @@
+//! Temporary file of a rewrite.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use weir_cluster::{
+    Error,
+    disk::{DiskFile, is_shortage},
+};
+
+use super::Compressor;
+use crate::{
+    files::{TEMP_DIR, sync_directory},
+    layout::segment::{GUARD, header},
+    segments,
+    volume::Volume,
+};
+
+/// Bytes that are collected for one write.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Bytes after which the file is synced, so that no sync of an upload waits behind a long one.
+const SYNC_BYTES: u64 = 8 << 20;
+
+/// A file that is written from start to end. It is removed when dropped, unless it was renamed.
+///
+/// It is synced whatever the store's durability: it replaces blobs that may be on disk for long.
+pub(super) struct Output<'a> {
+    volume: &'a Volume,
+    pub(super) file: Arc<dyn DiskFile>,
+    /// None once it is renamed.
+    path: Option<PathBuf>,
+    buffer: Vec<u8>,
+    written: u64,
+    synced: u64,
+}
+
+impl Compressor {
+    pub(super) fn create_output(&self) -> Result<Output<'_>, Error> {
+        let (volume, path) = (&*self.volume, self.names.temporary());
+        volume.check_root()?;
+        let file = volume.disk.create(&path);
+        Ok(Output {
+            volume,
+            file: file.map_err(|error| failed(volume, &error))?,
+            path: Some(path),
+            buffer: Vec::new(),
+            written: 0,
+            synced: 0,
+        })
+    }
+
+    /// Makes releases without compression reject the store. Call it before a compressed blob gets
+    /// its name.
+    pub(super) fn write_format_guard(&self) -> Result<(), Error> {
+        if !self.has_guard.load(Relaxed) {
+            let mut output = self.create_output()?;
+            output.append(&header(GUARD))?;
+            output.sync()?;
+            output.rename(&segments::path(GUARD))?;
+            output.sync_rename(Path::new(segments::DIR))?;
+            self.has_guard.store(true, Relaxed);
+        }
+        Ok(())
+    }
+}
+
+impl Output<'_> {
+    pub(super) fn len(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.buffer.extend_from_slice(bytes);
+        if self.len() - self.synced >= SYNC_BYTES {
+            self.sync()
+        } else if self.buffer.len() >= WRITE_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Replaces bytes that were flushed.
+    pub(super) fn overwrite(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
+        let written = self.file.write_at(bytes, offset);
+        written.map_err(|error| failed(self.volume, &error))
+    }
+
+    pub(super) fn flush(&mut self) -> Result<(), Error> {
+        if !self.buffer.is_empty() {
+            self.overwrite(&self.buffer, self.written)?;
+            self.written = self.len();
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
+    pub(super) fn sync(&mut self) -> Result<(), Error> {
+        self.flush()?;
+        self.synced = self.written;
+        let synced = self.file.sync();
+        synced.map_err(|error| failed(self.volume, &error))
+    }
+
+    /// Gives the synced file its name, replacing any file that has it.
+    pub(super) fn rename(&mut self, to: &Path) -> Result<(), Error> {
+        self.volume.check_writable()?;
+        if let Some(path) = &self.path {
+            let renamed = self.volume.disk.rename(path, to);
+            renamed.map_err(|error| failed(self.volume, &error))?;
+        }
+        self.path = None;
+        Ok(())
+    }
+
+    /// Makes the rename into `directory` durable.
+    pub(super) fn sync_rename(&self, directory: &Path) -> Result<(), Error> {
+        let sync = |directory| sync_directory(&*self.volume.disk, directory);
+        let synced = sync(directory).and_then(|()| sync(Path::new(TEMP_DIR)));
+        synced.map_err(|error| failed(self.volume, &error))
+    }
+}
+
+impl Drop for Output<'_> {
+    fn drop(&mut self) {
+        // On a fenced volume it stays until the next start.
+        if let Some(path) = &self.path
+            && self.volume.fenced().is_none()
+        {
+            // A purge relies on the removal, so a failure fences the volume.
+            let _ = self
+                .volume
+                .remove_file(path, "cannot remove a temporary file");
+        }
+    }
+}
+
+/// Handles a failed write. A shortage only ends this rewrite, and is not reported as a rejected
+/// upload. Anything else fences the volume.
+fn failed(volume: &Volume, error: &io::Error) -> Error {
+    let doing = "cannot write compressed blobs";
+    match is_shortage(error) {
+        true => Error::Exhausted(format!("{doing}: {error}")),
+        false => volume.fence(doing, error),
+    }
+}

@@ -1,0 +1,253 @@
+//! Compression of small blobs: their records are written to a new segment, which replaces the old.
+//!
+//! The tempting alternative is to pass them to the appender. But a segment is evicted by the latest
+//! use of its blobs, so old blobs would become as young as the uploads beside them; and uploads
+//! would wait for the compressor's bytes in their group commits.
+//!
+//! When uploads trickle in, each round makes a short segment. So a new segment absorbs short ones
+//! that are next to it in the order of last use and at most twice its size. A record that is copied
+//! again thus ends up in a segment at least 1.5 times as large, and few short ones remain.
+
+use std::{path::Path, sync::Arc};
+
+use weir_cluster::{
+    Digest, Error,
+    blob::{FRAME_BYTES, Frame},
+};
+
+use super::{Abort, Compressor, LEAST_SAVING, LEVEL, output::Output, throttle::Throttle};
+use crate::{
+    index::{SegmentUse, SmallEntry},
+    layout::{
+        Body, Extent, Location,
+        contents::Contents,
+        record::{self, NewRecord},
+        segment::{SEGMENT_HEADER, header},
+    },
+    segments::{self, Segment},
+};
+
+/// Part of `store.segment_bytes` below which a segment is short: a quarter.
+const SHORT: u64 = 4;
+
+/// A segment that is being written. It gets its number when it is complete.
+struct NewSegment<'a> {
+    output: Output<'a>,
+    contents: Contents,
+    /// Each blob with its old location and its new extent.
+    moves: Vec<(Digest, Location, Extent)>,
+    replaces: Vec<Arc<Segment>>,
+}
+
+/// The other segments, by their distance from one in the order of last use; the nearest last.
+struct Neighbours {
+    older: Vec<SegmentUse>,
+    newer: Vec<SegmentUse>,
+}
+
+impl Compressor {
+    /// Rewrites a segment, or takes its blobs out of the backlog if that would save too little.
+    pub(super) fn compress_segment(
+        &self,
+        number: u32,
+        throttle: &mut Throttle<'_>,
+    ) -> Result<(), Abort> {
+        let Some(segment) = self.segments.get(number) else {
+            return Ok(());
+        };
+        // Sealing is what makes short segments, so it must not be done for incompressible blobs.
+        let is_worthwhile = self.examine(&segment, throttle)?;
+        let is_short = !segment.is_active() && segment.end() < self.segment_bytes / SHORT;
+        if !is_worthwhile && !is_short {
+            return Ok(());
+        }
+        let mut neighbours = self.neighbours(number);
+        if !is_worthwhile && self.next_to_absorb(&neighbours, segment.end()).is_none() {
+            return Ok(());
+        }
+        if segment.is_active() {
+            self.queue.seal()?;
+        }
+        let mut new = NewSegment {
+            output: self.create_output()?,
+            contents: Contents::default(),
+            moves: Vec::new(),
+            replaces: Vec::new(),
+        };
+        new.output.append(&[0; SEGMENT_HEADER as usize])?;
+        let mut next = Some(segment);
+        while let Some(segment) = next {
+            neighbours.remove(segment.number);
+            self.copy_blobs(segment, &mut new, throttle)?;
+            next = self.next_to_absorb(&neighbours, new.output.len() + new.contents.len_with(0));
+        }
+        Ok(self.install(new)?)
+    }
+
+    /// Compresses the backlog of a segment until it is clear that a rewrite saves enough. If it
+    /// does not, the blobs leave the backlog and this returns `false`.
+    fn examine(&self, segment: &Arc<Segment>, throttle: &mut Throttle<'_>) -> Result<bool, Abort> {
+        let mut backlog = self.segments.blobs_in(&self.index, segment);
+        backlog.retain(|blob| blob.footprint().backlog > 0);
+        let bytes: u64 = backlog.iter().map(|blob| blob.footprint().backlog).sum();
+        let (mut saved, mut compressible) = (0, Vec::new());
+        for blob in &backlog {
+            throttle.pace()?;
+            let digest = blob.digest();
+            let read = self
+                .remover
+                .read_to_move(segment, (&digest, blob.extent), |_| true);
+            let Some(body) = read? else { continue };
+            let Body::Frames(frames) = compress(body) else {
+                self.index.set_examined(&digest, blob.extent.location);
+                continue;
+            };
+            let savings = frames.iter().map(|it| it.plain_len() - it.encoded().len());
+            saved += savings.sum::<usize>() as u64;
+            if saved > bytes / LEAST_SAVING {
+                return Ok(true);
+            }
+            compressible.push(blob);
+        }
+        for blob in compressible {
+            self.index
+                .set_examined(&blob.digest(), blob.extent.location);
+        }
+        Ok(false)
+    }
+
+    fn neighbours(&self, number: u32) -> Neighbours {
+        let mut older = self.index.counts().segments();
+        older.sort_unstable();
+        let Some(place) = older.iter().position(|it| it.number == number) else {
+            let (older, newer) = (Vec::new(), Vec::new());
+            return Neighbours { older, newer };
+        };
+        let newer = older.drain(place..).skip(1).rev().collect();
+        Neighbours { older, newer }
+    }
+
+    /// A neighbour that a new segment of `len` bytes absorbs.
+    fn next_to_absorb(&self, neighbours: &Neighbours, len: u64) -> Option<Arc<Segment>> {
+        let most = (2 * len)
+            .min(self.segment_bytes / SHORT)
+            .min(self.segment_bytes.saturating_sub(len));
+        let nearest = [&neighbours.older, &neighbours.newer].map(|side| side.last());
+        let nearest = nearest.into_iter().flatten();
+        nearest
+            .filter_map(|it| self.segments.get(it.number))
+            .find(|it| !it.is_active() && it.end() <= most)
+    }
+
+    /// Adds the blobs of a sealed segment to the new one, and compresses its backlog on the way.
+    fn copy_blobs(
+        &self,
+        segment: Arc<Segment>,
+        new: &mut NewSegment<'_>,
+        throttle: &mut Throttle<'_>,
+    ) -> Result<(), Abort> {
+        for blob in self.segments.blobs_in(&self.index, &segment) {
+            throttle.pace()?;
+            let Some((record, bytes)) = self.rewrite_record(&segment, &blob)? else {
+                continue;
+            };
+            let to = record.extent(Location::at(0, new.output.len())).examined();
+            new.contents.add(&record.digest, to.location.offset);
+            new.moves.push((record.digest, blob.extent.location, to));
+            new.output.append(&bytes)?;
+        }
+        new.replaces.push(segment);
+        Ok(())
+    }
+
+    /// The new record of a blob and its verified bytes; `None` if the blob was quarantined.
+    fn rewrite_record(
+        &self,
+        segment: &Arc<Segment>,
+        blob: &SmallEntry,
+    ) -> Result<Option<(NewRecord, Vec<u8>)>, Error> {
+        let (digest, mut rewritten) = (blob.digest(), None);
+        let encode = |body| {
+            let record = NewRecord::copy(digest, body, self.clock.now(), blob.lease_state.load());
+            let bytes = record.to_vec();
+            record::verify(&bytes, &digest).then_some((record, bytes))
+        };
+        self.remover
+            .read_to_move(segment, (&digest, blob.extent), |body| {
+                if blob.footprint().backlog > 0 {
+                    rewritten = encode(compress(body.clone()));
+                }
+                // The stored blob counts as damaged only if it fails in the form that it has.
+                if rewritten.is_none() {
+                    rewritten = encode(body.clone());
+                }
+                rewritten.is_some()
+            })?;
+        Ok(rewritten)
+    }
+
+    /// Gives the new segment its name, points the index to it, and removes those that it replaces.
+    fn install(&self, new: NewSegment<'_>) -> Result<(), Error> {
+        let NewSegment {
+            mut output,
+            contents,
+            moves,
+            replaces,
+        } = new;
+        output.append(&contents.finish())?;
+        output.sync()?;
+        self.write_format_guard()?;
+        // A checkpoint in progress would list a moved blob at neither place, and lose its lease.
+        let _no_checkpoint = self.checkpointer.exclude();
+        let _emptying = self.remover.emptying.lock();
+        if replaces
+            .iter()
+            .any(|it| self.segments.get(it.number).is_none())
+        {
+            // One was evicted meanwhile, and a crash must not bring its blobs back.
+            return Ok(());
+        }
+        let number = self.queue.take_number()?;
+        output.overwrite(&header(number), 0)?;
+        output.sync()?;
+        output.rename(&segments::path(number))?;
+        // From here on the store knows the file, so that it is counted, purged and evicted.
+        let segment = Segment::new(number, output.len(), output.len());
+        self.segments.insert(Arc::new(segment), output.file.clone());
+        self.volume.add(output.len());
+        let outcome = output.sync_rename(Path::new(segments::DIR)).and_then(|()| {
+            for (digest, from, mut to) in moves {
+                to.location.segment = number;
+                self.index.replace_small(&digest, from, to);
+            }
+            replaces
+                .iter()
+                .try_for_each(|it| self.remover.delete_segment(it))
+        });
+        self.candidates.add_segment(number);
+        self.maintenance.segment_began();
+        // It is removed if no blob has moved into it.
+        self.maintenance.dropped(&[number]);
+        outcome
+    }
+}
+
+impl Neighbours {
+    fn remove(&mut self, number: u32) {
+        self.older.pop_if(|it| it.number == number);
+        self.newer.pop_if(|it| it.number == number);
+    }
+}
+
+/// Compresses a plain body. It stays plain if no frame shrinks.
+fn compress(body: Body) -> Body {
+    let Body::Plain(bytes) = &body else {
+        return body;
+    };
+    let parts = bytes.chunks(FRAME_BYTES).map(|it| bytes.slice_ref(it));
+    let frames: Vec<_> = parts.map(|part| Frame::compress(part, LEVEL)).collect();
+    match frames.iter().all(|frame| matches!(frame, Frame::Plain(_))) {
+        true => body,
+        false => Body::Frames(frames),
+    }
+}

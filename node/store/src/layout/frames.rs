@@ -1,0 +1,128 @@
+//! Frames of a compressed blob, for records and files alike.
+//!
+//! Each 256 KiB of the blob is one frame. Frames are stored back to back, and a table lists them:
+//!
+//! ```text
+//! for each frame: stored length u32, CRC-32C of the stored bytes u32
+//! ```
+//!
+//! A frame that is shorter than its part of the blob is a zstd frame. Any other is that part.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use weir_cluster::{
+    Digest,
+    blob::{FRAME_BYTES, Frame},
+};
+
+use super::u32_at;
+
+/// Bytes of a frame in the table.
+pub(super) const ENTRY: usize = 8;
+
+/// The bytes of a small blob as they are stored.
+#[derive(Clone, Debug)]
+pub(crate) enum Body {
+    Plain(Bytes),
+    Frames(Vec<Frame>),
+}
+
+impl Body {
+    /// The whole blob; `None` if a frame is damaged.
+    pub(crate) fn into_bytes(self) -> Option<Bytes> {
+        match self {
+            Self::Plain(bytes) => Some(bytes),
+            Self::Frames(frames) => {
+                let len = frames.iter().map(Frame::plain_len).sum();
+                decompress(frames, 0..len)
+            }
+        }
+    }
+
+    /// A part of the blob. Decompresses only the frames that hold it.
+    pub(crate) fn into_part(self, part: Range<usize>) -> Option<Bytes> {
+        match self {
+            Self::Plain(bytes) => Some(bytes.slice(part)),
+            Self::Frames(frames) => decompress(frames, part),
+        }
+    }
+
+    pub(crate) fn into_frames(self) -> Vec<Frame> {
+        match self {
+            Self::Plain(bytes) => vec![Frame::Plain(bytes)],
+            Self::Frames(frames) => frames,
+        }
+    }
+
+    /// `true` if the decompressed bytes hash to `digest`.
+    pub(crate) fn is_of(&self, digest: &Digest) -> bool {
+        match self {
+            Self::Plain(bytes) => digest.is_of(bytes),
+            // The key of a record is more than the hash of its bytes.
+            Self::Frames(_) => self
+                .clone()
+                .into_bytes()
+                .is_some_and(|it| digest.is_of(&it)),
+        }
+    }
+}
+
+/// Encodes the table entry of a frame.
+pub(crate) fn entry(frame: &Frame) -> [u8; ENTRY] {
+    let bytes = frame.encoded();
+    let mut entry = [0; ENTRY];
+    entry[..4].copy_from_slice(&(bytes.len() as u32).to_le_bytes());
+    entry[4..].copy_from_slice(&crc32c::crc32c(bytes).to_le_bytes());
+    entry
+}
+
+/// Length of the table of a blob of `size` bytes.
+pub(super) fn table_len(size: u64) -> u64 {
+    size.div_ceil(FRAME_BYTES as u64) * ENTRY as u64
+}
+
+/// Stored length and checksum of each frame in a table.
+pub(super) fn entries(table: &[u8]) -> impl Iterator<Item = (usize, u32)> {
+    let entries = table.chunks_exact(ENTRY);
+    entries.map(|entry| (u32_at(entry, 0) as usize, u32_at(entry, 4)))
+}
+
+/// `true` if a table can be that of a blob of `size` bytes.
+pub(super) fn is_valid(table: &[u8], size: u64) -> bool {
+    let fits = |(number, (len, _))| (1..=plain_len(size, number)).contains(&len);
+    table.len() as u64 == table_len(size) && entries(table).enumerate().all(fits)
+}
+
+/// The frame with this number of a blob of `size` bytes, from its stored bytes.
+pub(super) fn frame(bytes: Bytes, size: u64, number: usize) -> Frame {
+    let len = plain_len(size, number) as u32;
+    match bytes.len() < len as usize {
+        true => Frame::Zstd { bytes, len },
+        false => Frame::Plain(bytes),
+    }
+}
+
+/// A part of the bytes of consecutive frames; `None` if one that holds it is damaged.
+pub(super) fn decompress(frames: Vec<Frame>, part: Range<usize>) -> Option<Bytes> {
+    let (mut start, mut joined) = (0, Vec::new());
+    for frame in frames {
+        let end = start + frame.plain_len();
+        if start < part.end && part.start < end {
+            let wanted = part.start.saturating_sub(start)..part.end.min(end) - start;
+            let bytes = frame.decompress()?.slice(wanted);
+            if bytes.len() == part.len() {
+                return Some(bytes);
+            }
+            joined.reserve_exact(part.len() - joined.len());
+            joined.extend_from_slice(&bytes);
+        }
+        start = end;
+    }
+    Some(joined.into())
+}
+
+fn plain_len(size: u64, number: usize) -> usize {
+    let rest = size - number as u64 * FRAME_BYTES as u64;
+    rest.min(FRAME_BYTES as u64) as usize
+}
