@@ -102,3 +102,4 @@ nav:
     - adr/0027-release-build-time.md
     - adr/0028-compression-in-the-background.md
     - adr/0029-chunks-are-ordinary-blobs.md
+    - adr/0030-http2-directly-on-h2.md

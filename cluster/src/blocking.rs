@@ -6,17 +6,23 @@
 
 use std::{
     ops::{Deref, DerefMut},
+    sync::LazyLock,
+    thread,
     time::{Duration, Instant},
 };
 
 use tokio::{
-    runtime::{Handle, RuntimeFlavor},
+    runtime::{Builder, Handle, Runtime, RuntimeFlavor},
     task::JoinError,
 };
 
 #[cfg(all(test, tokio_unstable))]
 use crate::entropy;
 use crate::task::spawn_blocking;
+
+/// A third of the usual share of a contended CPU. Less would starve uploads on a machine that also
+/// runs builds.
+const COMPUTE_NICENESS: i32 = 5;
 
 /// Runs blocking work on Tokio's pool of threads for it. Fails only if the work
 /// panicked or the runtime shuts down.
@@ -28,6 +34,31 @@ pub(crate) async fn run<T: Send + 'static>(
         return Ok(work());
     }
     spawn_blocking(work).await
+}
+
+/// As [`run`], for work on many bytes that only needs a CPU, such as hashing. It gets one thread per
+/// core, at a lower priority, so that small requests preempt it. It must hold no lock.
+pub(crate) async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+        Builder::new_current_thread()
+            .max_blocking_threads(thread::available_parallelism().map_or(1, usize::from))
+            .thread_name("weir-compute")
+            // On Linux this affects only the calling thread.
+            .on_thread_start(|| _ = rustix::process::nice(COMPUTE_NICENESS))
+            .build()
+            .ok()
+    });
+    // A runtime with one thread may have a paused clock, which waits only for its own threads.
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
+        && let Some(threads) = &*THREADS
+    {
+        return threads
+            .spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
+            .await;
+    }
+    run(work).await
 }
 
 /// Runs short work that may wait for the disk on the calling thread; other tasks of
@@ -71,7 +102,7 @@ impl Throttle {
         }
         let worked = self.working_since.elapsed();
         if worked >= Self::TURN {
-            std::thread::sleep(worked.min(Self::LONGEST_REST));
+            thread::sleep(worked.min(Self::LONGEST_REST));
             self.working_since = Instant::now();
         }
     }
@@ -112,7 +143,7 @@ impl<T: Send + 'static> Drop for BackgroundDrop<T> {
         if entropy::simulated::is_on() {
             return drop(value);
         }
-        let thread = std::thread::Builder::new().name("weir-aside".into());
+        let thread = thread::Builder::new().name("weir-aside".into());
         // Where no thread can be had it is dropped here, with the closure.
         let _ = thread.spawn(move || drop(value));
     }

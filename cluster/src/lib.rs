@@ -29,6 +29,7 @@ pub mod disk;
 mod entropy;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+pub mod http2;
 pub mod journal;
 pub mod membership;
 pub mod peer;

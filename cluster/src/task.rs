@@ -18,3 +18,12 @@ pub fn spawn_blocking<T: Send + 'static>(
 ) -> JoinHandle<T> {
     tokio::task::spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
 }
+
+/// A task that is cancelled when this is dropped.
+pub(crate) struct AbortOnDrop<T>(pub(crate) JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

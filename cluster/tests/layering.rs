@@ -17,6 +17,7 @@ const FOLDERS: &[&str] = &[
     "entropy",
     "task",
     "blocking",
+    "http2",
     "disk",
     "journal",
     "blob",
@@ -158,6 +159,7 @@ const RULES: &[Rule] = &[
         why: "gRPC is spoken at the edges: peers, Raft's network, services, commands",
         files: &["cluster/src/", "node/src/", "node/store/src/"],
         except: &[
+            "cluster/src/http2/",
             "cluster/src/peer/",
             "cluster/src/raft/transport/",
             // Stand in for the wire, in tests alone.
@@ -169,7 +171,6 @@ const RULES: &[Rule] = &[
             "node/src/listen/",
             "node/src/admin",
             "node/src/joining/",
-            "node/src/tls/between_nodes.rs",
             // Writes the whole stack out, routes included.
             "node/src/assemble",
         ],

@@ -32,7 +32,10 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 use tonic_health::ServingStatus;
-use weir_cluster::task::{spawn, spawn_blocking};
+use weir_cluster::{
+    http2::WindowBudget,
+    task::{spawn, spawn_blocking},
+};
 
 #[doc(hidden)]
 pub use self::raft_lifecycle::RaftLifecycle as Starting;
@@ -84,6 +87,12 @@ impl Node {
     /// TLS of the peer port.
     pub(crate) fn peer_tls(&self) -> Arc<NodeTls> {
         Arc::clone(&self.cluster.peer_tls)
+    }
+
+    /// Memory for wide flow control windows, for the listeners.
+    #[must_use]
+    pub fn window_budget(&self) -> &WindowBudget {
+        &self.cluster.window_budget
     }
 
     /// The access rules, for the listeners.

@@ -65,12 +65,15 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let access = node.access();
     let [peer, admin] = [listeners.peer, listeners.admin]
         .map(|listener| listener.counted(node.metrics().connections.clone()));
-    let peer = peer.between_nodes(node.peer_tls());
+    let peer = peer
+        .between_nodes(node.peer_tls())
+        .with_window_budget(node.window_budget());
     let peer = peer.serve(others.layer(routes.peer), everybody);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
     let service = counted(Callers::Clients).layer(routes.client);
     let clients = listeners.clients.into_iter().map(|listener| {
         let listener = listener.counted(node.metrics().connections.clone());
+        let listener = listener.with_window_budget(node.window_budget());
         listener.serve(service.clone(), access.clone())
     });
     let clients: Vec<_> = clients.collect();

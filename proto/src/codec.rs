@@ -5,11 +5,18 @@ use std::marker::PhantomData;
 use prost::Message;
 use tonic::{
     Status,
-    codec::{Codec, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, EncodeBuf, Encoder},
 };
 use tonic_prost::ProstDecoder;
 
-/// The codec of `tonic_prost` with a [`ReservingEncoder`].
+/// Buffers that begin small, since most messages are. By default each request would take two of
+/// 8 KiB, which are rarely in the CPU's cache.
+#[must_use]
+pub fn small_buffers() -> BufferSettings {
+    BufferSettings::new(512, 32 << 10)
+}
+
+/// The codec of `tonic_prost` with [`small_buffers`] and a [`ReservingEncoder`].
 pub struct ReservingCodec<T, U>(PhantomData<fn(T) -> U>);
 
 /// Encoder that takes the memory for a message at once. A buffer that grows by doubling would copy
@@ -43,7 +50,7 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::default()
+        ProstDecoder::new(small_buffers())
     }
 }
 
@@ -55,5 +62,9 @@ impl<T: Message> Encoder for ReservingEncoder<T> {
         buffer.reserve(message.encoded_len());
         let encoded = message.encode(buffer);
         encoded.map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }

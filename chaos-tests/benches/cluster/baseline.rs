@@ -7,43 +7,46 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use weir_chaos_tests::{Trial, harness::fleet::Options};
 
-use super::{
-    servers::{Server, nodes},
-    workloads::WORKLOADS,
-};
+use super::{Bench, lines::LINES, load, servers::Weir};
 
 const RUNS: usize = 5;
 const TOLERANCE: f64 = 0.05;
 
-/// Compares clusters of so many nodes.
-pub(super) fn compare(trial: &Trial, baseline: &Path, count: usize) -> Result<()> {
-    let mut rates = WORKLOADS.map(|_| [Vec::new(), Vec::new()]);
+pub(super) fn compare(bench: &Bench<'_>, baseline: &Path) -> Result<()> {
+    let mut lines = LINES.to_vec();
+    lines.retain(|line| bench.selects(&line.to_string()));
+    ensure!(!lines.is_empty(), "--only selects no line");
+    let old = Weir {
+        program: baseline,
+        directory: "baseline",
+        ..bench.weir
+    };
+    let mut rates = vec![[Vec::new(), Vec::new()]; lines.len()];
     for round in 0..RUNS {
-        trial.step(format!("round {} of {RUNS}", round + 1));
-        let old = Options {
-            program: Some(baseline.into()),
-            ..nodes(count, "old")
-        };
-        let servers = [
-            Server::weir(trial, old)?,
-            Server::weir(trial, nodes(count, "new"))?,
-        ];
-        for (workload, rates) in WORKLOADS.iter().zip(&mut rates) {
-            let blobs = workload.make_blobs();
+        let step = format!("round {} of {RUNS}", round + 1);
+        bench.weir.trial.step(&step);
+        let nodes = bench.arguments.nodes;
+        let servers = [old.start(nodes)?, bench.weir.start(nodes)?];
+        for (line, rates) in lines.iter().zip(&mut rates) {
             // Neither is always the first.
             for side in [round % 2, 1 - round % 2] {
-                rates[side].push(workload.run(&servers[side], &blobs)?.rate);
+                let measured = load::run(*line, &servers[side]);
+                let figure = bench.report(&format!("{step}: {line}"), measured);
+                rates[side].extend(figure.map(|figure| figure.value));
                 rates[side].sort_by(f64::total_cmp);
             }
         }
     }
     println!("| workload | baseline | this | ratio | |\n|---|---|---|---|---|");
     let mut slower = Vec::new();
-    for (workload, [old, new]) in WORKLOADS.iter().zip(rates) {
+    for (line, [old, new]) in lines.iter().zip(rates) {
+        if old.len() < RUNS || new.len() < RUNS {
+            println!("| {line} | | | | FAILED |");
+            continue;
+        }
         let verdict = if is_below(&new, &old) {
-            slower.push(workload.to_string());
+            slower.push(line.to_string());
             "SLOWER"
         } else if is_below(&old, &new) {
             "faster"
@@ -52,7 +55,7 @@ pub(super) fn compare(trial: &Trial, baseline: &Path, count: usize) -> Result<()
         };
         let (old, new) = (old[RUNS / 2], new[RUNS / 2]);
         println!(
-            "| {workload} | {old:.0} | {new:.0} | {:.2} | {verdict} |",
+            "| {line} | {old:.0} | {new:.0} | {:.2} | {verdict} |",
             new / old
         );
     }

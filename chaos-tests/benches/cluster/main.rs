@@ -1,54 +1,82 @@
-//! Speed of real nodes on this machine, with every write durable: beside buildbox-casd and the
-//! machine's limits, as one node and as three, with TLS, under load and from far away.
+//! Speed of real Weir nodes beside other cache servers on this machine, with TLS on every hop.
 //!
-//! Servers take turns line by line, and each ratio is of one round. docs/performance.md says how
-//! to run it, and has its tables.
+//! docs/performance.md has the method, the commands and the tables.
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
+mod alone;
 mod baseline;
-mod calls;
-mod latency;
-mod limits;
+mod blobs;
+mod buildstream;
+mod client;
+mod comparison;
+mod lines;
+mod load;
+mod peers;
+mod proxy;
+mod requests;
 mod servers;
 mod table;
-mod workloads;
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
+    cell::RefCell, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc, time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
-use weir_chaos_tests::{
-    Trial,
-    checkers::invariants::bounds::sample,
-    harness::{fleet::Options, program},
-};
+use weir_chaos_tests::{Trial, harness::program};
 
 use self::{
-    latency::{far_away, p99_beside},
-    servers::{Server, nodes},
+    comparison::{Comparison, Deployment},
+    lines::{LINES, Line},
+    servers::Weir,
     table::Table,
-    workloads::{Call, Figure, KIB, MIB, WORKLOADS, Workload},
 };
 
-/// A bound for a hang; all of it takes some minutes.
-const LIMIT: Duration = Duration::from_secs(3_600);
-const ROUNDS: usize = 3;
+/// A last resort: each line has its own timeout.
+const TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
-/// Measure real nodes. Their data are in the folder that TMPDIR names
+/// Measure Weir, and the peers whose programs are given. Their data is stored under TMPDIR. Use
+/// absolute paths: cargo runs benchmarks in the package's directory
 #[derive(Parser)]
 struct Arguments {
-    /// Tables to make; all of them by default
+    /// Tables to make; both by default
     tables: Vec<Topic>,
-    /// Put the tables into docs/performance.md
+    /// Measure only the lines whose name contains this text, in any case; repeatable
+    #[arg(long, value_name = "WORD")]
+    only: Vec<String>,
+    /// Compare only these deployments; repeatable
+    #[arg(long, value_delimiter = ',')]
+    deployment: Vec<Deployment>,
+    /// Report the medians of this many rounds
+    #[arg(long, default_value = "3")]
+    rounds: NonZeroUsize,
+    /// Use no TLS on any hop
     #[arg(long)]
+    plaintext: bool,
+    /// The weir to measure. Default: WEIR_PROGRAM, or a build of these sources
+    #[arg(long, value_name = "PROGRAM")]
+    weir: Option<PathBuf>,
+    /// Buildbarn's bb_storage
+    #[arg(long, value_name = "PROGRAM")]
+    buildbarn: Option<PathBuf>,
+    /// Buildbarn's bb_remote_asset, for refs and BuildStream
+    #[arg(long, value_name = "PROGRAM", requires = "buildbarn")]
+    buildbarn_asset: Option<PathBuf>,
+    /// bazel-remote
+    #[arg(long, value_name = "PROGRAM")]
+    bazel_remote: Option<PathBuf>,
+    /// buildbox-casd, which is measured only without TLS
+    #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
+    casd: Option<PathBuf>,
+    /// Also push and pull this directory with BuildStream
+    #[arg(long, value_name = "DIR")]
+    tree: Option<PathBuf>,
+    /// Put the tables into docs/performance.md
+    #[arg(long, conflicts_with_all = ["only", "deployment", "plaintext"])]
     write: bool,
     /// Compare with this other build of weir instead, and fail if a line has become slower
-    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["tables", "write"])]
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["tables", "write", "rounds"])]
     baseline: Option<PathBuf>,
     /// Number of nodes in that comparison
     #[arg(long, default_value_t = 1, requires = "baseline")]
@@ -58,170 +86,108 @@ struct Arguments {
     bench: bool,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Topic {
-    Throughput,
-    Latency,
-    Tls,
+    /// Weir beside its peers
+    #[value(alias = "throughput")]
+    Peers,
+    /// Weir alone
+    #[value(aliases = ["latency", "tls"])]
+    Alone,
 }
 
-fn main() {
+/// One run of the benchmark.
+struct Bench<'a> {
+    arguments: &'a Arguments,
+    weir: Weir<'a>,
+    failed: RefCell<Vec<String>>,
+}
+
+fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    Trial::run("bench-cluster", LIMIT, move |trial| {
-        if let Some(old) = &arguments.baseline {
-            return baseline::compare(trial, old, arguments.nodes);
-        }
-        let topics = match &arguments.tables[..] {
-            [] => Topic::value_variants(),
-            named => named,
+    // Failed lines are reported outside the trial, which would otherwise keep its directory.
+    let (sender, failed) = mpsc::channel();
+    Trial::run("bench-cluster", TIMEOUT, move |trial| {
+        let program = match &arguments.weir {
+            Some(program) => program.clone(),
+            None => program::weir(trial)?,
         };
-        for topic in topics {
-            let table = topic.measure(trial)?;
+        let bench = Bench {
+            arguments: &arguments,
+            weir: Weir {
+                trial,
+                program: &program,
+                tls: !arguments.plaintext,
+                directory: "weir",
+            },
+            failed: RefCell::default(),
+        };
+        match &arguments.baseline {
+            Some(old) => bench.report("baseline", baseline::compare(&bench, old)),
+            None => bench.report("tables", bench.make_tables()),
+        };
+        Ok(sender.send(bench.failed.take())?)
+    });
+    let failed = Vec::from_iter(failed.into_iter().flatten());
+    if failed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("Failed:\n  {}", failed.join("\n  "));
+    ExitCode::FAILURE
+}
+
+impl Bench<'_> {
+    fn make_tables(&self) -> Result<()> {
+        let (tables, chosen) = (&self.arguments.tables, &self.arguments.deployment);
+        let wants = |topic| tables.is_empty() || tables.contains(&topic);
+        let (peers, alone) = (wants(Topic::Peers), wants(Topic::Alone));
+        let mut deployments = Deployment::value_variants().to_vec();
+        deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
+        deployments.retain(|it| chosen.is_empty() || chosen.contains(it));
+        // The second table derives some of its rows from lines of the first.
+        let is_needed = |line: &Line| {
+            let derived = alone::replication_row(*line);
+            (peers && self.selects(&line.to_string()))
+                || (alone && derived.is_some_and(|row| self.selects(&row)))
+        };
+        let lines = Vec::from_iter(LINES.into_iter().filter(is_needed));
+        let artifact = peers.then(|| comparison::artifact(self)).flatten();
+        let comparison = Comparison::measure(self, &deployments, &lines, artifact.as_ref());
+        let mut rows = 0;
+        if peers {
+            rows += self.publish(Topic::Peers, &comparison.table(&lines));
+        }
+        if alone {
+            rows += self.publish(Topic::Alone, &alone::table(self, &comparison));
+        }
+        ensure!(rows > 0, "nothing was measured");
+        Ok(())
+    }
+
+    /// Prints a table, writes it if asked to, and returns the number of its rows.
+    fn publish(&self, topic: Topic, table: &Table) -> usize {
+        if !table.rows.is_empty() {
             println!("\n{table}");
-            if arguments.write {
-                topic.write(&table, &program::workspace().join("docs/performance.md"))?;
+            if self.arguments.write {
+                let page = program::workspace().join("docs/performance.md");
+                self.report("--write", table.write(&format!("{topic:?}"), &page));
             }
         }
-        Ok(())
-    });
-}
+        table.rows.len()
+    }
 
-impl Topic {
-    fn measure(self, trial: &Trial) -> Result<Table> {
-        let mut table = Table::new(match self {
-            Self::Throughput => &[
-                "1 node",
-                "÷ casd",
-                "CPU ÷ casd",
-                "3 nodes ÷ 1",
-                "CPU, 3 ÷ 1",
-                "÷ ceiling",
-            ],
-            Self::Latency => &["1 node", "32 MiB window", "3 nodes", "casd"],
-            Self::Tls => &["Client TLS ÷ plaintext", "Peer TLS ÷ plaintext"],
-        });
-        for round in 0..ROUNDS {
-            trial.step(format!("{self:?}: round {} of {ROUNDS}", round + 1));
-            match self {
-                Self::Throughput => throughput(trial, round, &mut table),
-                Self::Latency => latency(trial, &mut table),
-                Self::Tls => tls(trial, round, &mut table),
-            }?;
+    /// `true` if `--only` selects the line of this name.
+    fn selects(&self, name: &str) -> bool {
+        let (only, name) = (&self.arguments.only, name.to_lowercase());
+        only.is_empty() || only.iter().any(|word| name.contains(&word.to_lowercase()))
+    }
+
+    /// Prints and records a failure. The benchmark continues, and fails at its end.
+    fn report<T>(&self, what: &str, result: Result<T>) -> Option<T> {
+        if let Err(error) = &result {
+            self.weir.trial.step(format!("{what}: FAILED: {error:#}"));
+            self.failed.borrow_mut().push(what.into());
         }
-        Ok(table)
+        result.ok()
     }
-
-    /// Replaces the table that follows this topic's comment in a page.
-    fn write(self, table: &Table, page: &Path) -> Result<()> {
-        let (text, mark) = (
-            fs::read_to_string(page)?,
-            format!("<!-- measured: {self:?} -->\n\n"),
-        );
-        let (before, rest) = text
-            .split_once(&mark)
-            .with_context(|| format!("{} lacks {mark}", page.display()))?;
-        let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
-        Ok(fs::write(page, format!("{before}{mark}{table}\n{after}"))?)
-    }
-}
-
-fn throughput(trial: &Trial, round: usize, table: &mut Table) -> Result<()> {
-    let servers = [
-        Server::weir(trial, nodes(1, "one"))?,
-        Server::casd(trial)?,
-        Server::weir(trial, nodes(3, "three"))?,
-    ];
-    let files = tempfile::tempdir_in(trial.dir())?;
-    for workload in WORKLOADS {
-        let blobs = workload.make_blobs();
-        let [one, casd, three] = in_turns(&servers, round, |server| workload.run(server, &blobs))?;
-        let limit = limits::rate(workload, &blobs, files.path())?;
-        let figures = [
-            one.rate,
-            one.rate / casd.rate,
-            one.cost / casd.cost,
-            three.rate / one.rate,
-            three.cost / one.cost,
-        ];
-        table.add(
-            workload,
-            figures
-                .into_iter()
-                .chain(limit.map(|limit| one.rate / limit)),
-        );
-    }
-    Ok(())
-}
-
-fn latency(trial: &Trial, table: &mut Table) -> Result<()> {
-    let mut wide = nodes(1, "wide");
-    wide.settings
-        .push(format!("api.upload_window_bytes={}", 32 * MIB));
-    let servers = [
-        Server::weir(trial, nodes(1, "one"))?,
-        Server::weir(trial, wide)?,
-        Server::weir(trial, nodes(3, "three"))?,
-        Server::casd(trial)?,
-    ];
-    let mut row = |name: &str, measure: &dyn Fn(&Server) -> Result<f64>| {
-        let figures: Result<Vec<_>> = servers.iter().map(measure).collect();
-        figures.map(|figures| table.add(name, figures))
-    };
-    row("Idle memory, MiB", &|server| {
-        Ok(sample(server.pids[0]).context("it has ended")?.rss_bytes as f64 / MIB as f64)
-    })?;
-    let large = Workload::new(Call::Write, 1, 64 * MIB, 1);
-    let blobs = large.make_blobs();
-    row("Read 1 KiB, p99, ms", &|server| p99_beside(server, &[]))?;
-    row("The same during 64 MiB uploads", &|server| {
-        p99_beside(server, &blobs)
-    })?;
-    for workload in [large, Workload::new(Call::BatchUpdate, 100, 4 * KIB, 8)] {
-        let blobs = workload.make_blobs();
-        row(&format!("25 ms RTT: {workload}"), &|server| {
-            Ok(workload.run(&far_away(server)?, &blobs)?.rate)
-        })?;
-    }
-    Ok(())
-}
-
-fn tls(trial: &Trial, round: usize, table: &mut Table) -> Result<()> {
-    let mut plain = nodes(3, "plain");
-    plain.settings.push("tls.peer=off".into());
-    let servers = [
-        Server::weir(
-            trial,
-            Options {
-                tls: true,
-                ..nodes(1, "tls")
-            },
-        )?,
-        Server::weir(trial, nodes(1, "one"))?,
-        Server::weir(trial, nodes(3, "three"))?,
-        Server::weir(trial, plain)?,
-    ];
-    // TLS costs by the byte: these have the most bytes for each call.
-    for workload in WORKLOADS
-        .iter()
-        .filter(|it| it.size == 64 * MIB || it.blobs > 1)
-    {
-        let blobs = workload.make_blobs();
-        let [tls, one, three, plain] =
-            in_turns(&servers, round, |server| workload.run(server, &blobs))?;
-        table.add(workload, [tls.rate / one.rate, three.rate / plain.rate]);
-    }
-    Ok(())
-}
-
-/// Measures each server; another one is the first in each round.
-fn in_turns<const N: usize>(
-    servers: &[Server; N],
-    round: usize,
-    measure: impl Fn(&Server) -> Result<Figure>,
-) -> Result<[Figure; N]> {
-    let mut figures = [Figure::default(); N];
-    for turn in round..round + N {
-        figures[turn % N] = measure(&servers[turn % N])?;
-    }
-    Ok(figures)
 }

@@ -1,31 +1,25 @@
-//! Markdown tables of medians.
+//! Markdown tables, and the medians in their cells.
 
-use std::fmt;
+use std::{fmt, fs, path::Path};
 
-/// A table whose cells gather one figure in each round.
+use anyhow::{Context, Result};
+
 pub(super) struct Table {
-    columns: &'static [&'static str],
-    rows: Vec<(String, Vec<Vec<f64>>)>,
+    /// Headings of all columns but the first, which names the rows.
+    pub(super) columns: Vec<&'static str>,
+    pub(super) rows: Vec<(String, Vec<String>)>,
 }
 
 impl Table {
-    pub(super) fn new(columns: &'static [&'static str]) -> Self {
-        let rows = Vec::new();
-        Self { columns, rows }
-    }
-
-    /// Adds the figures of one round to a row. Those of the last columns may be left out.
-    pub(super) fn add(&mut self, name: impl ToString, figures: impl IntoIterator<Item = f64>) {
-        let name = name.to_string();
-        let known = self.rows.iter().position(|(known, _)| *known == name);
-        let row = known.unwrap_or(self.rows.len());
-        if known.is_none() {
-            self.rows.push((name, vec![Vec::new(); self.columns.len()]));
-        }
-        for (cell, figure) in self.rows[row].1.iter_mut().zip(figures) {
-            cell.push(figure);
-            cell.sort_by(f64::total_cmp);
-        }
+    /// Replaces the table that follows the comment `<!-- measured: NAME -->` in a page.
+    pub(super) fn write(&self, name: &str, page: &Path) -> Result<()> {
+        let text = fs::read_to_string(page)?;
+        let marker = format!("<!-- measured: {name} -->\n\n");
+        let (before, rest) = text
+            .split_once(&marker)
+            .with_context(|| format!("{} does not contain {marker}", page.display()))?;
+        let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
+        Ok(fs::write(page, format!("{before}{marker}{self}\n{after}"))?)
     }
 }
 
@@ -33,17 +27,30 @@ impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| | {} |", self.columns.join(" | "))?;
         writeln!(f, "|---|{}", "--:|".repeat(self.columns.len()))?;
-        for (name, cells) in &self.rows {
-            write!(f, "| {name} |")?;
-            for cell in cells {
-                match cell.get(cell.len() / 2) {
-                    None => write!(f, " |"),
-                    Some(median @ ..10.0) => write!(f, " {median:.2} |"),
-                    Some(median) => write!(f, " {median:.0} |"),
-                }?;
+        let mut rows = self.rows.iter();
+        rows.try_for_each(|(name, cells)| writeln!(f, "| {name} | {} |", cells.join(" | ")))
+    }
+}
+
+pub(super) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    let lower = values.len().checked_sub(1)? / 2;
+    Some(values[lower].midpoint(values[values.len() / 2]))
+}
+
+/// Formats a figure, or a dash if there is none.
+pub(super) fn number(value: impl Into<Option<f64>>) -> String {
+    match value.into() {
+        None => "–".into(),
+        Some(value @ ..10.0) => format!("{value:.2}"),
+        Some(value @ ..100.0) => format!("{value:.1}"),
+        Some(value) => {
+            let mut digits = format!("{value:.0}");
+            for position in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
+                digits.insert(position, ',');
             }
-            writeln!(f)?;
+            digits
         }
-        Ok(())
     }
 }

@@ -19,3 +19,4 @@ mod observability;
 mod pins;
 mod savings;
 mod tls;
+mod windows;

@@ -6,9 +6,12 @@
 //! evicted as all blobs are, and the newest that anybody has wins.
 //!
 //! ```text
-//!   get:  ask the owners ──► the newest of a read quorum ──► copy it to W owners, if they take it ──► answer
+//!   get:  ask W owners ────► the newest of a read quorum ──► copy it to W owners, if they take it ──► answer
 //!   put:  ask the owners ──► its version + 1 ──► write to W owners ──► answer
 //! ```
+//!
+//! A read asks the other owners only if those fail or are slow. Otherwise it renews their lease of
+//! the record later, together with those of other reads.
 //!
 //! Promised, without any clock:
 //!
@@ -23,6 +26,7 @@
 //! before it, so they go first.
 
 mod find;
+mod lookup;
 mod quorum;
 #[cfg(test)]
 mod tests;
@@ -30,32 +34,24 @@ mod tests;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 pub use self::find::ClusterPage;
-use self::quorum::JointQuorum;
+use self::{lookup::NewestRecord, quorum::JointQuorum};
 use crate::{
     Epoch, Error, Keyspace, NodeId,
     action_records::{ResultEvents, version_of},
     blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
     peer::{EpochFenced, Peers},
-    placement::{
-        NODE_LIMIT,
-        view::{self, View},
-    },
-    replication::{EpochRetry, VIEW_TIMEOUT, indeterminate_error, quorum_error},
-    task::spawn,
+    placement::view::{self, View},
+    replication::{Calls, EpochRetry, Spares, VIEW_TIMEOUT, indeterminate_error, quorum_error},
     types::key::{ActionKey, RECORD_HEAD_BYTES},
 };
 
 /// Largest record, without what names it.
 pub const MAX_RECORD_BYTES: usize = SMALL_BLOB_BYTES as usize - RECORD_HEAD_BYTES;
 
-/// Wait of an update for the owners beyond a quorum. One of them may have a record that the
-/// others have evicted: numbered without it, the update would lose to it.
-const REST_TIMEOUT: Duration = Duration::from_millis(100);
 /// Wait of a read for owners that did not respond to their last call. They may be back.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Wait of a read for the copies that it makes. They go on in the background after that.
@@ -75,27 +71,10 @@ struct Parts {
     events: ResultEvents,
     /// Peers whose last call got no response. A blocking mutex: held for set operations only.
     unreachable: Mutex<HashSet<NodeId>>,
+    spares: Arc<Spares>,
 }
 
 impl Parts {
-    /// Asks a peer for its newest record, and notes whether it responded.
-    async fn ask_peer(
-        &self,
-        node: NodeId,
-        epoch: Epoch,
-        space: Keyspace,
-        action: ActionKey,
-    ) -> Result<Option<Verified>, Error> {
-        let newest = self.peers.newest_result(node, epoch, space, action).await;
-        let mut unreachable = self.unreachable.lock();
-        if !matches!(newest, Err(Error::Unreachable { .. })) {
-            unreachable.remove(&node);
-        } else if unreachable.len() < NODE_LIMIT {
-            unreachable.insert(node);
-        }
-        newest
-    }
-
     /// `true` if the quorum cannot be met without peers that did not respond last time.
     fn needs_unreachable(&self, quorum: &JointQuorum) -> bool {
         let unreachable = self.unreachable.lock();
@@ -106,14 +85,6 @@ impl Parts {
         nodes.retain(|node| !unreachable.contains(node));
         !quorum.is_met_by(&nodes)
     }
-}
-
-/// The newest record among the responses of an action's owners.
-#[derive(Default)]
-struct NewestRecord {
-    newest: Option<Verified>,
-    /// Nodes that hold the newest record.
-    holders: Vec<NodeId>,
 }
 
 impl ActionCache {
@@ -132,6 +103,7 @@ impl ActionCache {
             view,
             events,
             unreachable: Mutex::default(),
+            spares: Arc::default(),
         };
         Self {
             parts: Arc::new(parts),
@@ -232,57 +204,6 @@ impl ActionCache {
         Ok(())
     }
 
-    /// Asks the owners, until enough have answered; for an update, a moment longer.
-    async fn ask(
-        &self,
-        view: &View,
-        quorum: &JointQuorum,
-        space: Keyspace,
-        action: ActionKey,
-        is_update: bool,
-    ) -> Result<NewestRecord, Error> {
-        let epoch = view.epoch();
-        let mut asking: Calls<Option<Verified>> = quorum
-            .nodes()
-            .into_iter()
-            .map(|node| {
-                let parts = Arc::clone(&self.parts);
-                call(node, view.is_alone(), async move {
-                    if node != parts.me {
-                        return parts.ask_peer(node, epoch, space, action).await;
-                    }
-                    let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
-                    own.newest_result(space, action).await
-                })
-            })
-            .collect();
-        let (mut found, mut answered, mut causes) =
-            (NewestRecord::default(), Vec::new(), Vec::new());
-        while let Some((node, answer)) = next(&mut asking).await {
-            match answer {
-                Ok(record) => {
-                    answered.push(node);
-                    found.add(node, record);
-                    if quorum.is_met_by(&answered) {
-                        if is_update {
-                            let _ = timeout(REST_TIMEOUT, found.add_all(&mut asking)).await;
-                        }
-                        return Ok(found);
-                    }
-                }
-                Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
-                Err(error) => causes.push((node, error)),
-            }
-        }
-        let needed = answered.len() + 1;
-        Err(quorum_error(
-            "read action result",
-            needed,
-            answered.len(),
-            causes,
-        ))
-    }
-
     /// Has W owners hold a newer record with these bytes; without any, copies the newest one to
     /// as many as take it.
     async fn settle(
@@ -326,25 +247,23 @@ impl ActionCache {
         }
         let epoch = view.epoch();
         let owners = quorum.nodes().into_iter();
-        let mut writing: Calls<()> = owners
-            .filter(|node| !holders.contains(node))
-            .map(|node| {
-                let (parts, record) = (Arc::clone(&self.parts), record.clone());
-                call(node, view.is_alone(), async move {
-                    let stored = match node == parts.me {
-                        true => {
-                            let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
-                            own.put_batch(vec![record]).await
-                        }
-                        false => parts.peers.store(node, epoch).put_batch(vec![record]).await,
-                    };
-                    let none = || Err(Error::Internal("a record got no response".into()));
-                    stored.into_iter().next().unwrap_or_else(none)
-                })
-            })
-            .collect();
+        let mut writing = Calls::new();
+        for node in owners.filter(|node| !holders.contains(node)) {
+            let (parts, record) = (Arc::clone(&self.parts), record.clone());
+            writing.push(async move {
+                let stored = match node == parts.me {
+                    true => {
+                        let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
+                        own.put_batch(vec![record]).await
+                    }
+                    false => parts.peers.store(node, epoch).put_batch(vec![record]).await,
+                };
+                let none = || Err(Error::Internal("a record got no response".into()));
+                (node, stored.into_iter().next().unwrap_or_else(none))
+            });
+        }
         let mut causes = Vec::new();
-        while let Some((node, answer)) = next(&mut writing).await {
+        while let Some((node, answer)) = writing.next().await {
             match answer {
                 Ok(()) => {
                     holders.push(node);
@@ -364,53 +283,6 @@ impl ActionCache {
             quorum_error
         };
         Err(error("write action result", needed, got, causes))
-    }
-}
-
-impl NewestRecord {
-    async fn add_all(&mut self, asking: &mut Calls<Option<Verified>>) {
-        while let Some((node, answer)) = next(asking).await {
-            self.add(node, answer.ok().flatten());
-        }
-    }
-
-    fn add(&mut self, node: NodeId, record: Option<Verified>) {
-        let Some(record) = record else { return };
-        let newest = self.newest.as_ref().map(Verified::digest);
-        let order = Some(record.digest().hash).cmp(&newest.map(|newest| newest.hash));
-        if order.is_gt() {
-            self.newest = Some(record);
-            self.holders.clear();
-        }
-        if order.is_ge() {
-            self.holders.push(node);
-        }
-    }
-}
-
-/// Calls under way, each with its node; none if it panicked.
-type Calls<T> = FuturesUnordered<BoxFuture<'static, Option<(NodeId, Result<T, Error>)>>>;
-
-/// Begins a call. It goes on when nobody waits for it any more: leases are renewed and copies
-/// written on all owners, not on the fastest alone. A node that `is_alone` needs no task for that.
-fn call<T: Send + 'static>(
-    node: NodeId,
-    is_alone: bool,
-    answer: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> BoxFuture<'static, Option<(NodeId, Result<T, Error>)>> {
-    let answer = async move { (node, answer.await) };
-    if is_alone {
-        return answer.map(Some).boxed();
-    }
-    spawn(answer).map(Result::ok).boxed()
-}
-
-async fn next<T>(calls: &mut Calls<T>) -> Option<(NodeId, Result<T, Error>)> {
-    loop {
-        // A call that panicked or was cancelled is an owner that did not answer.
-        if let Some(answered) = calls.next().await? {
-            return Some(answered);
-        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     replication::tests::network::Network,
     state::ResultFilter,
     testing::{
-        Faults,
+        Faults, Verb,
         states::{epoch_of, node},
     },
 };
@@ -57,6 +57,35 @@ async fn the_last_record_is_returned_by_every_node() {
     let large = Bytes::from(vec![0; MAX_RECORD_BYTES + 1]);
     let refused = cache(&network, 1).put(space, ACTION, large).await;
     assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_ask_one_peer_and_share_a_renewal_on_the_other() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (writer, space) = (cache(&network, 2), Keyspace::SHARED);
+    writer.put(space, ACTION, "result".into()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    network.peers.reset_calls();
+    let cache = cache(&network, 1);
+    for record in join_all((0..10).map(|_| cache.get(space, ACTION))).await {
+        assert_eq!(record.unwrap().unwrap(), "result");
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let calls = |verb| [2, 3].map(|id| network.peers.calls(node(id), verb));
+    assert_eq!(calls(Verb::NewestResult), [10, 0]);
+    assert_eq!(calls(Verb::FindMissing), [0, 1]);
+    assert_eq!(calls(Verb::PutBatch), [0, 0]);
+
+    let silent = Faults {
+        silent: true,
+        ..Faults::default()
+    };
+    network.fault(node(2), silent);
+    for expected in [[11, 1], [11, 2]] {
+        let record = timeout(Duration::from_millis(50), cache.get(space, ACTION)).await;
+        assert_eq!(record.unwrap().unwrap().unwrap(), "result");
+        assert_eq!(calls(Verb::NewestResult), expected);
+    }
 }
 
 /// One owner may be away; without two of three nothing is said.

@@ -144,7 +144,7 @@ impl Chunked {
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    blocking::run(work).await.map_err(task_failed)
+    blocking::compute(work).await.map_err(task_failed)
 }
 
 pub(super) fn task_failed(error: tokio::task::JoinError) -> Error {

@@ -32,7 +32,7 @@ pub(super) async fn verify(
     if bytes <= HASH_INLINE_BYTES {
         return Ok(hash());
     }
-    let hashed = blocking::run(hash).await;
+    let hashed = blocking::compute(hash).await;
     hashed.map_err(|error| Error::Internal(format!("hashing: {error}")))
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn verify_frames(
     blobs: Vec<Vec<Frame>>,
 ) -> Result<Vec<Result<Verified, Error>>, Error> {
     let check = |(digest, frames)| Verified::check(digest, Frame::join(digest, frames)?);
-    let checked = blocking::run(move || digests.into_iter().zip(blobs).map(check).collect());
+    let checked = blocking::compute(move || digests.into_iter().zip(blobs).map(check).collect());
     let interrupted = |error| Error::Internal(format!("hashing: {error}"));
     checked.await.map_err(interrupted)
 }

@@ -6,6 +6,7 @@
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,7 +16,7 @@ use weir_proto::cluster::{
 };
 
 use super::{
-    coalesce::Coalescer,
+    coalesce::{Coalescer, GROUP_BYTES},
     codec::{
         MAX_MESSAGE_BYTES,
         error::{error_of, item_error},
@@ -25,19 +26,33 @@ use super::{
     dial::{Channel, Dial},
     identity::{RemovalNotice, is_misdirected, stamp},
     link::{Connection, Link},
+    results::Target,
 };
 use crate::{
     Digest, Epoch, Error, Keyspace, NodeId,
     blob::{Frame, FrameStream, Lease, Verified},
     state::ClusterState,
-    types::digest::pack,
+    types::{digest::pack, key::ActionKey},
 };
 
 /// Kind of traffic of a call, which decides its connection.
 #[derive(Clone, Copy)]
 pub(super) enum Traffic {
     Questions,
-    Blobs,
+    /// Blobs of less than [`GROUP_BYTES`] for each call.
+    Small,
+    /// Larger transfers, and all of repair's.
+    Bulk,
+}
+
+impl Traffic {
+    /// The traffic of a call that carries so many bytes of blobs, in either direction.
+    pub(super) fn of_blobs(bytes: u64) -> Self {
+        match bytes < GROUP_BYTES {
+            true => Self::Small,
+            false => Self::Bulk,
+        }
+    }
 }
 
 /// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
@@ -56,6 +71,8 @@ pub struct GrpcPeers {
     /// Questions for presence; the answer is `true` for a missing blob.
     pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,
     pub(super) writes: Arc<Writes>,
+    /// Lookups of action results; the response is `None` if the peer left the action out.
+    pub(super) results: Arc<Coalescer<Target, ActionKey, Option<Bytes>>>,
 }
 
 impl GrpcPeers {
@@ -70,6 +87,7 @@ impl GrpcPeers {
             links: Arc::default(),
             lookups: Arc::default(),
             writes: Arc::default(),
+            results: Arc::default(),
         }
     }
 
@@ -139,7 +157,8 @@ impl GrpcPeers {
         })?;
         let mut connection = match traffic {
             Traffic::Questions => link.for_questions(&self.dial).await?,
-            Traffic::Blobs => link.connection(&self.dial).await?,
+            Traffic::Small => link.for_small_blobs(&self.dial).await?,
+            Traffic::Bulk => link.connection(&self.dial).await?,
         };
         loop {
             let mut request = Request::new(message.clone());
@@ -167,14 +186,12 @@ impl GrpcPeers {
         &self,
         to: NodeId,
         deadline: Duration,
+        traffic: Traffic,
         message: GetRequest,
     ) -> Result<FrameStream, Error> {
-        let opened = self.call(
-            to,
-            Traffic::Blobs,
-            message,
-            |mut client, request| async move { client.get(request).await },
-        );
+        let opened = self.call(to, traffic, message, |mut client, request| async move {
+            client.get(request).await
+        });
         let answers = with_deadline(deadline, to, opened).await?;
         let buffers = stream::unfold(Some(answers), move |answers| async move {
             let mut answers = answers?;
@@ -203,17 +220,19 @@ impl GrpcPeers {
         request: GetBatchRequest,
         blob_of: fn(Item) -> T,
     ) -> Result<Vec<Result<T, Error>>, Error> {
+        let sizes = digests.iter().map(|digest| digest.size);
+        let traffic = match request.repair {
+            true => Traffic::Bulk,
+            false => Traffic::of_blobs(sizes.fold(0, u64::saturating_add)),
+        };
         let message = GetBatchRequest {
             digests: pack(digests).into(),
             ..request
         };
         let read = async {
-            let opened = self.call(
-                to,
-                Traffic::Blobs,
-                message,
-                |mut client, request| async move { client.get_batch(request).await },
-            );
+            let opened = self.call(to, traffic, message, |mut client, request| async move {
+                client.get_batch(request).await
+            });
             let mut answers = opened.await?;
             let mut blobs = Vec::with_capacity(digests.len());
             while let Some(answer) = next_of(to, &mut answers).await? {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use weir_proto::cluster::{
-    GetRequest, LackingRequest, ListRequest, NewestResultRequest, OfferRequest, ReportRequest,
-    ResultEventsRequest, ScrubRequest, SummariesRequest,
+    GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest, ResultEventsRequest,
+    ScrubRequest, SummariesRequest,
 };
 
 pub use super::{
     call::GrpcPeers,
-    dial::{Dial, endpoint, plain},
+    dial::{Dial, plain},
 };
 
 use super::{
@@ -82,26 +82,7 @@ impl Peers for GrpcPeers {
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
-        let message = NewestResultRequest {
-            keyspace: space.pack().to_vec().into(),
-            action: action.0.to_vec().into(),
-            epoch: epoch.0,
-        };
-        let answer = self
-            .question(to, message, |mut client, request| async move {
-                client.newest_result(request).await
-            })
-            .await?;
-        if answer.record.is_empty() {
-            return Ok(None);
-        }
-        let record = Verified::of_within(answer.record, space);
-        match record.digest().hash.starts_with(&action.0) {
-            true => Ok(Some(record)),
-            false => Err(Error::Internal(format!(
-                "node {to} returned the result of another action"
-            ))),
-        }
+        self.newest_record((to, epoch, space), action).await
     }
 
     async fn find_results(
@@ -172,7 +153,7 @@ impl Peers for GrpcPeers {
         let listed = async {
             let opened = self.call(
                 to,
-                Traffic::Blobs,
+                Traffic::Bulk,
                 message,
                 |mut client, request| async move { client.list(request).await },
             );
@@ -221,7 +202,9 @@ impl Peers for GrpcPeers {
             repair: true,
             frames: true,
         };
-        let frames = self.stream(to, REPAIR_DEADLINE, message).await?;
+        let frames = self
+            .stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
+            .await?;
         Ok(Frame::decompress_stream(digest, frames))
     }
 

@@ -3,18 +3,25 @@
 mod renewal;
 mod resolver;
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
     future::{BoxFuture, select_ok},
 };
-use tokio::time::{sleep, timeout};
-use tonic::transport::Endpoint;
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tokio_rustls::{
+    TlsConnector,
+    rustls::{ClientConfig, pki_types::ServerName},
+};
+use tonic::codegen::StdError;
 
 pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 use self::resolver::Resolver;
-use super::http2::{BETWEEN_NODES, FRAME_BYTES};
+use crate::http2::{self, BETWEEN_NODES, Client, Http2Settings, TLS_BUFFER_BYTES, WindowBudget};
 
 /// Interval of HTTP/2 keepalive pings on idle connections, and the time for their
 /// answer: a peer that vanished without a word is noticed within ten seconds.
@@ -50,71 +57,84 @@ fn channel(opened: RenewableChannel) -> Channel {
 
 #[cfg(all(test, tokio_unstable))]
 fn channel(opened: RenewableChannel) -> Channel {
-    Channel::new(tower::ServiceExt::map_err(opened, |error| {
-        tonic::Status::from_error(Box::new(error))
-    }))
+    Channel::new(opened)
 }
 
 /// Function that opens a connection to an address (`host:port`), or says why it
 /// cannot. It returns within seconds: callers set no deadline.
 pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Channel, String>> + Send + Sync>;
 
+/// Function that returns the current TLS configuration, and the name that servers must have.
+pub type TlsSource = Arc<dyn Fn() -> (Arc<ClientConfig>, ServerName<'static>) + Send + Sync>;
+
+/// Settings of the connections that a node opens. The default is plain text with fixed windows.
+#[derive(Clone, Default)]
+pub struct Dialer {
+    pub tls: Option<TlsSource>,
+    /// Applies a change of `tls` to the open channels.
+    pub renewal: Renewal,
+    /// Memory for wide windows, for reads from distant nodes.
+    pub budget: Option<WindowBudget>,
+}
+
 /// Opens connections without TLS.
 #[must_use]
 pub fn plain() -> Dial {
-    by(|address| endpoint(&format!("http://{address}")))
+    Dialer::default().into_dial()
 }
 
-/// Opens connections with the settings that a function gives for an address: those of
-/// [`endpoint`], with TLS.
-pub fn by(settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static) -> Dial {
-    renewed(Renewal::default(), settings)
-}
-
-/// As [`by`], for settings that change: `renewal` applies them to the open channels.
-pub fn renewed(
-    renewal: Renewal,
-    settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static,
-) -> Dial {
-    resolving(Resolver::system(), renewal, settings)
-}
-
-fn resolving(
-    resolver: Arc<Resolver>,
-    renewal: Renewal,
-    settings: impl Fn(&str) -> Result<Endpoint, String> + Send + Sync + 'static,
-) -> Dial {
-    let settings = Arc::new(settings);
-    Arc::new(move |address| {
-        let (resolver, settings) = (Arc::clone(&resolver), Arc::clone(&settings));
-        let renewal = renewal.clone();
-        async move {
-            // Requests carry the name, for proxies that route by it.
-            let origin = settings(&address)?.uri().clone();
-            let mut attempts = Vec::new();
-            for (turn, found) in (0..ADDRESSES_MAX).zip(resolver.resolve(&address).await?) {
-                let (settings, origin) = (Arc::clone(&settings), origin.clone());
-                let endpoint = move || Ok(settings(&found.to_string())?.origin(origin.clone()));
-                attempts.push(connect(renewal.clone(), Box::new(endpoint), turn).boxed());
-            }
-            Ok(select_ok(attempts).await?.0)
-        }
-        .boxed()
-    })
-}
-
-/// Connects to the address that is at this place among those of its name.
-async fn connect(
-    renewal: Renewal,
-    settings: renewal::Settings,
-    turn: u32,
-) -> Result<Channel, String> {
-    if turn > 0 {
-        sleep(NEXT_ADDRESS_DELAY * turn).await;
+impl Dialer {
+    #[must_use]
+    pub fn into_dial(self) -> Dial {
+        self.resolving(Resolver::system())
     }
-    within_deadline(renewal.connect(settings))
-        .await
-        .map(channel)
+
+    fn resolving(self, resolver: Arc<Resolver>) -> Dial {
+        Arc::new(move |address| {
+            let (dialer, resolver) = (self.clone(), Arc::clone(&resolver));
+            async move {
+                let found = (0..ADDRESSES_MAX).zip(resolver.resolve(&address).await?);
+                let open =
+                    |(turn, found)| dialer.clone().open(address.clone(), found, turn).boxed();
+                let attempts: Vec<_> = found.map(open).collect();
+                Ok(select_ok(attempts).await?.0)
+            }
+            .boxed()
+        })
+    }
+
+    /// Opens a channel to the address that is at this place among those of its name.
+    async fn open(self, name: String, address: SocketAddr, turn: u32) -> Result<Channel, String> {
+        if turn > 0 {
+            sleep(NEXT_ADDRESS_DELAY * turn).await;
+        }
+        // Requests carry the name, for proxies that route by it.
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let origin = format!("{scheme}://{name}").parse();
+        let origin = origin.map_err(|error| format!("invalid address: {error}"))?;
+        let renewal = self.renewal.clone();
+        let connect = move || {
+            let attempt = self.clone().connect(address);
+            within_deadline(attempt.map(|it| it.map_err(|error| error.to_string()))).boxed()
+        };
+        renewal.open(origin, Box::new(connect)).await.map(channel)
+    }
+
+    async fn connect(self, address: SocketAddr) -> Result<Client, StdError> {
+        let settings = Http2Settings {
+            budget: self.budget,
+            ping_interval: KEEPALIVE,
+            ping_timeout: KEEPALIVE,
+            ..BETWEEN_NODES
+        };
+        let stream = http2::prepare(TcpStream::connect(address).await?)?;
+        let Some((config, name)) = self.tls.map(|source| source()) else {
+            return Ok(Client::start(stream, &settings).await?);
+        };
+        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+        Ok(Client::start(stream, &settings).await?)
+    }
 }
 
 /// Limits an attempt to connect to [`CONNECT_DEADLINE`].
@@ -125,40 +145,17 @@ pub(crate) async fn within_deadline<T>(
     outcome.unwrap_or_else(|_| Err(format!("no connection within {CONNECT_DEADLINE:?}")))
 }
 
-/// Transport settings of connections between nodes.
-pub fn endpoint(url: &str) -> Result<Endpoint, String> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| root_cause(&error))?;
-    Ok(endpoint
-        .tcp_nodelay(true)
-        .connect_timeout(CONNECT_DEADLINE)
-        .initial_stream_window_size(BETWEEN_NODES.stream_window)
-        .initial_connection_window_size(BETWEEN_NODES.connection_window)
-        .max_frame_size(FRAME_BYTES)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
-        .keep_alive_while_idle(true))
-}
-
-/// Text of the last source of a transport error. The others say nothing to an operator.
-fn root_cause(mut error: &dyn std::error::Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::{
-        net::{TcpListener, TcpSocket, TcpStream},
+        net::{TcpListener, TcpSocket},
         runtime::Builder,
     };
-    use tokio_stream::wrappers::TcpListenerStream;
     use tonic::{Code, service::Routes};
     use weir_proto::cluster::{ReportRequest, peer_client::PeerClient};
 
     use super::*;
-    use crate::{NodeId, peer::link::Link};
+    use crate::{NodeId, http2::tests::serve_routes, peer::link::Link};
 
     #[tokio::test]
     async fn a_lookup_slower_than_the_connect_deadline_only_delays_a_connection() {
@@ -166,15 +163,12 @@ mod tests {
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let found = [closed.local_addr().unwrap(), listener.local_addr().unwrap()];
-        let server = BETWEEN_NODES.server().add_routes(Routes::default());
-        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        tokio::spawn(serve_routes(listener, Routes::default()));
         let resolver = Resolver::new(move |_| {
             let slow = sleep(CONNECT_DEADLINE + Duration::from_millis(200));
             slow.map(move |()| Ok(found.to_vec())).boxed()
         });
-        let dial = resolving(resolver, Renewal::default(), |address| {
-            endpoint(&format!("http://{address}"))
-        });
+        let dial = Dialer::default().resolving(resolver);
         let link = Link::new(NodeId(1), "node.test:8981".into());
         let mut client = PeerClient::new(link.connection(&dial).await.unwrap().channel);
         let answer = client.report(ReportRequest {}).await.unwrap_err();
@@ -191,9 +185,7 @@ mod tests {
         // With its own threads, so that its connections end with it.
         let server = Builder::new_multi_thread().enable_all().build().unwrap();
         server.spawn(async {
-            let incoming = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
-            let server = BETWEEN_NODES.server().add_routes(Routes::default());
-            server.serve_with_incoming(incoming).await
+            serve_routes(TcpListener::from_std(listener).unwrap(), Routes::default()).await;
         });
         let mut client = PeerClient::new(plain()(address.to_string()).await.unwrap());
         let answer = client.report(ReportRequest {}).await.unwrap_err();

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 use super::dial::{Channel, Dial};
 use crate::{Error, NodeId, entropy};
 
-/// Connections to each peer: one stream of blobs does not fill a long link, and
-/// two keep a large stream from delaying small answers behind it.
+/// Connections to each peer for bulk transfers: one does not fill a long link.
 const CONNECTIONS: usize = 2;
-/// Index of one more connection, for questions: while blobs wait for a busy disk,
-/// the windows of the connections that carry them are shut.
+/// Index of one more connection, for questions, which must not queue behind any blob.
 const QUESTIONS: usize = CONNECTIONS;
+/// Index of the connection for small blobs, which must not queue behind bulk transfers.
+const SMALL_BLOBS: usize = QUESTIONS + 1;
 
 /// Backoff after a failed connection, at first and at most: until it is over, calls
 /// fail at once. The most bounds how long a peer that is back goes unnoticed.
@@ -32,7 +32,7 @@ const BACKOFF_MOST: Duration = Duration::from_secs(2);
 pub(crate) struct Link {
     node: NodeId,
     address: String,
-    connections: [tokio::sync::Mutex<Option<Connection>>; CONNECTIONS + 1],
+    connections: [tokio::sync::Mutex<Option<Connection>>; SMALL_BLOBS + 1],
     turn: AtomicUsize,
     opened: AtomicUsize,
     // A blocking mutex: held for short synchronous sections.
@@ -75,7 +75,7 @@ impl Link {
         &self.address
     }
 
-    /// Returns a connection for blobs, in turn.
+    /// Returns a connection for bulk transfers, in turn.
     pub(crate) async fn connection(&self, dial: &Dial) -> Result<Connection, Error> {
         let place = self.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
         self.connection_at(place, dial).await
@@ -84,6 +84,11 @@ impl Link {
     /// Returns the connection that never carries blobs.
     pub(crate) async fn for_questions(&self, dial: &Dial) -> Result<Connection, Error> {
         self.connection_at(QUESTIONS, dial).await
+    }
+
+    /// Returns the connection that carries only small blobs.
+    pub(crate) async fn for_small_blobs(&self, dial: &Dial) -> Result<Connection, Error> {
+        self.connection_at(SMALL_BLOBS, dial).await
     }
 
     /// Replaces a connection that broke under a call and may have been dead for

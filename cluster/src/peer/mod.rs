@@ -17,12 +17,12 @@ pub(crate) mod deadline;
 pub mod dial;
 mod epoch_fence;
 mod foreground;
-pub mod http2;
 pub mod identity;
 pub(crate) mod link;
 mod remote_store;
 mod repair_service;
 pub mod report;
+mod results;
 pub mod server;
 #[cfg(test)]
 mod tests;
@@ -42,6 +42,9 @@ pub use report::{
     VolumeState,
 };
 pub use traffic::Traffic;
+
+#[doc(hidden)]
+pub use crate::http2;
 
 use std::sync::Arc;
 

@@ -75,7 +75,11 @@ impl BlobStore for RemoteStore {
             repair: false,
             frames: false,
         };
-        let frames = self.peers.stream(self.node, STEP_DEADLINE, message).await?;
+        let traffic = Traffic::of_blobs(digest.size.saturating_sub(range.offset).min(range.length));
+        let opened = self
+            .peers
+            .stream(self.node, STEP_DEADLINE, traffic, message);
+        let frames = opened.await?;
         // All of them are plain.
         Ok(frames.map_ok(|frame| frame_fields(frame).0).boxed())
     }
@@ -95,7 +99,11 @@ impl BlobStore for RemoteStore {
             repair: false,
             frames: true,
         };
-        self.peers.stream(self.node, STEP_DEADLINE, message).await
+        let traffic = Traffic::of_blobs(digest.size);
+        let opened = self
+            .peers
+            .stream(self.node, STEP_DEADLINE, traffic, message);
+        opened.await
     }
 
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
@@ -123,7 +131,8 @@ impl BlobStore for RemoteStore {
             Ok(answer.map(|answers| (messages, answers)))
         };
         let begun = async {
-            let begun = self.peers.call(node, Traffic::Blobs, start, begin);
+            let traffic = Traffic::of_blobs(digest.size);
+            let begun = self.peers.call(node, traffic, start, begin);
             let (messages, mut answers) = begun.await?;
             let first = next_of(node, &mut answers).await?;
             let first = first.ok_or_else(|| cut_short(node))?;
@@ -176,9 +185,13 @@ impl RemoteStore {
             lease_seconds: lease.seconds,
             retention_pass: lease.pass,
         };
+        let traffic = match Traffic::of_blobs(message.digests.len() as u64) {
+            Traffic::Small => Traffic::Questions,
+            bulk => bulk,
+        };
         let asked = self.peers.call(
             self.node,
-            Traffic::Questions,
+            traffic,
             message,
             |mut client, request| async move { client.find_missing(request).await },
         );
@@ -218,7 +231,7 @@ impl RemoteStore {
         }
         let call = self.peers.call(
             self.node,
-            Traffic::Blobs,
+            Traffic::of_blobs(digests.iter().map(|digest| digest.size).sum()),
             message,
             |mut client, request| async move { client.put_batch(request).await },
         );

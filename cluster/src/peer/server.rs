@@ -35,13 +35,12 @@ use super::{
     },
     identity,
     repair_service::pages_of,
+    results,
 };
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
     action_records::{self, ResultEvents},
-    blob::{
-        BlobStore, ByteRange, Inventory, Lease, Put, Upload, Verified, batch_outcome, plain_frames,
-    },
+    blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, batch_outcome, plain_frames},
     membership::{CheckIn, Start},
     placement::view::View,
 };
@@ -132,13 +131,6 @@ impl PeerService {
         }
         let store = self.store(request.epoch);
         store.find_missing(&digests, lease).await
-    }
-
-    async fn find_result(&self, request: NewestResultRequest) -> Result<Option<Verified>, Error> {
-        let (space, action) = codec::action(&request)?;
-        self.foreground.bump();
-        let store = self.store(request.epoch);
-        store.newest_result(space, action).await
     }
 
     async fn find_size(&self, request: SizeOfRequest) -> Result<Option<u64>, Error> {
@@ -357,11 +349,10 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<NewestResultRequest>,
     ) -> Result<Response<NewestResultResponse>, Status> {
-        let newest = self.find_result(self.authorize(request)?).await;
-        let newest = newest.map_err(|error| status_of(&error))?;
-        Ok(Response::new(NewestResultResponse {
-            record: newest.map(Verified::into_bytes).unwrap_or_default(),
-        }))
+        let request = self.authorize(request)?;
+        self.foreground.bump();
+        let response = results::respond(&self.store(request.epoch), &request).await;
+        Ok(Response::new(response.map_err(|error| status_of(&error))?))
     }
 
     async fn find_results(

@@ -1,6 +1,7 @@
 //! The protocol between nodes, over real connections on loopback.
 
 mod frames;
+mod small_calls;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,6 @@ use tokio::{
     sync::{mpsc, watch},
     task::AbortHandle,
 };
-use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::{
     ClusterId, Digest, Epoch, Error, NodeId,
@@ -25,7 +25,6 @@ use crate::{
         Foreground, Peers, Report, VolumeState,
         client::GrpcPeers,
         dial::plain,
-        http2::BETWEEN_NODES,
         server::{PeerParts, PeerService},
     },
     placement::view::View,
@@ -42,6 +41,8 @@ struct Node {
     replicated: Replicated,
     peers: GrpcPeers,
     server: AbortHandle,
+    /// Counts the calls that it has served.
+    served: Foreground,
 }
 
 /// Nodes 1 to 3 in zones of their own.
@@ -95,6 +96,7 @@ async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
             ..Report::default()
         });
         let local = Arc::new(store.clone());
+        let served = Foreground::default();
         let service = PeerService::new(PeerParts {
             cluster: CLUSTER,
             me,
@@ -109,13 +111,11 @@ async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
                 })
             }),
             scrub: Arc::new(|| {}),
-            foreground: Foreground::default(),
+            foreground: served.clone(),
             results: ResultEvents::default(),
         });
-        let server = BETWEEN_NODES
-            .server()
-            .add_service(service.into_server())
-            .serve_with_incoming(TcpListenerStream::new(listener));
+        let routes = tonic::service::Routes::new(service.into_server());
+        let server = crate::http2::tests::serve_routes(listener, routes);
         let server = tokio::spawn(server).abort_handle();
         let peers = GrpcPeers::new(me, receiver.clone(), plain());
         let replicated = Replicated::new(me, local, Arc::new(peers.clone()), views);
@@ -125,6 +125,7 @@ async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
             replicated,
             peers,
             server,
+            served,
         };
         nodes.insert(id, node);
     }

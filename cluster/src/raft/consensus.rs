@@ -129,6 +129,7 @@ impl RaftConsensus {
             clocks: self.clocks.clone(),
             appending: Arc::clone(&self.appending),
             in_flight: self.in_flight.clone(),
+            pacing: self.network.pacing(),
             receiving: Arc::clone(&self.receiving),
         }
     }

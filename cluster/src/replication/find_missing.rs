@@ -1,15 +1,13 @@
 //! `find_missing` over the cluster: the blobs that no write quorum of their owners
 //! has.
 //!
-//! Every owner is asked at once, in one message however many digests there are,
-//! so that all copies have their lease renewed; the answer goes out as soon as
-//! each digest is decided, which takes the fastest quorum, not the slowest
-//! owner. Present is said only on the word of a write quorum (promise P6); a
-//! blob that is said to be missing may exist on fewer nodes, and uploading it
-//! again makes it whole.
-//!
-//! The tempting saving, to ask W owners only, would let the leases of the other
-//! copies run out, and need a second round for every blob one of the W lacks.
+//! Each owner gets one message, however many digests there are. The nearest
+//! owners that make up a write quorum get theirs at once. The others are
+//! [spares](super::spares): if the search is decided without them, their messages
+//! only renew leases, and are sent later. The answer goes out as soon as
+//! each digest is decided. Present is said only on the word of a write quorum
+//! (promise P6); a blob that is said to be missing may exist on fewer nodes, and
+//! uploading it again makes it whole.
 //!
 //! - stragglers: finish behind the answer, for the leases.
 //! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
@@ -23,26 +21,24 @@
 //! [`copies`] runs the same search for readers, to whom one copy is enough.
 
 pub(super) mod copies;
+mod dispatch;
 
 use std::{
     collections::{BTreeMap, HashMap},
+    mem,
     sync::Arc,
     time::Duration,
 };
 
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
-use tracing::Instrument;
+use tokio::time::{Instant, sleep_until};
 
 use super::{
-    EpochRetry, GatewayState,
+    Calls, EpochRetry, GatewayState, SPARE_DELAY,
     candidates::next_writer,
     quorum::{Quorum, QuorumStatus},
     quorum_error,
 };
-use crate::{Digest, Error, NodeId, blob::Lease, placement::view::View, task::spawn};
+use crate::{Digest, Error, NodeId, blob::Lease, placement::view::View};
 
 /// Digests in one message: 5 MiB of what a peer accepts. A longer list is asked in
 /// slices.
@@ -156,9 +152,9 @@ struct Search<'a> {
     /// Nodes asked for a digest besides its owners.
     further: HashMap<u32, Vec<NodeId>>,
     causes: Vec<(NodeId, Error)>,
-    /// Unbounded, but given one answer for each message that was sent.
-    answered: mpsc::UnboundedSender<NodeResponse>,
-    answers: mpsc::UnboundedReceiver<NodeResponse>,
+    calls: Calls<NodeResponse>,
+    /// Messages to spares that are not sent yet. They count as open.
+    deferred: Vec<usize>,
 }
 
 impl<'a> Search<'a> {
@@ -169,7 +165,6 @@ impl<'a> Search<'a> {
         lease: Lease,
         goal: Goal,
     ) -> Self {
-        let (answered, answers) = mpsc::unbounded_channel();
         let tally = |digest: &Digest| Tally {
             quorum: Quorum::new(view.quorum_size(*digest)),
             open: 0,
@@ -190,8 +185,8 @@ impl<'a> Search<'a> {
             messages: Vec::new(),
             further: HashMap::new(),
             causes: Vec::new(),
-            answered,
-            answers,
+            calls: Calls::new(),
+            deferred: Vec::new(),
         }
     }
 
@@ -204,7 +199,8 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        self.send(plan);
+        self.plan(plan);
+        self.send_first();
         for message in 0..self.messages.len() {
             if self.messages[message].to_dead {
                 self.ask_others(message);
@@ -220,10 +216,23 @@ impl<'a> Search<'a> {
             if can_stop {
                 break;
             }
-            let wait = if hedged { STRAGGLER_TIMEOUT } else { HEDGE };
+            if self.calls.is_empty() {
+                self.send_deferred();
+            }
+            let wait = match (self.deferred.is_empty(), hedged) {
+                (false, _) => SPARE_DELAY,
+                (true, false) => HEDGE,
+                (true, true) => STRAGGLER_TIMEOUT,
+            };
             tokio::select! {
-                Some(answer) = self.answers.recv() => self.take(answer)?,
+                biased;
+                Some(answer) = self.calls.next() => self.take(answer)?,
                 () = sleep_until(started + wait), if !is_late => {
+                    if !self.deferred.is_empty() {
+                        self.note_late_nodes();
+                        self.send_deferred();
+                        continue;
+                    }
                     is_late = hedged;
                     hedged = true;
                     let silent = |index: &usize| self.messages[*index].open;
@@ -240,17 +249,15 @@ impl<'a> Search<'a> {
         self.tallies.iter().filter(|tally| tally.decided.is_none())
     }
 
-    /// Sends one message to each node.
-    fn send(&mut self, plan: BTreeMap<NodeId, Vec<u32>>) {
+    /// Adds one message for each node, to be sent by the caller.
+    fn plan(&mut self, plan: BTreeMap<NodeId, Vec<u32>>) {
         for (node, digests) in plan {
-            let number = self.messages.len();
             let to_dead = self.gateway.liveness.is_dead(node);
             for index in &digests {
                 let tally = &mut self.tallies[*index as usize];
                 tally.open += 1;
                 tally.dead += u16::from(to_dead);
             }
-            let wanted: Vec<_> = digests.iter().map(|i| self.digests[*i as usize]).collect();
             self.messages.push(Message {
                 node,
                 digests,
@@ -259,14 +266,6 @@ impl<'a> Search<'a> {
                 to_owner: true,
                 open: true,
             });
-            let (gateway, answered) = (Arc::clone(self.gateway), self.answered.clone());
-            let (store, lease) = (gateway.store(node, self.view.epoch()), self.lease);
-            let ask = async move {
-                let answer = gateway.ask(node, store.find_missing(&wanted, lease)).await;
-                // The search may be decided and gone.
-                let _ = answered.send((number, answer));
-            };
-            spawn(ask.in_current_span());
         }
     }
 
@@ -306,6 +305,7 @@ impl<'a> Search<'a> {
         }
         self.messages[number].digests = digests;
         if failed {
+            self.send_deferred();
             self.ask_others(number);
         }
         self.decide(number);
@@ -342,9 +342,11 @@ impl<'a> Search<'a> {
             }
         }
         let first = self.messages.len();
-        self.send(plan);
-        for message in &mut self.messages[first..] {
+        self.plan(plan);
+        for number in first..self.messages.len() {
+            let message = &mut self.messages[number];
             (message.replaced, message.to_owner) = (true, false);
+            self.send(number);
         }
     }
 
@@ -370,7 +372,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn conclude(self) -> Result<Vec<u32>, Error> {
+    fn conclude(mut self) -> Result<Vec<u32>, Error> {
         let mut missing = Vec::new();
         for (index, tally) in (0..).zip(&self.tallies) {
             let present = tally.decided.unwrap_or_else(|| tally.is_present());
@@ -379,7 +381,12 @@ impl<'a> Search<'a> {
             }
             if tally.answers == 0 {
                 let needed = tally.quorum.size().acks();
-                return Err(quorum_error("find blobs", needed, 0, self.causes));
+                return Err(quorum_error(
+                    "find blobs",
+                    needed,
+                    0,
+                    mem::take(&mut self.causes),
+                ));
             }
             missing.push(index);
         }

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use super::{MissingReplica, latency::Latencies, liveness::Liveness, put_batch};
+use super::{MissingReplica, Spares, latency::Latencies, liveness::Liveness, put_batch};
 use crate::{
     Digest, Epoch, NodeId,
     blob::{BlobStore, Inventory},
@@ -27,6 +27,7 @@ pub(super) struct GatewayState {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) latencies: Latencies,
     pub(super) liveness: Liveness,
+    pub(super) spares: Arc<Spares>,
     /// Counts client requests, to which repair yields.
     pub(super) foreground: Foreground,
     /// Bytes that may still be sent to each node in batches. A blocking mutex: held for

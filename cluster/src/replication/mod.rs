@@ -29,7 +29,7 @@
 //! |---|---|---|---|
 //! | `put` | finish behind the answer; dropped when too far behind | a fallback replica takes over if all that was sent is still at hand | uploads are aborted |
 //! | `put_batch` | finish behind the answer | a fallback replica is sent the blobs | the batch goes on |
-//! | `find_missing` | finish behind the answer (they renew leases) | the next node in ring order is asked | as stragglers |
+//! | `find_missing` | finish behind the answer (they renew leases) | the spare owners, and the next node in ring order, are asked | as stragglers |
 //! | `find_copies` | as `find_missing`, but not waited for once each blob was seen | as `find_missing` | as stragglers |
 //! | `size_of` | dropped | everybody else who may hold the blob is asked | all are dropped |
 //! | `get`, `get_batch`, also of frames | dropped | the next candidate is asked, from the offset reached | all are dropped |
@@ -37,6 +37,7 @@
 //! | `presence`, `locate` | awaited | the node's blobs are indeterminate | all are dropped |
 //! | `peek`, `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
 
+mod calls;
 pub mod candidates;
 mod epoch_retry;
 mod fan_out;
@@ -59,6 +60,7 @@ pub mod read_order;
 mod replica_writer;
 mod size_of;
 mod small_cluster;
+mod spares;
 #[cfg(test)]
 pub(crate) mod tests;
 mod writable;
@@ -71,12 +73,14 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+pub(crate) use calls::Calls;
 pub(crate) use epoch_retry::{EpochRetry, VIEW_TIMEOUT};
 use gateway_state::GatewayState;
 use latency::Latencies;
 use liveness::Liveness;
 use parking_lot::Mutex;
 pub(crate) use quorum_error::{indeterminate_error, quorum_error};
+pub(crate) use spares::{SPARE_DELAY, Spares};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::Instrument;
 
@@ -135,6 +139,7 @@ impl Replicated {
                 view,
                 latencies: Latencies::default(),
                 liveness: Liveness::default(),
+                spares: Arc::default(),
                 foreground: Foreground::default(),
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(FINISHING_BYTES)),

@@ -13,13 +13,13 @@
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc, oneshot, watch},
+    sync::{OwnedSemaphorePermit, oneshot, watch},
     time::{sleep, timeout},
 };
 use tracing::Instrument;
 
 use super::{
-    EpochRetry, GatewayState, MESSAGE_BYTES,
+    Calls, EpochRetry, GatewayState, MESSAGE_BYTES,
     candidates::{first_writers, next_writer},
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
@@ -51,7 +51,6 @@ pub(super) async fn put_batch(
     if view.is_alone() {
         return gateway.local.put_batch(blobs).await;
     }
-    let (answered, answers) = mpsc::unbounded_channel();
     let (decided, answer) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());
     let count = blobs.len();
@@ -66,11 +65,10 @@ pub(super) async fn put_batch(
         frames,
         writes,
         undecided: 0,
-        open: 0,
-        answered,
+        calls: Calls::new(),
         caller,
     };
-    spawn(batch.run(answers, decided).in_current_span());
+    spawn(batch.run(decided).in_current_span());
     let lost = |_| vec![Err(Error::Internal("a batch has failed".into())); count];
     answer.await.unwrap_or_else(lost)
 }
@@ -106,10 +104,7 @@ struct Batch {
     frames: Option<Arc<LazyFrames>>,
     writes: Vec<Write>,
     undecided: usize,
-    /// Messages whose answer is awaited.
-    open: usize,
-    /// Unbounded, but given one answer for each message that was sent.
-    answered: mpsc::UnboundedSender<NodeResponse>,
+    calls: Calls<NodeResponse>,
     /// Closed when the caller has its answer, or has gone.
     caller: watch::Receiver<()>,
 }
@@ -160,11 +155,7 @@ impl Write {
 impl Batch {
     /// Sends the batch, answers as soon as every blob is decided, and ends when no
     /// message is under way.
-    async fn run(
-        mut self,
-        mut answers: mpsc::UnboundedReceiver<NodeResponse>,
-        decided: oneshot::Sender<Vec<Result<(), Error>>>,
-    ) {
+    async fn run(mut self, decided: oneshot::Sender<Vec<Result<(), Error>>>) {
         let mut plan = Plan::new();
         for (index, write) in (0..).zip(&mut self.writes) {
             // A blob without owners is lost at once.
@@ -189,19 +180,16 @@ impl Batch {
                 // The caller may have gone.
                 let _ = decided.send(verdicts.collect());
             }
-            if self.open == 0 {
-                return;
-            }
-            let Some(answer) = answers.recv().await else {
+            let Some(answer) = self.calls.next().await else {
                 return;
             };
-            self.open -= 1;
             let mut stay = false;
             if let Err(Error::StaleEpoch { ours, .. }) = answer.outcome {
-                if self.view.epoch() < ours
-                    && let Some(newer) = retry.next_view(&self.gateway.view, ours).await
-                {
-                    self.view = newer;
+                if self.view.epoch() < ours {
+                    let newer = retry.next_view(&self.gateway.view, ours);
+                    if let Some(newer) = self.calls.run_during(newer).await {
+                        self.view = newer;
+                    }
                 }
                 stay = self.view.epoch() >= ours;
             }
@@ -281,12 +269,11 @@ impl Batch {
     }
 
     fn send_message(&mut self, node: NodeId, blobs: Vec<u32>) {
-        self.open += 1;
         let bodies: Vec<_> = blobs
             .iter()
             .map(|index| self.blobs[*index as usize].clone())
             .collect();
-        let (gateway, answered) = (Arc::clone(&self.gateway), self.answered.clone());
+        let gateway = Arc::clone(&self.gateway);
         let epoch = self.view.epoch();
         let store = gateway.store(node, epoch);
         let frames = self.frames.clone();
@@ -305,14 +292,13 @@ impl Batch {
                 batch_outcome(gateway.peers.put_compressed(node, epoch, bodies).await)
             };
             let outcome = gateway.ask(node, stored).await;
-            // The batch may be over.
-            let _ = answered.send(NodeResponse {
+            NodeResponse {
                 node,
                 blobs,
                 outcome,
-            });
+            }
         };
-        spawn(message.instrument(span));
+        self.calls.push(message.instrument(span));
     }
 }
 

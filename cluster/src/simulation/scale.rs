@@ -137,10 +137,33 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
     futures::future::join_all((CALLS..).take(nodes * BLOBS_PER_NODE).map(&upload)).await;
     cluster.converge().await;
 
-    calls_of(cluster, "a tenth of an idle second", async |_| {
-        sleep(Duration::from_millis(100)).await
+    // Long enough for a push to reach every node.
+    let pause = || sleep(Duration::from_millis(250));
+    let idle = calls_of(cluster, "a quarter of an idle second", async |_| {
+        pause().await
     })
     .await;
+    let push = async |at| drop(raft.propose(set_ref("urn:a", at).1).await.unwrap());
+    let lone_push = async |at| tokio::join!(push(at), pause()).0;
+    let pushing = calls_of(cluster, "the same with a push", lone_push).await;
+    // The entry and its commit go to four other voters and to the proposer. The last term is
+    // for heartbeats that fall just inside one of the two measurements.
+    let appends = pushing["AppendEntries"] - idle["AppendEntries"];
+    let limit = 10.5 + 4.0 * nodes as f64 / CALLS as f64;
+    assert!(appends <= limit, "a push costs {appends:.1} messages");
+    let applied = raft.roles().last_applied;
+    let has_applied = |node| {
+        cluster
+            .process(node)
+            .unwrap()
+            .consensus
+            .roles()
+            .last_applied
+            >= applied
+    };
+    sleep(Duration::from_millis(500)).await;
+    assert!((0..nodes).all(has_applied), "a learner was left behind");
+
     calls_of(cluster, "an upload", upload).await;
     let blobs = cluster.recorder().record().blobs.clone();
     for digests in [1, 200] {
@@ -156,10 +179,7 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
         let calls = calls_of(cluster, &format!("FindMissing of {digests}"), ask).await;
         assert!(calls["FindMissing"] <= (3 * digests).min(nodes) as f64 + 0.1);
     }
-    calls_of(cluster, "a push", async |at| {
-        drop(raft.propose(set_ref("urn:a", at).1).await.unwrap())
-    })
-    .await;
+    calls_of(cluster, "a push", push).await;
     let miss = async |_| raft.barrier().await.unwrap();
     let heartbeats = calls_of(cluster, "a miss of a ref", miss).await["AppendEntries"];
     // Four other voters, and what all get in that time anyway.

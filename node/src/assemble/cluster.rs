@@ -9,6 +9,7 @@ use weir_cluster::{
     blob::ClusterBlobs,
     chunking::Chunked,
     disk::RealDisk,
+    http2::WindowBudget,
     peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
     placement::view::{self, View},
     raft::{Consensus, DeferredConsensus, Location, Setup, Standing},
@@ -48,6 +49,7 @@ pub(super) struct Cluster {
     pub(super) peers: Arc<dyn Peers>,
     pub(super) peer_tls: Arc<NodeTls>,
     pub(super) peer_meter: Arc<PeerMeter>,
+    pub(super) window_budget: WindowBudget,
     pub(super) ca: Arc<NodeCa>,
     pub(super) repair: Arc<Repair>,
     /// Queue to repair, for blobs that other nodes offer to this one.
@@ -68,7 +70,8 @@ impl Cluster {
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
         let (peer_tls, ca) = peer_tls(config, data, client_tls, &consensus)?;
         let peer_meter = PeerMeter::new(me, consensus.state());
-        let dial = peer_meter.dial(peer_tls.dial());
+        let window_budget = config.api.window_budget();
+        let dial = peer_meter.dial(peer_tls.dial_within(&window_budget));
 
         let member = raft_lifecycle::member(config);
         let removal_notice = RemovalNotice::default();
@@ -139,6 +142,7 @@ impl Cluster {
             peers,
             peer_tls,
             peer_meter,
+            window_budget,
             ca,
             repair,
             offered,

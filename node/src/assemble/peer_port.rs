@@ -86,15 +86,16 @@ fn authorize(request: &Request) -> Result<(), Status> {
 mod tests {
     use std::{net::SocketAddr, sync::Arc};
 
-    use tokio::sync::watch;
-    use tonic::{
-        Code, Request,
-        transport::{Certificate, ClientTlsConfig, Identity},
+    use rustls::{
+        ClientConfig, RootCertStore,
+        pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     };
+    use tokio::sync::watch;
+    use tonic::{Code, Request};
     use weir_cluster::{
         ClusterId,
         peer::{
-            dial::{self, Dial, endpoint},
+            dial::{self, Dial, Dialer},
             identity::stamp,
         },
         state::ClusterState,
@@ -110,7 +111,7 @@ mod tests {
         listen::{Listener, PortSettings, RunningServer},
         tls::{
             ClusterCa, NodeTls,
-            authority::{Authority, Purpose},
+            authority::{Authority, Issued, Purpose},
             cluster_ca::tests::phases,
         },
     };
@@ -159,19 +160,29 @@ mod tests {
     }
 
     /// A client of the cluster's CA, with a certificate of another one or none.
-    fn client(ca: &ClusterCa, own: Option<Identity>) -> Dial {
-        let tls = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(ca.pem()))
-            .domain_name(format!("{CLUSTER}.weir"));
-        let tls = match own {
-            Some(own) => tls.identity(own),
-            None => tls,
+    fn client(ca: &ClusterCa, own: Option<Issued>) -> Dial {
+        let mut roots = RootCertStore::empty();
+        let root = CertificateDer::from_pem_slice(ca.pem().as_bytes());
+        roots.add(root.unwrap()).unwrap();
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config =
+            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config = config.unwrap().with_root_certificates(roots);
+        let config = Arc::new(match own {
+            Some(own) => {
+                let chain =
+                    vec![CertificateDer::from_pem_slice(own.certificate.as_bytes()).unwrap()];
+                let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).unwrap();
+                config.with_client_auth_cert(chain, key).unwrap()
+            }
+            None => config.with_no_client_auth(),
+        });
+        let name = ServerName::try_from(format!("{CLUSTER}.weir")).unwrap();
+        let dialer = Dialer {
+            tls: Some(Arc::new(move || (config.clone(), name.clone()))),
+            ..Dialer::default()
         };
-        dial::by(move |address| {
-            let endpoint = endpoint(&format!("https://{address}"))?;
-            let endpoint = endpoint.tls_config(tls.clone());
-            endpoint.map_err(|error| error.to_string())
-        })
+        dialer.into_dial()
     }
 
     #[tokio::test]
@@ -181,8 +192,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clients = Authority::open(dir.path()).unwrap();
         let issued = clients.issue(Purpose::Client, &["ci".to_owned()], 9);
-        let issued = issued.unwrap();
-        let own = Identity::from_pem(issued.certificate, issued.key);
+        let own = issued.unwrap();
 
         let (denied, unknown) = (Some(Code::PermissionDenied), Some(Code::Unauthenticated));
         let second = node(Required, &ca, 2).dial();

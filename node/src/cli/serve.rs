@@ -14,6 +14,10 @@ use crate::{
 /// Longest wait at the exit for blocking work that is left, which may hang on a disk.
 const BLOCKING_WORK_LIMIT: Duration = Duration::from_secs(2);
 
+/// Tasks that a busy thread runs before it polls the sockets again. One that encrypts a turn of a large
+/// transfer takes half a millisecond, so Tokio's default of 61 would delay small requests.
+const TASKS_BETWEEN_POLLS: u32 = 7;
+
 /// Run a node until Ctrl-C or SIGTERM
 ///
 /// Create its data directory first, with `weir init` or `weir join`. In a container, let
@@ -48,6 +52,7 @@ impl Serve {
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
+            .event_interval(TASKS_BETWEEN_POLLS)
             .thread_name("weir")
             .build()?;
         let telemetry = {

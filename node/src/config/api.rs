@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
     chunking::{ChunkingConfig, MAX_CHUNK_BYTES},
+    http2::WindowBudget,
     types::units::deserialize::{bytes, seconds},
 };
 
@@ -43,14 +44,14 @@ pub struct ApiConfig {
     /// Memory budget for the requests of all clients, in bytes, and as much again for
     /// answers. A byte of a request counts eight times, since it is also sent to other
     /// nodes, and theirs are received here. Calls beyond the budget wait for up to
-    /// `overload_patience_seconds`, each with at most `upload_window_bytes` that its client has
+    /// `overload_patience_seconds`, each with the flow control window that its client has
     /// sent already. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
     /// cgroup with a low memory limit.
     #[serde(deserialize_with = "bytes")]
     pub memory_bytes: u64,
-    /// Bytes that the client of an upload may send ahead: the flow control window of a stream.
-    /// One upload carries at most as many in each round trip: 80 MiB/s with 2 MiB at 25 ms. Between
-    /// nodes the window is half as wide, but at least 1 MiB. At most 32 MiB.
+    /// Fixed flow control window of an upload: the bytes that its client may send in each round
+    /// trip, 64 KiB to 32 MiB. By default 0: the window grows with the distance, within half of
+    /// `memory_bytes`.
     #[serde(deserialize_with = "bytes")]
     pub upload_window_bytes: u64,
     /// Longest wait of a call for its part of `memory_bytes`; then the answer is
@@ -119,7 +120,7 @@ impl Default for ApiConfig {
             // A byte of an update counts 32 times in the budget, since it is decoded into lists.
             max_result_bytes: (memory_bytes / 32).max(4 << 20),
             memory_bytes,
-            upload_window_bytes: 2 << 20,
+            upload_window_bytes: 0,
             overload_patience_seconds: 60,
             stall_seconds: 60,
             calls_per_caller: 16_384,
@@ -140,8 +141,8 @@ impl Default for ApiConfig {
 }
 
 /// The default memory budget under a cgroup limit: a quarter of what is left beside the node
-/// itself. Requests, responses, compression and chunking together take 3.1 times the budget; the rest
-/// is for the index and for calls that wait.
+/// itself. Requests, responses, windows, compression and chunking together take 3.6 times the budget;
+/// the rest is for the index and for calls that wait.
 fn default_memory_bytes(limit: Option<u64>) -> u64 {
     const NODE_BYTES: u64 = 256 << 20;
     let left = limit.unwrap_or(u64::MAX).saturating_sub(NODE_BYTES);
@@ -156,6 +157,12 @@ impl ApiConfig {
             above_bytes: self.chunking.then_some(self.chunk_above_bytes),
             memory_bytes: self.memory_bytes / 2,
         }
+    }
+
+    /// Memory for wide flow control windows, of clients and nodes: half of the budget beside it.
+    #[must_use]
+    pub fn window_budget(&self) -> WindowBudget {
+        WindowBudget::new(self.memory_bytes / 2)
     }
 
     /// Checks the ranges: the key and expected range of every value that would switch a
@@ -191,7 +198,11 @@ impl ApiConfig {
             (
                 "api.upload_window_bytes",
                 self.upload_window_bytes,
-                64 << 10,
+                if self.upload_window_bytes == 0 {
+                    0
+                } else {
+                    64 << 10
+                },
                 32 << 20,
             ),
             (
@@ -286,7 +297,6 @@ mod tests {
             "max_batch_bytes",
             "max_result_bytes",
             "memory_bytes",
-            "upload_window_bytes",
             "overload_patience_seconds",
             "stall_seconds",
             "closure_digests",

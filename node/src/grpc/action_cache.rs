@@ -14,10 +14,10 @@ use prost::{
     encoding::{DecodeContext, WireType, skip_field},
 };
 use tonic::{Status, body::Body, metadata::MetadataMap, server::NamedService};
-use tonic_prost::ProstCodec;
 use tower::Service;
-use weir_proto::reapi::{
-    Digest, GetActionResultRequest, RequestMetadata, action_cache_server::SERVICE_NAME,
+use weir_proto::{
+    codec::ReservingCodec,
+    reapi::{Digest, GetActionResultRequest, RequestMetadata, action_cache_server::SERVICE_NAME},
 };
 
 use super::{
@@ -171,14 +171,14 @@ impl Service<Request<Body>> for ActionCacheService {
         let results = self.0.clone();
         match method::method_name(&request) {
             "GetActionResult" => {
-                let codec = ProstCodec::<Encoded, GetActionResultRequest>::default();
+                let codec = ReservingCodec::<Encoded, GetActionResultRequest>::default();
                 method::unary(codec, MESSAGE_BYTES, request, move |connection, message| {
                     get(results, connection, message)
                 })
             }
             "UpdateActionResult" => {
                 let tool = tool_of(request.headers());
-                let codec = ProstCodec::<Encoded, Update>::default();
+                let codec = ReservingCodec::<Encoded, Update>::default();
                 method::unary(
                     codec,
                     update_bytes(results.max_bytes()),

@@ -12,6 +12,7 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 use weir_cluster::{Digest, types::digest::hash_of_hex};
+use weir_proto::codec::small_buffers;
 
 use crate::service::reapi_digest;
 
@@ -61,6 +62,10 @@ impl Decoder for FindMissingCodec {
         let message = source.copy_to_bytes(source.remaining());
         FindMissingRequest::decode(&message).map(Some)
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
 }
 
 impl Encoder for FindMissingCodec {
@@ -80,7 +85,7 @@ impl Encoder for FindMissingCodec {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::default()
+        small_buffers()
     }
 }
 

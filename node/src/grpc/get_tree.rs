@@ -10,8 +10,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Status, body::Body, server::Grpc};
-use tonic_prost::ProstCodec;
-use weir_proto::reapi::GetTreeRequest;
+use weir_proto::{codec::ReservingCodec, reapi::GetTreeRequest};
 
 use super::{
     admission::with_permit,
@@ -74,7 +73,7 @@ pub(crate) fn serve(
                 Ok(with_permit(pages, permit))
             }
         });
-        let codec = ProstCodec::<Page, GetTreeRequest>::default();
+        let codec = ReservingCodec::<Page, GetTreeRequest>::default();
         let mut grpc = Grpc::new(codec).max_decoding_message_size(limit);
         let response = grpc.server_streaming(service, request).await;
         // tonic sends so large a message at once, in one frame.

@@ -14,10 +14,10 @@ use prost::{
 use tonic::{
     Status,
     body::Body,
-    codec::{Codec, DecodeBuf, Decoder},
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder},
     server::Grpc,
 };
-use weir_proto::codec::ReservingEncoder;
+use weir_proto::codec::{ReservingEncoder, small_buffers};
 
 use super::arguments::connection;
 use crate::listen::caller::Connection;
@@ -128,6 +128,10 @@ impl<U: Message + Default> Decoder for FieldLimitDecoder<U> {
             )));
         }
         U::decode(message).map(Some).map_err(malformed)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 

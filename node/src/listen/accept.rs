@@ -9,19 +9,18 @@ use std::{
     time::Duration,
 };
 
+use bytes::{Buf, Bytes};
 use futures::{FutureExt, Stream, StreamExt, stream};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
-    time::{Sleep, sleep},
+    time::{Sleep, sleep, timeout},
 };
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-use tonic::transport::server::Connected;
-use weir_cluster::task::spawn;
+use weir_cluster::{http2::ReadAhead, task::spawn};
 
 use super::{
-    batched_writes::BatchedWrites,
     caller::Connection,
     connections::Place,
     flood::{self, FloodMeter},
@@ -33,8 +32,11 @@ use crate::tls::Revocation;
 /// Pause after an error that is not of one connection, as when no file can be opened.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// Length of the preface of HTTP/2 (RFC 9113, section 3.4). A request of HTTP/1.1 is longer.
-pub(super) const PREFACE_BYTES: usize = 24;
+/// The first bytes of an HTTP/2 connection (RFC 9113, section 3.4).
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Deadline for the bytes that show the protocol of a connection. What follows has its own: for
+/// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
 const PREFACE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Accepts the connections of a port. Greetings go on side by side, so that no client
@@ -42,7 +44,7 @@ const PREFACE_LIMIT: Duration = Duration::from_secs(10);
 pub(super) fn accept(
     socket: TcpListener,
     handshake: Handshake,
-) -> impl Stream<Item = io::Result<Accepted>> + Send {
+) -> impl Stream<Item = Accepted> + Send {
     let handshake = Arc::new(handshake);
     let sockets = stream::unfold(socket, async |socket| Some((next(&socket).await, socket)));
     let greeted = sockets.map(move |stream| {
@@ -58,20 +60,13 @@ pub(super) fn accept(
     });
     // The port's limit of connections bounds them.
     let greeted = greeted.buffer_unordered(usize::MAX);
-    greeted.filter_map(|accepted| ready(accepted.map(Ok)))
+    greeted.filter_map(ready)
 }
 
 async fn next(socket: &TcpListener) -> TcpStream {
     loop {
         match socket.accept().await {
-            Ok((stream, _)) => {
-                // Answers go out as several small writes; without this each would wait
-                // for the client's delayed acknowledgement.
-                if let Err(error) = stream.set_nodelay(true) {
-                    tracing::debug!(%error, "a connection ended before it began");
-                }
-                return stream;
-            }
+            Ok((stream, _)) => return stream,
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept connections; trying again");
@@ -91,28 +86,21 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 }
 
 /// The bytes of a connection, which may come by TLS.
-pub(super) type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(super) type Transport = Either<ReadAhead<TcpStream>, Box<TlsStream<ReadAhead<TcpStream>>>>;
 
 /// An accepted connection. Every request on it carries the [`Connection`] as an
 /// extension.
 pub(super) struct Accepted {
-    stream: BatchedWrites<Transport>,
+    stream: Transport,
+    /// Bytes that were read to detect the protocol, and are read again.
+    peeked: Bytes,
     connection: Connection,
     /// None if the other end has no certificate.
     revocation: Option<Revocation>,
-    /// None once it was received.
-    preface: Option<Preface>,
     meter: FloodMeter,
     /// Nothing is read until it ends.
     pause: Option<Pin<Box<Sleep>>>,
     _place: Place,
-}
-
-/// Deadline for the first [`PREFACE_BYTES`] of a connection. What follows has its own: the
-/// HTTP server expects whole headers of HTTP/1.1, and answers to its pings of HTTP/2.
-struct Preface {
-    missing: usize,
-    deadline: Pin<Box<Sleep>>,
 }
 
 impl Accepted {
@@ -122,27 +110,35 @@ impl Accepted {
         revocation: Option<Revocation>,
         place: Place,
     ) -> Self {
-        let preface = Preface {
-            missing: PREFACE_BYTES,
-            deadline: Box::pin(sleep(PREFACE_LIMIT)),
-        };
         Self {
-            stream: BatchedWrites::new(stream),
+            stream,
+            peeked: Bytes::new(),
             connection,
             revocation,
-            preface: Some(preface),
             meter: FloodMeter::new(),
             pause: None,
             _place: place,
         }
     }
-}
 
-impl Connected for Accepted {
-    type ConnectInfo = Connection;
+    pub(super) fn connection(&self) -> &Connection {
+        &self.connection
+    }
 
-    fn connect_info(&self) -> Connection {
-        self.connection.clone()
+    /// Waits for the first bytes, and returns `true` if they are those of HTTP/2.
+    pub(super) async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut first = Vec::with_capacity(PREFACE.len());
+        let reading = async {
+            while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
+                if self.read_buf(&mut first).await? == 0 {
+                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+                }
+            }
+            Ok(())
+        };
+        timeout(PREFACE_LIMIT, reading).await??;
+        self.peeked = first.into();
+        Ok(self.peeked.starts_with(PREFACE))
     }
 }
 
@@ -161,12 +157,14 @@ impl AsyncRead for Accepted {
             let why = "the peer's certificate is no longer accepted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
-        if let Some(pause) = &mut self.pause
-            && pause.as_mut().poll(context).is_pending()
-        {
-            // Answers leave all the same.
-            std::task::ready!(self.stream.poll_batch(context))?;
-            return Poll::Pending;
+        if !self.peeked.is_empty() {
+            let len = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&self.peeked[..len]);
+            self.peeked.advance(len);
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(pause) = &mut self.pause {
+            std::task::ready!(pause.as_mut().poll(context));
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
@@ -174,16 +172,6 @@ impl AsyncRead for Accepted {
         let is_flood =
             self.connection.port != Port::Peer && self.meter.receive(&buffer.filled()[before..]);
         self.pause = is_flood.then(|| Box::pin(sleep(flood::PAUSE)));
-        if let Some(preface) = &mut self.preface {
-            let received = buffer.filled().len() - before;
-            preface.missing = preface.missing.saturating_sub(received);
-            if preface.missing == 0 {
-                self.preface = None;
-            } else if preface.deadline.as_mut().poll(context).is_ready() {
-                let why = "the peer sent no request in time";
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)));
-            }
-        }
         read
     }
 }

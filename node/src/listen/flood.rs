@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{accept::PREFACE_BYTES, wrong_protocol::HTTP2_PREFACE};
+use super::{accept::PREFACE, wrong_protocol::HTTP2_PREFACE};
 
 /// Time for which a connection without credits is not read. It has all of them again afterwards.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ impl FloodMeter {
     pub(super) fn new() -> Self {
         Self {
             greeted: Some(0),
-            skip: PREFACE_BYTES,
+            skip: PREFACE.len(),
             head: Vec::new(),
             credits: BURST,
         }
@@ -97,7 +97,6 @@ impl FloodMeter {
 mod tests {
     use super::*;
 
-    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const WINDOW_UPDATE: &[u8] = &[0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
     const OPEN: &[u8] = &[0, 0, 1, HEADERS, 4, 0, 0, 0, 1, 0x83];
     const ONE_BYTE: &[u8] = &[0, 0, 1, DATA, 0, 0, 0, 0, 1, 7];

@@ -16,6 +16,7 @@ use rustls::{
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
+use weir_cluster::http2::{self, TLS_BUFFER_BYTES};
 
 use super::{
     accept::Accepted,
@@ -116,7 +117,7 @@ impl Handshake {
                     is_secure: is_local || self.allow_insecure_push,
                     ..connection
                 };
-                let stream = Either::Left(stream);
+                let stream = Either::Left(http2::prepare(stream)?);
                 Ok(Accepted::new(stream, connection, None, place))
             }
         }
@@ -134,8 +135,9 @@ impl Handshake {
             PortTls::BetweenNodes(tls) => tls.server(),
         };
         let connection = self.connection(&stream, address);
-        let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
-        let stream = stream.await.map_err(|error| self.refusal(&error))?;
+        let stream = TlsAcceptor::from(Arc::clone(&server)).accept(http2::prepare(stream)?);
+        let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let (identity, revocation) = self.identify(chain, &server);
         let place = place.identified(&identity).ok_or(HandshakeError::TooMany)?;

@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Either};
 use http::{Request, header::ORIGIN};
 use tower::{Service, ServiceExt};
 
-use super::{GzipOffered, caller::Connection, hangup::Hangup};
+use super::{GzipOffered, caller::Connection};
 use crate::access::{AccessSource, AppliedAccess, Identity};
 
 /// The services of a port, whose callers are identified.
@@ -39,13 +39,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let extensions = request.extensions_mut();
-        if let Some((connection, hangup)) = extensions.remove::<(Connection, Hangup)>() {
-            extensions.insert(connection);
-            extensions.insert(hangup);
-        }
         if self.gzip {
-            extensions.insert(GzipOffered);
+            request.extensions_mut().insert(GzipOffered);
         }
         let waiting = match self.access.now() {
             Some(access) => match identify(&mut request, access, true) {

@@ -18,15 +18,16 @@
 
 mod accept;
 pub(crate) mod admission;
-mod batched_writes;
 pub(crate) mod caller;
 mod connections;
+mod deadline;
 mod flood;
 mod handshake;
 mod hangup;
 mod identify;
 pub(crate) mod instance;
 mod port;
+mod protocols;
 mod quota;
 mod server;
 #[cfg(test)]

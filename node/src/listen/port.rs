@@ -2,7 +2,7 @@
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use weir_cluster::peer::http2::{BETWEEN_NODES, Http2Settings, WINDOW_MAX};
+use weir_cluster::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX};
 
 use crate::{
     config::{DEFAULT_CONNECTIONS, TlsConfig},
@@ -13,22 +13,23 @@ use crate::{
 /// proxy in front of a build farm some hundreds.
 const STREAMS: u32 = 256;
 
-/// Flow control window of one stream where no other is configured.
-const STREAM_WINDOW: u32 = 512 << 10;
+/// Flow control window of a stream until its connection needs more, and when memory is short.
+const STREAM_WINDOW: u32 = 256 << 10;
 
-/// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the send
-/// buffer of the socket, up to 4 MiB on Linux, which takes 262 s at 128 kbit/s.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the buffers
+/// of the socket and of proxies; 4 MiB take 262 s at 128 kbit/s.
 const PING_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// HTTP/2 settings of the ports for clients and operators. The window of a connection is
-/// enough for all its streams: with less, calls that wait would hold back the bytes of
-/// the calls for which they wait. So from 8 MiB a stream on there are fewer streams.
+/// HTTP/2 settings of the ports for clients and operators. The window of a connection, which has a
+/// limit, holds those of all its streams. So from a fixed window of 8 MiB on there are fewer streams.
 fn outside(stream_window: u32) -> Http2Settings {
-    let streams = STREAMS.min(WINDOW_MAX / stream_window);
     Http2Settings {
-        streams,
+        streams: STREAMS.min(WINDOW_MAX / stream_window),
         stream_window,
-        connection_window: streams * stream_window,
+        budget: None,
+        ping_interval: PING_INTERVAL,
         ping_timeout: PING_TIMEOUT,
     }
 }
@@ -65,6 +66,8 @@ pub struct PortSettings {
     pub(super) port: Port,
     pub(super) address: SocketAddr,
     pub(super) http2: Http2Settings,
+    /// `true` if the operator has chosen the flow control window.
+    pub(super) has_fixed_window: bool,
     /// `true` if HTTP/1.1 is accepted, too.
     pub(super) http1: bool,
     pub(super) tls: PortTls,
@@ -88,6 +91,7 @@ impl PortSettings {
             port: Port::Client,
             address,
             http2: outside(STREAM_WINDOW),
+            has_fixed_window: false,
             http1: true,
             tls: PortTls::None,
             plain: false,
@@ -105,6 +109,7 @@ impl PortSettings {
             port: Port::Peer,
             address,
             http2: BETWEEN_NODES,
+            has_fixed_window: false,
             http1: false,
             tls: PortTls::None,
             plain: true,
@@ -123,6 +128,7 @@ impl PortSettings {
             port: Port::Admin,
             address,
             http2: outside(STREAM_WINDOW),
+            has_fixed_window: false,
             http1: true,
             tls: PortTls::None,
             plain: true,
@@ -143,19 +149,20 @@ impl PortSettings {
         }
     }
 
-    /// With this flow control window for each upload of a client. Nodes get half of it, since a
-    /// node receives two copies from them for each upload that it passes on.
+    /// With this fixed flow control window for each upload of a client, unless it is 0. Nodes begin
+    /// with half of it, since a node receives two copies from them for each upload that it passes on.
     #[must_use]
-    pub fn with_upload_window(self, bytes: u64) -> Self {
-        let bytes = bytes.clamp(1, WINDOW_MAX.into()) as u32;
-        let http2 = match self.port {
-            Port::Client | Port::Admin => outside(bytes),
-            Port::Peer => Http2Settings {
-                stream_window: BETWEEN_NODES.stream_window.max(bytes / 2),
-                ..BETWEEN_NODES
-            },
-        };
-        Self { http2, ..self }
+    pub fn with_upload_window(mut self, bytes: u64) -> Self {
+        let bytes = bytes.min(WIDEST_WINDOW.into()) as u32;
+        match self.port {
+            _ if bytes == 0 => {}
+            Port::Client | Port::Admin => {
+                self.http2 = outside(bytes);
+                self.has_fixed_window = true;
+            }
+            Port::Peer => self.http2.stream_window = BETWEEN_NODES.stream_window.max(bytes / 2),
+        }
+        self
     }
 
     /// With or without gzip for the gRPC responses of clients that accept it.
@@ -202,12 +209,14 @@ impl fmt::Display for Port {
 
 #[cfg(test)]
 mod tests {
-    use futures::{StreamExt, stream};
+    use std::future::pending;
+
+    use futures::FutureExt;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         time::timeout,
     };
-    use tonic::service::Routes;
+    use weir_cluster::http2::serve;
 
     use super::*;
 
@@ -215,10 +224,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_has_minutes_to_respond_to_a_ping() {
         let (mut client, socket) = tokio::io::duplex(1 << 16);
-        let incoming = stream::iter([Ok::<_, std::io::Error>(socket)]).chain(stream::pending());
-        let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
-        let server = settings.http2.server().add_routes(Routes::default());
-        tokio::spawn(server.serve_with_incoming(incoming));
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into()).http2;
+        tokio::spawn(
+            async move { serve(socket, &settings, |_| pending().boxed(), pending()).await },
+        );
         let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         client.write_all(preface_and_settings).await.unwrap();
         let mut is_closed_within = async |seconds| {
@@ -238,7 +247,7 @@ mod tests {
             assert_eq!(client.http2.streams, streams);
             assert_eq!(u64::from(client.http2.stream_window), mib << 20);
             let all = u64::from(streams) * (mib << 20);
-            assert!((all..=WINDOW_MAX.into()).contains(&client.http2.connection_window.into()));
+            assert_eq!(u64::from(client.http2.connection_window()), all);
             let peer = PortSettings::peer(address).with_upload_window(mib << 20);
             assert_eq!(peer.http2.stream_window, peer_mib << 20);
             assert_eq!(peer.http2.streams, BETWEEN_NODES.streams);

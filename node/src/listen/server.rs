@@ -1,21 +1,21 @@
 //! Servers of the ports: bind, serve, stop in order.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::{FutureExt, StreamExt};
 use http::{Request, Response};
 use parking_lot::Mutex;
-use tokio::{net::TcpListener, task::JoinHandle};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::{BoxError, Service};
-use weir_cluster::task::spawn;
+use weir_cluster::{http2::WindowBudget, task::spawn};
 
 use super::{
     ConnectionCounts, accept::accept, connections::Connections, handshake::Handshake,
-    hangup::Closable, identify::Identified, port::PortSettings,
+    identify::Identified, port::PortSettings, protocols::Protocols,
 };
 use crate::{access::AccessSource, tls::NodeTls};
 
@@ -28,7 +28,7 @@ pub struct Listener {
 
 /// A port with its server task, which goes on until [`RunningServer::stop`].
 pub struct RunningServer {
-    task: JoinHandle<Result<(), tonic::transport::Error>>,
+    task: JoinHandle<()>,
     stop: CancellationToken,
     stop_limit: Duration,
 }
@@ -56,6 +56,15 @@ impl Listener {
         Self { settings, ..self }
     }
 
+    /// Lets flow control windows grow with the distance, unless they are configured.
+    #[must_use]
+    pub fn with_window_budget(mut self, budget: &WindowBudget) -> Self {
+        if !self.settings.has_fixed_window {
+            self.settings.http2.budget = Some(budget.clone());
+        }
+        self
+    }
+
     /// Counts its connections in these figures.
     #[must_use]
     pub fn counted(self, counts: ConnectionCounts) -> Self {
@@ -68,12 +77,12 @@ impl Listener {
     }
 
     /// Starts to serve: `service` gets every request of the port, whose callers may do
-    /// what `access` says.
+    /// what `access` says. It has to be always ready, as routers are.
     pub fn serve<S, B>(self, service: S, access: AccessSource) -> RunningServer
     where
-        S: Service<Request<Body>, Response = Response<B>> + Clone + Send + 'static,
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+        S: Clone + Send + Sync + 'static,
         S::Future: Send,
-        S::Error: Into<BoxError> + Send + 'static,
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
     {
@@ -81,6 +90,7 @@ impl Listener {
             port,
             address: _,
             http2,
+            has_fixed_window: _,
             http1,
             tls,
             plain,
@@ -102,13 +112,31 @@ impl Listener {
             access,
             gzip,
         };
+        let respond = move |request| {
+            let response = service.clone().call(request);
+            response.map(|Ok(response)| response.map(Body::new)).boxed()
+        };
         let stop = CancellationToken::new();
-        let stopped = stop.clone().cancelled_owned();
-        let incoming = accept(self.socket, handshake).map_ok(Closable::new);
-        let server = http2
-            .server()
-            .accept_http1(http1)
-            .serve_with_incoming_shutdown(service, incoming, stopped);
+        let protocols = Arc::new(Protocols {
+            http2,
+            http1,
+            respond: Box::new(respond),
+            stop: stop.clone(),
+        });
+        let server = async move {
+            let (all_closed, open) = watch::channel(());
+            {
+                // The socket is closed at the end of the block, before the connections are.
+                let accepted = accept(self.socket, handshake);
+                let mut accepted = pin!(accepted.take_until(protocols.stop.cancelled()));
+                while let Some(stream) = accepted.next().await {
+                    let open = open.clone();
+                    spawn(Arc::clone(&protocols).serve(stream).map(|()| drop(open)));
+                }
+            }
+            drop(open);
+            all_closed.closed().await;
+        };
         RunningServer {
             task: spawn(server),
             stop,
@@ -131,8 +159,6 @@ impl RunningServer {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpStream,

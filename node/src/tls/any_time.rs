@@ -21,17 +21,16 @@ use super::CertificateNames;
 pub(super) const VALID_AT: UnixTime =
     UnixTime::since_unix_epoch(Duration::from_secs(1_735_689_600));
 
-/// The clock of the peer port.
+/// The clock of connections between nodes.
 #[derive(Debug)]
 pub(super) struct FixedTime;
 
-/// Verifies the certificate of a node that is called. A [`FixedTime`] cannot be given to the
-/// client of tonic, only a verifier.
+/// Verifies that the node that is called is a certain one.
 #[derive(Debug)]
-pub(super) struct AtFixedTime {
+pub(super) struct OneNode {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
-    /// The URI that the certificate must have; none if any node will do.
-    pub(super) uri: Option<String>,
+    /// The URI that its certificate must have.
+    pub(super) uri: String,
 }
 
 impl TimeProvider for FixedTime {
@@ -40,22 +39,23 @@ impl TimeProvider for FixedTime {
     }
 }
 
-impl ServerCertVerifier for AtFixedTime {
+impl ServerCertVerifier for OneNode {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
-        _now: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(uri) = &self.uri
-            && !CertificateNames::of(certificate).alternative.contains(uri)
+        if !CertificateNames::of(certificate)
+            .alternative
+            .contains(&self.uri)
         {
             return Err(Error::General("another node has this address".into()));
         }
         self.verifier
-            .verify_server_cert(certificate, intermediates, name, ocsp, VALID_AT)
+            .verify_server_cert(certificate, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(

@@ -19,25 +19,25 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, SanType, string::Ia5String};
 use rustls::{
-    RootCertStore, ServerConfig,
-    client::WebPkiServerVerifier,
-    crypto::aws_lc_rs,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    ClientConfig, RootCertStore, ServerConfig,
+    client::{Resumption, WebPkiServerVerifier},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
     version::TLS13,
 };
 use tokio::sync::watch;
-use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use weir_cluster::{
     ClusterId, NodeId,
-    peer::dial::{self, Dial, Renewal, endpoint},
+    http2::WindowBudget,
+    peer::dial::{Dial, Dialer, Renewal},
     state::ClusterState,
 };
 
 use super::{
     CertificateNames, ClusterCa, Revocation,
-    any_time::{AtFixedTime, FixedTime, VALID_AT},
+    any_time::{FixedTime, OneNode, VALID_AT},
     authority::Issued,
+    provider,
 };
 use crate::config::PeerTlsMode;
 
@@ -66,7 +66,8 @@ struct Configuration {
     /// The certificate that this process presented before its CA changed.
     former: Option<CertificateDer<'static>>,
     server: Arc<ServerConfig>,
-    client: ClientTlsConfig,
+    client: Arc<ClientConfig>,
+    server_name: ServerName<'static>,
     server_verifier: Arc<WebPkiServerVerifier>,
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
@@ -121,24 +122,39 @@ impl NodeTls {
 
     /// Opens connections to other nodes.
     pub(crate) fn dial(&self) -> Dial {
-        match self.mode {
-            PeerTlsMode::Off => dial::plain(),
-            _ => self.dial_tls(None),
+        self.dialer().into_dial()
+    }
+
+    /// The same with flow control windows that grow with the distance.
+    pub(crate) fn dial_within(&self, budget: &WindowBudget) -> Dial {
+        let budget = Some(budget.clone());
+        Dialer {
+            budget,
+            ..self.dialer()
         }
+        .into_dial()
     }
 
     /// Opens connections for secrets: by TLS in every mode, and only to a server whose certificate
     /// names this node.
     pub(crate) fn dial_only(&self, node: NodeId) -> Dial {
-        self.dial_tls(Some(uri(self.ids.0, node)))
+        self.tls_dialer(Some(uri(self.ids.0, node))).into_dial()
     }
 
-    fn dial_tls(&self, uri: Option<String>) -> Dial {
+    fn dialer(&self) -> Dialer {
+        match self.mode {
+            PeerTlsMode::Off => Dialer::default(),
+            _ => self.tls_dialer(None),
+        }
+    }
+
+    fn tls_dialer(&self, uri: Option<String>) -> Dialer {
         let current = self.current.subscribe();
-        dial::renewed(self.outgoing.clone(), move |address| {
-            let configuration = current.borrow().clone();
-            configuration.endpoint(address, uri.clone())
-        })
+        Dialer {
+            tls: Some(Arc::new(move || current.borrow().client(uri.clone()))),
+            renewal: self.outgoing.clone(),
+            budget: None,
+        }
     }
 
     /// `true` if other nodes may connect without TLS.
@@ -232,7 +248,7 @@ impl Configuration {
         for root in ca.trusted()? {
             roots.add(root)?;
         }
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let provider = provider();
         let roots = Arc::new(roots);
         let server_verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -242,36 +258,49 @@ impl Configuration {
                 // Machines that join have no certificate yet.
                 .allow_unauthenticated()
                 .build()?;
-        let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
+        let mut server =
+            ServerConfig::builder_with_details(Arc::clone(&provider), Arc::new(FixedTime))
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(Arc::clone(&client_verifier))
+                .with_single_cert(
+                    vec![certificate.clone()],
+                    PrivateKeyDer::from_pem_slice(issued.key.as_bytes())?,
+                )?;
+        server.alpn_protocols = vec![b"h2".to_vec()];
+        let mut client = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
             .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::clone(&client_verifier))
-            .with_single_cert(
+            .with_webpki_verifier(Arc::clone(&server_verifier))
+            .with_client_auth_cert(
                 vec![certificate.clone()],
                 PrivateKeyDer::from_pem_slice(issued.key.as_bytes())?,
             )?;
-        server.alpn_protocols = vec![b"h2".to_vec()];
-        let client = ClientTlsConfig::new()
-            .identity(Identity::from_pem(&issued.certificate, &issued.key))
-            .domain_name(server_name(cluster));
+        client.alpn_protocols = server.alpn_protocols.clone();
+        // All nodes have one server name, and a resumed session would skip the check of the URI.
+        client.resumption = Resumption::disabled();
         Ok(Self {
             ca,
             issued,
             certificate,
             former,
             server: Arc::new(server),
-            client,
+            client: Arc::new(client),
+            server_name: server_name(cluster).try_into()?,
             server_verifier,
             client_verifier,
         })
     }
 
-    /// Settings for connections to an address. With `uri`, the server's certificate must have it.
-    fn endpoint(&self, address: &str, uri: Option<String>) -> Result<Endpoint, String> {
-        let verifier = Arc::clone(&self.server_verifier);
-        let verifier = Arc::new(AtFixedTime { verifier, uri });
-        let endpoint = endpoint(&format!("https://{address}"))?;
-        let endpoint = endpoint.tls_config_with_verifier(self.client.clone(), verifier);
-        endpoint.map_err(|error| error.to_string())
+    /// Settings for a connection. With `uri`, the server's certificate must have it.
+    fn client(&self, uri: Option<String>) -> (Arc<ClientConfig>, ServerName<'static>) {
+        let mut client = Arc::clone(&self.client);
+        if let Some(uri) = uri {
+            let verifier = Arc::clone(&self.server_verifier);
+            let verifier = Arc::new(OneNode { verifier, uri });
+            Arc::make_mut(&mut client)
+                .dangerous()
+                .set_certificate_verifier(verifier);
+        }
+        (client, self.server_name.clone())
     }
 
     fn accepts(&self, certificate: &CertificateDer<'_>) -> bool {

@@ -39,7 +39,8 @@ use arc_swap::ArcSwap;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use rustls::{
-    ServerConfig,
+    CipherSuite, ServerConfig,
+    crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, UnixTime},
     server::danger::ClientCertVerifier,
 };
@@ -61,6 +62,15 @@ pub use crate::config::{PeerTlsMode, TlsConfig};
 
 use crate::clock::unix_now;
 use pem_files::PemFiles;
+
+/// The default algorithms of rustls, with AES-128 first: it takes a fifth less CPU than AES-256, at
+/// both ends, and the key exchange is no stronger.
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = aws_lc_rs::default_provider();
+    let suites = &mut provider.cipher_suites;
+    suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+}
 
 /// TLS of a node, with the files as they were last read.
 pub struct Tls {

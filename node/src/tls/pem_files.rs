@@ -4,7 +4,7 @@ use std::{collections::HashMap, io, path::PathBuf, sync::Arc};
 
 use rustls::{
     RootCertStore, ServerConfig,
-    crypto::{CryptoProvider, aws_lc_rs},
+    crypto::CryptoProvider,
     pki_types::CertificateRevocationListDer,
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
@@ -77,7 +77,7 @@ impl PemFiles {
         let (chain, key) = identity(&self.certificate, key_file)?;
         let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
         let expires_at = certificate_expiry(&chain[0]).map_err(invalid)?;
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let provider = super::provider();
         let verifier = self.verifier(&provider)?;
         let builder = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -89,6 +89,7 @@ impl PemFiles {
         let mut server = builder
             .with_single_cert(chain, key)
             .map_err(|error| invalid(error.to_string()))?;
+        server.ignore_client_order = true;
         server.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         let warning = self.ambiguous_ca();
         if let Some(warning) = &warning {

@@ -8,7 +8,7 @@ use std::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// Bytes that cost about as much to upload as a request itself.
+/// Bytes that cost about as much to transfer as a request itself.
 const REQUEST_BYTES: u64 = 32 << 10;
 
 /// Starts, pauses, hurries and stops the compressor.
@@ -17,6 +17,8 @@ pub(crate) struct CompressorControl {
     is_enabled: AtomicBool,
     /// Bytes of all uploads so far, and [`REQUEST_BYTES`] for each.
     upload_load: AtomicU64,
+    /// The same of reads and lookups.
+    read_load: AtomicU64,
     // A blocking mutex: held to leave and take requests, never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
@@ -51,6 +53,7 @@ impl CompressorControl {
             is_configured,
             is_enabled: AtomicBool::new(false),
             upload_load: AtomicU64::new(0),
+            read_load: AtomicU64::new(0),
             requests: Mutex::default(),
             changed: Condvar::new(),
             working: Mutex::default(),
@@ -71,8 +74,15 @@ impl CompressorControl {
         self.upload_load.fetch_add(load, Relaxed);
     }
 
-    pub(crate) fn upload_load(&self) -> u64 {
-        self.upload_load.load(Relaxed)
+    /// Reports a read or lookup, which the compressor yields to.
+    pub(crate) fn note_read(&self, bytes: u64) {
+        let load = bytes.saturating_add(REQUEST_BYTES);
+        self.read_load.fetch_add(load, Relaxed);
+    }
+
+    /// The load of uploads and that of reads so far.
+    pub(crate) fn loads(&self) -> [u64; 2] {
+        [&self.upload_load, &self.read_load].map(|load| load.load(Relaxed))
     }
 
     /// Has the compressor work at full speed until `bytes` are free. `None` if it runs out of work

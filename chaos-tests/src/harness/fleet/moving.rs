@@ -1,5 +1,7 @@
 //! New addresses for stopped nodes on loopback.
 
+use std::net::SocketAddr;
+
 use anyhow::{Result, ensure};
 
 use super::{Fleet, Node};
@@ -17,6 +19,13 @@ impl Fleet {
         let [first, second] = self.nodes.get_disjoint_mut([one, two])?;
         first.swap_addresses(second);
         self.moved(one).and_then(|()| self.moved(two))
+    }
+
+    /// Makes other nodes reach a node through `address`, such as that of a proxy. The node keeps
+    /// listening on its own peer port.
+    pub fn advertise_peer(&mut self, number: usize, address: SocketAddr) -> Result<()> {
+        self.nodes[number].advertise_peer(address.to_string());
+        self.moved(number)
     }
 
     /// Adds `section.key=value` to the configuration of every node, from its next start on.

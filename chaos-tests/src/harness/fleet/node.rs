@@ -123,6 +123,10 @@ impl Node {
         Ok(())
     }
 
+    pub(super) fn advertise_peer(&mut self, address: String) {
+        self.known[1] = address;
+    }
+
     /// The pipe that is its standard error; see [`Options::piped_logs`](super::Options).
     pub fn log_pipe(&self) -> Result<&LogPipe> {
         let pipe = self.log_pipe.as_ref();

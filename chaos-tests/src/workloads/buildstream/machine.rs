@@ -85,7 +85,23 @@ impl Machine {
 
     /// The cache keys of an element and all it needs.
     pub fn keys(&self, project: &Project, element: &str) -> Result<Vec<String>> {
-        let words = ["show", "--deps", "all", "--format", "%{full-key}", element];
+        self.keys_of(project, element, Deps::All)
+    }
+
+    /// The cache key of an element.
+    pub fn key(&self, project: &Project, element: &str) -> Result<String> {
+        Ok(self.keys_of(project, element, Deps::None)?.remove(0))
+    }
+
+    fn keys_of(&self, project: &Project, element: &str, deps: Deps) -> Result<Vec<String>> {
+        let words = [
+            "show",
+            "--deps",
+            deps.word(),
+            "--format",
+            "%{full-key}",
+            element,
+        ];
         let shown = self.bst(project, &words)?;
         let is_key = |line: &&str| line.len() == 64 && line.bytes().all(|b| b.is_ascii_hexdigit());
         let keys: Vec<_> = shown
@@ -94,7 +110,7 @@ impl Machine {
             .filter(is_key)
             .map(str::to_owned)
             .collect();
-        ensure!(keys.len() == expected(Deps::All) as usize, "{}", shown.text);
+        ensure!(keys.len() == expected(deps) as usize, "{}", shown.text);
         Ok(keys)
     }
 
@@ -110,6 +126,17 @@ impl Machine {
     /// configuration; the caches stay.
     pub fn paste(&self, servers: &str) -> Result<()> {
         Ok(fs::write(self.config(), folders(&self.home) + servers)?)
+    }
+
+    /// Total size of the blobs in the local cache of BuildStream 2.
+    pub fn cached_bytes(&self) -> Result<u64> {
+        let mut total = 0;
+        for directory in fs::read_dir(self.home.join("cache/cas/objects"))? {
+            for blob in fs::read_dir(directory?.path())? {
+                total += blob?.metadata()?.len();
+            }
+        }
+        Ok(total)
     }
 
     /// Empties all caches of this machine.

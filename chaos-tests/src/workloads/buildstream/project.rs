@@ -123,7 +123,14 @@ impl Project {
                 format!("{number} ").repeat(repeats),
             )?;
         }
-        fs::write(dir.join("project.conf"), "name: small\nmin-version: 2.0\n")?;
+        Project::write_import(dir, "small")
+    }
+
+    /// Writes a project for BuildStream 2 with only `src.bst`, which imports the existing directory
+    /// `files` in `dir`.
+    pub fn write_import(dir: &Path, name: &str) -> Result<Project> {
+        let conf = format!("name: {name}\nmin-version: 2.0\n");
+        fs::write(dir.join("project.conf"), conf)?;
         fs::write(
             dir.join("src.bst"),
             "kind: import\nsources:\n- kind: local\n  path: files\n",

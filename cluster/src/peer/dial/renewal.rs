@@ -1,24 +1,27 @@
-//! Replacement of open connections after a change of their TLS settings, without a failed call.
+//! Channels to other nodes, whose connections are replaced when they close or their TLS settings
+//! change.
 //!
-//! New calls use a new connection at once. Calls in progress keep the old one, which closes when
-//! the last of them ends. Closing it right away would be simpler, but would break all copies of
-//! an upload at the same moment.
+//! After a change, new calls use a new connection at once. Calls in progress keep the old one, which
+//! closes when the last of them ends. Closing it right away would be simpler, but would break all
+//! copies of an upload at the same moment.
 
 use std::{
     sync::{Arc, Weak},
     task::{Context, Poll},
 };
 
-use arc_swap::ArcSwap;
-use futures::{FutureExt, TryFutureExt, future::BoxFuture};
+use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tonic::{
+    Status,
     body::Body,
-    codegen::{Service, http::Request},
-    transport::{Channel, Endpoint},
+    codegen::{
+        Service,
+        http::{Request, Response, Uri},
+    },
 };
 
-use crate::{NodeId, peer::identity::NODE_KEY};
+use crate::{NodeId, http2::Client, peer::identity::NODE_KEY};
 
 /// Sees the bodies of all calls on a channel, to count their bytes.
 pub trait BodyObserver: Send + Sync {
@@ -28,31 +31,36 @@ pub trait BodyObserver: Send + Sync {
     fn received(&self, from: Option<NodeId>, body: Body) -> Body;
 }
 
-/// Makes the current settings for one address.
-pub(super) type Settings = Box<dyn Fn() -> Result<Endpoint, String> + Send + Sync>;
+/// Opens a connection to one address, with the current settings.
+pub(super) type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
 
 /// The open channels of a [`Dial`](super::Dial). Clones share them.
 #[derive(Clone, Default)]
-pub struct Renewal(Arc<Mutex<Open>>);
-
-#[derive(Default)]
-struct Open {
-    /// Number of renewals so far.
-    generation: u64,
-    slots: Vec<Weak<Slot>>,
-}
+pub struct Renewal(Arc<Mutex<Vec<Weak<Slot>>>>);
 
 struct Slot {
-    channel: ArcSwap<Channel>,
-    settings: Settings,
+    /// Scheme and authority of requests.
+    origin: Uri,
+    connect: Connect,
+    // A blocking mutex: held to copy or replace the connection.
+    current: Mutex<Current>,
+    /// Held while a connection is opened.
+    connecting: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Current {
+    /// Number of renewals so far.
+    generation: u64,
+    client: Option<Client>,
+    /// The error of the last attempt to connect, and the number of failed attempts.
+    failure: (String, u64),
 }
 
 /// A channel whose connection a [`Renewal`] can replace.
 #[derive(Clone)]
 pub struct RenewableChannel {
     slot: Arc<Slot>,
-    /// The channel that was polled for the next call.
-    polled: Option<Channel>,
     observer: Option<Arc<dyn BodyObserver>>,
 }
 
@@ -65,70 +73,103 @@ impl RenewableChannel {
 }
 
 impl Renewal {
-    /// Gives every open channel a new connection with the current settings, which is opened by its
-    /// next call. Needs a Tokio runtime.
+    /// Makes every open channel connect again, with the current settings, for its next call.
     pub fn renew(&self) {
-        let mut open = self.0.lock();
-        open.generation += 1;
-        for slot in open.slots.iter().filter_map(Weak::upgrade) {
-            slot.renew();
+        for slot in self.0.lock().iter().filter_map(Weak::upgrade) {
+            let mut current = slot.current.lock();
+            current.generation += 1;
+            current.client = None;
         }
     }
 
     /// Opens a channel.
-    pub(super) async fn connect(&self, settings: Settings) -> Result<RenewableChannel, String> {
-        let generation = self.0.lock().generation;
-        let endpoint = settings()?;
-        let connected = endpoint.connect().await;
-        let channel = connected.map_err(|error| super::root_cause(&error))?;
-        let channel = ArcSwap::from_pointee(channel);
-        let slot = Arc::new(Slot { channel, settings });
-        let mut open = self.0.lock();
-        if open.generation != generation {
-            // The settings changed during the handshake.
-            slot.renew();
+    pub(super) async fn open(
+        &self,
+        origin: Uri,
+        connect: Connect,
+    ) -> Result<RenewableChannel, String> {
+        let slot = Arc::new(Slot {
+            origin,
+            connect,
+            current: Mutex::default(),
+            connecting: tokio::sync::Mutex::default(),
+        });
+        {
+            let mut slots = self.0.lock();
+            if slots.len() == slots.capacity() {
+                slots.retain(|slot| slot.strong_count() > 0);
+            }
+            slots.push(Arc::downgrade(&slot));
         }
-        if open.slots.len() == open.slots.capacity() {
-            open.slots.retain(|slot| slot.strong_count() > 0);
-        }
-        open.slots.push(Arc::downgrade(&slot));
-        Ok(RenewableChannel {
-            slot,
-            polled: None,
-            observer: None,
-        })
+        slot.reconnect().await?;
+        let observer = None;
+        Ok(RenewableChannel { slot, observer })
     }
 }
 
 impl Slot {
-    fn renew(&self) {
-        match (self.settings)() {
-            Ok(endpoint) => self.channel.store(Arc::new(endpoint.connect_lazy())),
-            Err(error) => tracing::error!(%error, "cannot renew a connection to another node"),
+    /// The connection, unless it is closed.
+    async fn connected(&self) -> Option<Client> {
+        let client = self.current.lock().client.clone();
+        client?.ready().await
+    }
+
+    /// Opens a connection. Concurrent calls share one attempt.
+    async fn reconnect(&self) -> Result<Client, String> {
+        let failures = self.current.lock().failure.1;
+        let _connecting = self.connecting.lock().await;
+        if let Some(client) = self.connected().await {
+            return Ok(client);
         }
+        let generation = match &*self.current.lock() {
+            current if current.failure.1 > failures => return Err(current.failure.0.clone()),
+            current => current.generation,
+        };
+        let connected = (self.connect)().await;
+        let mut current = self.current.lock();
+        match &connected {
+            // The settings changed during the handshake.
+            Ok(_) if current.generation != generation => {}
+            Ok(client) => current.client = Some(client.clone()),
+            Err(error) => current.failure = (error.clone(), failures + 1),
+        }
+        connected
+    }
+
+    async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
+        let mut uri = self.origin.clone().into_parts();
+        uri.path_and_query = request.uri().path_and_query().cloned();
+        *request.uri_mut() = Uri::from_parts(uri).map_err(|it| Status::internal(it.to_string()))?;
+        let client = match self.connected().await {
+            Some(client) => client,
+            None => Box::pin(self.reconnect())
+                .await
+                .map_err(Status::unavailable)?,
+        };
+        client.send(request).await
     }
 }
 
 impl Service<Request<Body>> for RenewableChannel {
-    type Response = <Channel as Service<Request<Body>>>::Response;
-    type Error = <Channel as Service<Request<Body>>>::Error;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        let current = || Channel::clone(&self.slot.channel.load());
-        self.polled.get_or_insert_with(current).poll_ready(context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let mut channel = self.polled.take().expect("poll_ready precedes call");
-        let Some(observer) = self.observer.clone() else {
-            return channel.call(request).boxed();
-        };
-        let node = request.headers().get(NODE_KEY);
-        let node = node.and_then(|node| node.to_str().ok()?.parse().ok().map(NodeId));
-        let response = channel.call(request.map(|body| observer.sent(node, body)));
-        let observe =
-            move |response: Self::Response| response.map(|body| observer.received(node, body));
-        response.map_ok(observe).boxed()
+        let Self { slot, observer } = self.clone();
+        async move {
+            let Some(observer) = observer else {
+                return slot.send(request).await;
+            };
+            let node = request.headers().get(NODE_KEY);
+            let node = node.and_then(|node| node.to_str().ok()?.parse().ok().map(NodeId));
+            let response = slot.send(request.map(|body| observer.sent(node, body)));
+            Ok(response.await?.map(|body| observer.received(node, body)))
+        }
+        .boxed()
     }
 }

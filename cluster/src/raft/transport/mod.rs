@@ -5,6 +5,7 @@ mod deferred_service;
 mod locate;
 pub(crate) mod messages;
 mod network;
+mod pacing;
 mod peer;
 mod send_snapshot;
 mod server;
@@ -13,6 +14,7 @@ pub(crate) use deferred_service::DeferredService;
 pub(crate) use locate::LocateRequest;
 pub use locate::{Located, Reply, locate};
 pub(crate) use network::{Network, NetworkParts};
+pub(crate) use pacing::Pacing;
 pub(crate) use server::Service;
 pub(crate) use server::into_server;
 

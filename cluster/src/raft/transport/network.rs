@@ -22,7 +22,7 @@ use weir_proto::cluster::{
 };
 
 use super::{
-    CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES,
+    CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, Pacing,
     messages::{Empty, ForwardResponse, ReadIndexResponse},
     peer::Peer,
 };
@@ -78,6 +78,7 @@ pub(super) struct NetworkState {
     links: Mutex<HashMap<u64, Arc<Link>>>,
     /// Raft's metrics, once it runs.
     pub(super) metrics: OnceLock<Metrics>,
+    pub(super) pacing: Pacing,
 }
 
 type Metrics = WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
@@ -88,6 +89,7 @@ impl Network {
             nodes,
             links: Mutex::default(),
             metrics: OnceLock::new(),
+            pacing: Pacing::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -99,6 +101,10 @@ impl Network {
     pub(crate) fn attach_metrics(&self, metrics: Metrics) {
         // Set once, where Raft is started.
         let _ = self.shared.metrics.set(metrics);
+    }
+
+    pub(crate) fn pacing(&self) -> Pacing {
+        self.shared.pacing.clone()
     }
 
     pub(crate) fn dial(&self) -> Dial {

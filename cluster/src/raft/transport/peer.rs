@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
 
-use super::{ADDRESS_KEY, QUORUM_KEY, messages::Empty, network::Network};
+use super::{ADDRESS_KEY, QUORUM_KEY, messages::Empty, network::Network, pacing::UNPACED_LEARNERS};
 use crate::{
     Error,
     peer::dial::Channel,
@@ -52,7 +52,8 @@ pub(super) type RpcError = RPCError<TypeConfig>;
 
 impl Peer {
     /// `true` for a heartbeat to a learner that has had one within `interval`. openraft sends
-    /// them to all nodes for each read barrier, though only voters count.
+    /// them to all nodes for each read barrier, though only voters count. Also `true` if a message
+    /// that was held for the learner is sent in its place.
     fn skips_heartbeat(&mut self, interval: Duration) -> bool {
         let metrics = self.network.shared.metrics.get();
         let (Some(due), Some(metrics)) = (&mut self.next_heartbeat, metrics) else {
@@ -61,7 +62,7 @@ impl Peer {
         let now = Instant::now();
         if now >= *due {
             *due = now + interval;
-            return false;
+            return self.network.shared.pacing.release(self.to);
         }
         let metrics = metrics.borrow_watched();
         metrics
@@ -70,9 +71,17 @@ impl Peer {
             .all(|voter| voter != self.to)
     }
 
-    /// This node's peer address, if this client sends heartbeats.
+    /// `true` if pushes to this node are [paced](super::pacing).
+    fn is_paced(&self) -> bool {
+        self.network.shared.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow_watched();
+            let membership = metrics.membership_config.membership();
+            membership.voter_ids().all(|voter| voter != self.to)
+                && membership.learner_ids().nth(UNPACED_LEARNERS).is_some()
+        })
+    }
+
     fn own_address(&self) -> Option<AsciiMetadataValue> {
-        self.next_heartbeat?;
         self.network.shared.nodes.addresses.own().parse().ok()
     }
 
@@ -115,6 +124,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let skipped = io::Error::other("a learner needs no heartbeat yet");
             return Err(RPCError::Network(NetworkError::new(&skipped)));
         }
+        // A message that was held replaces a heartbeat.
+        let pacing = &self.network.shared.pacing;
+        let is_heartbeat =
+            self.next_heartbeat.is_some() || pacing.wait(self.to, self.is_paced(), &request).await;
         let metrics = self.network.shared.metrics.get();
         self.call(&request, APPEND_DEADLINE, |mut peer, mut message| {
             if let Some(metrics) = metrics {
@@ -122,7 +135,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 let age_ms = age.map_or(u64::MAX, |age| age.as_millis() as u64);
                 message.metadata_mut().insert(QUORUM_KEY, age_ms.into());
             }
-            if let Some(address) = self.own_address() {
+            if is_heartbeat && let Some(address) = self.own_address() {
                 message.metadata_mut().insert(ADDRESS_KEY, address);
             }
             async move { peer.append_entries(message).await }

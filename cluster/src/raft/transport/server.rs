@@ -71,6 +71,7 @@ pub struct Service {
     /// Shared while entries are appended, exclusive while a snapshot is installed.
     pub(crate) appending: Arc<RwLock<()>>,
     pub(crate) in_flight: InFlight,
+    pub(crate) pacing: super::Pacing,
     pub(crate) receiving: Arc<Semaphore>,
 }
 
@@ -92,6 +93,16 @@ impl Service {
         let clock = self.clocks.own().into();
         response.metadata_mut().insert(CLOCK_KEY, clock);
         Ok(response)
+    }
+
+    /// Runs a request after which its sender waits to apply entries. They are sent to it at once,
+    /// also if the request itself took long.
+    async fn expedited<T>(&self, sender: Option<NodeId>, request: impl Future<Output = T>) -> T {
+        let expedite = || sender.inspect(|node| self.pacing.expedite(node.0));
+        expedite();
+        let outcome = request.await;
+        expedite();
+        outcome
     }
 
     /// Hands a snapshot to Raft while nothing else happens to the log. openraft panics if it applies
@@ -228,6 +239,7 @@ impl RaftApi for Service {
     }
 
     async fn forward(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let sender = identity::sender(request.metadata());
         let proposals: Vec<Proposal> = self.read(request)?;
         if proposals.len() > FORWARDED_LIMIT {
             let count = proposals.len();
@@ -237,12 +249,15 @@ impl RaftApi for Service {
         }
         let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
         let writing = |proposals| async move { propose_as_leader(&raft, &clocks, proposals).await };
-        self.answer(&self.in_flight.write(proposals, writing).await)
+        let written = self.in_flight.write(proposals, writing);
+        self.answer(&self.expedited(sender, written).await)
     }
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let sender = identity::sender(request.metadata());
         let _nothing: Empty = self.read(request)?;
-        self.answer(&read_index_as_leader(&self.raft).await)
+        let index = read_index_as_leader(&self.raft);
+        self.answer(&self.expedited(sender, index).await)
     }
 
     async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {

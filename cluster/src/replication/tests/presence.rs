@@ -259,3 +259,48 @@ async fn the_write_probe_fails_as_an_upload_would() {
     fill(1);
     assert!(matches!(probe().await, Err(Error::Exhausted(_))));
 }
+
+/// FindMissing calls to nodes 2 and 3 since the last look.
+fn lookups(network: &Network) -> [u64; 2] {
+    let calls = [2, 3].map(|id| network.peers.calls(node(id), Verb::FindMissing));
+    network.peers.reset_calls();
+    calls
+}
+
+async fn replicated_blob(network: &Network) -> Digest {
+    let digest = put_bytes(network.gateway(1), sample(1, 64)).await.unwrap();
+    network.held_by(digest, 3).await;
+    digest
+}
+
+#[tokio::test(start_paused = true)]
+async fn lookups_ask_one_peer_and_share_a_renewal_on_the_other() {
+    let network = Network::new(&["a", "b", "c"]);
+    let digests = [replicated_blob(&network).await, Digest::of(b"absent")];
+    let find = || network.gateway(1).find_missing(&digests, Lease::SHORT);
+    for missing in futures::future::join_all((0..10).map(|_| find())).await {
+        assert_eq!(missing.unwrap(), [1]);
+    }
+    assert_eq!(lookups(&network), [10, 0]);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(lookups(&network), [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_peer_is_avoided_until_it_recovers() {
+    let network = Network::new(&["a", "b", "c"]);
+    let digests = [replicated_blob(&network).await];
+    let find = async || {
+        let finding = network.gateway(1).find_missing(&digests, Lease::SHORT);
+        let missing = timeout(Duration::from_millis(50), finding).await;
+        assert!(missing.expect("it waits for the disk").unwrap().is_empty());
+        lookups(&network)
+    };
+    hang_disk(&network, 2);
+    assert_eq!(find().await, [1, 1]);
+    assert_eq!(find().await, [0, 1]);
+    network.peers.heal();
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(lookups(&network), [1, 0]);
+    assert_eq!(find().await, [1, 0]);
+}

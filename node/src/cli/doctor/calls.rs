@@ -169,7 +169,7 @@ impl Calls<'_> {
         if median < DISTANT {
             report.pass(NAME, text);
         } else {
-            let advice = "use a closer node, or raise api.upload_window_bytes for faster uploads";
+            let advice = "every request waits that long; use a closer node if there is one";
             report.warn(NAME, format_args!("{text}; {advice}"));
         }
         Ok(())

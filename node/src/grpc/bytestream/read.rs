@@ -18,9 +18,11 @@ use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
 use http_body::Frame;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use tonic::{Status, Streaming, body::Body, codec::Codec, metadata::GRPC_CONTENT_TYPE};
-use tonic_prost::ProstCodec;
 use weir_cluster::blob::{BlobStream, ByteRange, STREAM_BUFFER_BYTES};
-use weir_proto::bytestream::{ReadRequest, ReadResponse};
+use weir_proto::{
+    bytestream::{ReadRequest, ReadResponse},
+    codec::ReservingCodec,
+};
 
 use super::{ByteStream, MESSAGE_BYTES};
 use crate::{
@@ -52,7 +54,7 @@ async fn open(
 ) -> Result<(BlobStream, u64, Share), Status> {
     let connection = connection(request.extensions())?;
     let body = request.into_body();
-    let decoder = ProstCodec::<ReadResponse, ReadRequest>::default().decoder();
+    let decoder = ReservingCodec::<ReadResponse, ReadRequest>::default().decoder();
     let mut messages = Streaming::new_request(decoder, body, None, Some(MESSAGE_BYTES));
     let Some(request) = messages.message().await? else {
         return Err(Status::invalid_argument("read has no request message"));

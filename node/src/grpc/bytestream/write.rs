@@ -8,9 +8,11 @@ use std::{mem::take, sync::Arc};
 
 use http::Request;
 use tonic::{Status, Streaming, body::Body, server::Grpc};
-use tonic_prost::ProstCodec;
 use weir_cluster::blob::SMALL_BLOB_BYTES;
-use weir_proto::bytestream::{WriteRequest, WriteResponse};
+use weir_proto::{
+    bytestream::{WriteRequest, WriteResponse},
+    codec::ReservingCodec,
+};
 
 use super::{
     ByteStream,
@@ -29,7 +31,7 @@ use crate::{
 
 /// Largest blob that goes to its owners without asking whether they have it, if it comes in one
 /// message. That saves a round trip between nodes, which costs more than these bytes.
-const AT_ONCE_BYTES: u64 = 64 << 10;
+const AT_ONCE_BYTES: u64 = 256 << 10;
 
 /// Answers a Write call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
@@ -44,7 +46,7 @@ pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> Respons
             let request = request.map(|_| Messages::new(take(&mut body)));
             async move { service.write(request, &memory).await }
         });
-        let codec = ProstCodec::<WriteResponse, WriteRequest>::default();
+        let codec = ReservingCodec::<WriteResponse, WriteRequest>::default();
         Ok(Grpc::new(codec).client_streaming(service, request).await)
     })
 }

@@ -24,7 +24,7 @@ use std::{
 use parking_lot::Mutex;
 use weir_cluster::{Digest, Error};
 
-use self::throttle::Throttle;
+use self::throttle::{Load, Throttle};
 use crate::{
     checkpoint::Checkpointer,
     clock::Clock,
@@ -106,7 +106,7 @@ impl Compressor {
         let mut throttle = Throttle::background(self);
         let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
         while self.control.idle(CHECK_EVERY) {
-            let is_busy = throttle.is_busy();
+            let is_busy = throttle.load() == Load::Uploads;
             let is_needed = self.control.release_writes(self.free_bytes());
             let is_collected = collecting_since.elapsed() >= COLLECT;
             if !self.control.is_enabled() || self.index.counts().footprint().backlog == 0 {

@@ -1,4 +1,4 @@
-//! Throttle of the compressor: it works in slices, and rests longer the more uploads there are.
+//! Throttle of the compressor: it works in slices, and rests longer the more requests there are.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,13 @@ const SLICE: Duration = Duration::from_millis(10);
 /// Longest rest, so that one slow sync does not stop compression for long.
 const LONGEST_REST: Duration = Duration::from_secs(2);
 
-/// Shortest time over which the load of uploads is measured.
+/// Shortest time over which the load is measured.
 const SAMPLE: Duration = Duration::from_millis(100);
 
-/// Load of uploads, in bytes a second, from which the store counts as busy.
-const BUSY_LOAD: f64 = (4 << 20) as f64;
+/// Loads of uploads and of reads, in bytes a second, from which the store counts as busy with them.
+const BUSY_LOADS: [u64; 2] = [4 << 20, 64 << 20];
 
-/// Time for which it then stays busy, since uploads come in bursts.
+/// Time for which it then stays busy, since requests come in bursts.
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
 /// See the [module](self).
@@ -24,9 +24,9 @@ pub(super) struct Throttle<'a> {
     compressor: &'a Compressor,
     is_background: bool,
     slice_began: Instant,
-    /// Time and total load of the last sample.
-    sampled: (Instant, u64),
-    busy_until: Instant,
+    /// Time and total loads of the last sample.
+    sampled: (Instant, [u64; 2]),
+    busy_until: [Instant; 2],
 }
 
 impl<'a> Throttle<'a> {
@@ -36,8 +36,8 @@ impl<'a> Throttle<'a> {
             compressor,
             is_background: true,
             slice_began: now,
-            sampled: (now, compressor.control.upload_load()),
-            busy_until: now,
+            sampled: (now, compressor.control.loads()),
+            busy_until: [now; 2],
         }
     }
 
@@ -63,7 +63,7 @@ impl<'a> Throttle<'a> {
         compressor.volume.check_writable()?;
         if self.is_background {
             compressor.control.release_writes(compressor.free_bytes());
-            let rest = rest(worked, self.is_busy(), compressor.is_nearly_full());
+            let rest = rest(worked, self.load(), compressor.is_nearly_full());
             if !compressor.control.rest(rest) {
                 return Err(Abort::Interrupted);
             }
@@ -72,27 +72,43 @@ impl<'a> Throttle<'a> {
         Ok(())
     }
 
-    /// `true` if many uploads have come lately.
-    pub(super) fn is_busy(&mut self) -> bool {
+    /// What the store has been busy with lately.
+    pub(super) fn load(&mut self) -> Load {
         let (now, (since, before)) = (Instant::now(), self.sampled);
         if now - since >= SAMPLE {
-            let load = self.compressor.control.upload_load();
-            if load.wrapping_sub(before) as f64 > BUSY_LOAD * (now - since).as_secs_f64() {
-                self.busy_until = now + BUSY_FOR;
+            let loads = self.compressor.control.loads();
+            for (kind, until) in self.busy_until.iter_mut().enumerate() {
+                let load = loads[kind].wrapping_sub(before[kind]) as f64;
+                if load > BUSY_LOADS[kind] as f64 * (now - since).as_secs_f64() {
+                    *until = now + BUSY_FOR;
+                }
             }
-            self.sampled = (now, load);
+            self.sampled = (now, loads);
         }
-        now < self.busy_until
+        match self.busy_until.map(|until| now < until) {
+            [true, _] => Load::Uploads,
+            [false, true] => Load::Reads,
+            [false, false] => Load::Light,
+        }
     }
 }
 
+/// The requests that the compressor yields to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Load {
+    Light,
+    Reads,
+    Uploads,
+}
+
 /// Rest after so much work.
-fn rest(worked: Duration, is_busy: bool, is_nearly_full: bool) -> Duration {
-    let rest = match (is_busy, is_nearly_full) {
-        (true, false) => worked * 31,
-        (true, true) => worked * 4,
-        (false, false) => worked / 2,
-        (false, true) => Duration::ZERO,
+fn rest(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
+    let rest = match (load, is_nearly_full) {
+        (Load::Uploads, false) => worked * 31,
+        (Load::Uploads, true) => worked * 4,
+        (Load::Reads, false) => worked * 19,
+        (Load::Light, false) => worked / 2,
+        (Load::Reads | Load::Light, true) => Duration::ZERO,
     };
     rest.min(LONGEST_REST)
 }
@@ -102,14 +118,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_compressor_yields_to_uploads_but_never_stops() {
-        let percent_of_a_core = |is_busy, is_nearly_full| {
-            100 * SLICE.as_micros() / (SLICE + rest(SLICE, is_busy, is_nearly_full)).as_micros()
+    fn the_compressor_yields_to_requests_but_never_stops() {
+        let percent_of_a_core = |load, is_nearly_full| {
+            100 * SLICE.as_micros() / (SLICE + rest(SLICE, load, is_nearly_full)).as_micros()
         };
-        assert_eq!(percent_of_a_core(true, false), 3);
-        assert_eq!(percent_of_a_core(true, true), 20);
-        assert_eq!(percent_of_a_core(false, false), 66);
-        assert_eq!(percent_of_a_core(false, true), 100);
-        assert_eq!(rest(Duration::from_secs(9), true, false), LONGEST_REST);
+        assert_eq!(percent_of_a_core(Load::Uploads, false), 3);
+        assert_eq!(percent_of_a_core(Load::Uploads, true), 20);
+        assert_eq!(percent_of_a_core(Load::Reads, false), 5);
+        assert_eq!(percent_of_a_core(Load::Light, false), 66);
+        assert_eq!(percent_of_a_core(Load::Light, true), 100);
+        assert_eq!(
+            rest(Duration::from_secs(9), Load::Uploads, false),
+            LONGEST_REST
+        );
     }
 }

@@ -308,13 +308,13 @@ pub(crate) fn read(
         extent.stored_len() as usize,
         extent.location.byte_offset(),
     )?;
-    Ok(decode(record, digest)?)
+    Ok(decode(record.into(), digest)?)
 }
 
 /// Like [`read`], for a record that is already in memory.
-pub(crate) fn decode(record: Vec<u8>, digest: &Digest) -> Result<Option<Body>, UnknownFormat> {
+pub(crate) fn decode(record: Bytes, digest: &Digest) -> Result<Option<Body>, UnknownFormat> {
     let header = checked_header(&record, digest)?;
-    Ok(header.map(|header| header.split(Bytes::from(record).slice(header.body()))))
+    Ok(header.map(|header| header.split(record.slice(header.body()))))
 }
 
 /// `true` if `bytes` start with an intact record whose blob hashes to `digest`.
@@ -457,7 +457,7 @@ mod tests {
             b"zstd!ab\0",
         ];
         assert_eq!(record.to_vec(), expected.concat());
-        let body = decode(record.to_vec(), &digest).unwrap().unwrap();
+        let body = decode(record.to_vec().into(), &digest).unwrap().unwrap();
         assert_eq!(body.clone().into_frames(), frames);
         assert_eq!(
             body.into_bytes(),

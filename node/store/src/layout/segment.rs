@@ -12,7 +12,7 @@
 use super::u32_at;
 use crate::error::UnknownFormat;
 
-/// Most bytes that one group commit writes, and so the most that a power cut can tear. It takes a
+/// Most bytes that are written and not yet synced, and so the most that a power cut can tear. It takes a
 /// disk a few milliseconds, so no write waits long behind a large group.
 pub(crate) const GROUP_BYTES: u64 = 8 << 20;
 

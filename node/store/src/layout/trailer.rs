@@ -193,14 +193,13 @@ impl Trailer {
 
     /// Extracts a part of the blob from the bytes of its [`Self::stored_range`]; `None` if they
     /// are damaged.
-    pub(crate) fn decode(&self, stored: Vec<u8>, part: &Range<u64>) -> Option<Bytes> {
+    pub(crate) fn decode(&self, mut stored: Bytes, part: &Range<u64>) -> Option<Bytes> {
         let blocks = blocks_of(part);
         let start = self.plain_offset(blocks.start);
         let wanted = (part.start - start) as usize..(part.end - start) as usize;
         if !self.matches(blocks.clone(), &stored) {
             return None;
         }
-        let mut stored = Bytes::from(stored);
         if !self.is_compressed(part) {
             return Some(stored.slice(wanted));
         }
@@ -212,10 +211,10 @@ impl Trailer {
     }
 
     /// Like [`Self::decode`] for exactly one block, which stays as it is stored.
-    pub(crate) fn frame(&self, stored: Vec<u8>, block: &Range<u64>) -> Option<Frame> {
+    pub(crate) fn frame(&self, stored: Bytes, block: &Range<u64>) -> Option<Frame> {
         let blocks = blocks_of(block);
         let is_intact = self.matches(blocks.clone(), &stored);
-        is_intact.then(|| frames::frame(stored.into(), self.digest.size, blocks.start))
+        is_intact.then(|| frames::frame(stored, self.digest.size, blocks.start))
     }
 
     /// Reads a part of the blob; `None` if a checksum does not match. Blocks.
@@ -226,7 +225,7 @@ impl Trailer {
     ) -> io::Result<Option<Bytes>> {
         let Range { start, end } = self.stored_range(part);
         let stored = read_exact_at(file, (end - start) as usize, start)?;
-        Ok(self.decode(stored, part))
+        Ok(self.decode(stored.into(), part))
     }
 
     /// `true` if the checksums match the stored bytes of these blocks.

@@ -13,10 +13,18 @@ use weir_cluster::{
 use super::LocalStore;
 use crate::{error::closed, index::Touch, lease_state::Source};
 
+/// Bytes that cost about as much to read as the lookup of a blob.
+const LOOKUP_BYTES: u64 = 512;
+
 #[async_trait]
 impl BlobStore for LocalStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let now = self.clock.now();
+        if lease.is_use() {
+            self.compressor
+                .control
+                .note_read(digests.len() as u64 * LOOKUP_BYTES);
+        }
         let (missing, renewed) = self.index.lease_all(digests, lease, now);
         self.leases.persist(&renewed).await?;
         if !lease.is_use() {
@@ -129,11 +137,16 @@ impl LocalStore {
         if !here.is_present() {
             return Err(Error::NotFound(digest));
         }
+        self.compressor.control.note_read(digest.size);
         self.leases.queue(here.renewal().as_slice());
         Ok(())
     }
 
     fn touch_all_for_read(&self, digests: &[Digest]) {
+        let sizes = digests.iter().map(|digest| digest.size);
+        self.compressor
+            .control
+            .note_read(sizes.fold(0, u64::saturating_add));
         let touched = digests.iter().map(|digest| self.touch(digest));
         let renewed: Vec<_> = touched.filter_map(Touch::renewal).collect();
         self.leases.queue(&renewed);

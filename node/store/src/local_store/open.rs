@@ -29,7 +29,7 @@ use crate::{
     maintenance_queue::MaintenanceQueue,
     purge::Eraser,
     purged::Purged,
-    read::Reader,
+    read::{Reader, buffers::Buffers},
     recovery::{Recovered, recover},
     scrub::{Replicas, Scrub},
     segments::queue::Queue,
@@ -37,6 +37,7 @@ use crate::{
     volume::Volume,
     write::{
         appender::{Appender, Tail},
+        committer::Committer,
         file::FilePublisher,
         large::{CONCURRENT_WRITES, LargeWriter},
         small::SmallWriter,
@@ -97,6 +98,7 @@ impl LocalStore {
 
         let reads = ReadPool::new(volume.clone());
         let reader = Arc::new(Reader {
+            buffers: Buffers::default(),
             volume: volume.clone(),
             index: index.clone(),
             segments: segments.clone(),
@@ -270,19 +272,28 @@ impl LocalStore {
             remover: self.remover.clone(),
             evictor,
         };
+        let committer = Committer {
+            durability,
+            volume: self.volume.clone(),
+            clock: self.clock.clone(),
+            index: self.index.clone(),
+            statistics: self.statistics.clone(),
+            leases: self.leases.clone(),
+        };
+        let (commit, pipeline) = committer.pipeline();
         let appender = Appender {
             durability,
             segment_bytes,
             volume: self.volume.clone(),
             clock: self.clock.clone(),
             index: self.index.clone(),
-            statistics: self.statistics.clone(),
             segments: self.segments.clone(),
             queue: self.queue.clone(),
-            leases: self.leases.clone(),
             purged: self.purged.clone(),
             maintenance: self.maintenance.clone(),
             candidates: self.candidates.clone(),
+            committer,
+            pipeline,
             tail: Tail::default(),
         };
         let (scrub, stall) = (self.scrub.clone(), self.volume.stall.clone());
@@ -292,6 +303,7 @@ impl LocalStore {
             spawn("store-scrub", move || scrub.run())?,
             spawn("store-compress", move || compressor.run())?,
             spawn("store-append", move || appender.run())?,
+            spawn("store-commit", commit)?,
             spawn("store-watchdog", move || stall.run())?,
         ])
     }

@@ -28,7 +28,7 @@ use crate::{
 const PARTS_AHEAD: usize = 4;
 
 /// Checks and decodes the stored bytes of a part of a blob; `None` if they are damaged.
-type Decode<T> = fn(&Trailer, Vec<u8>, &Range<u64>) -> Option<T>;
+type Decode<T> = fn(&Trailer, Bytes, &Range<u64>) -> Option<T>;
 
 /// Open file of a large blob.
 pub(crate) struct OpenFile {
@@ -96,16 +96,16 @@ impl OpenFile {
         let Range { start, end } = self.trailer.stored_range(part);
         let stored = read_exact_at(&*self.file, (end - start) as usize, start);
         let stored = stored.map_err(|error| self.quarantine(&Defect::Unread(error)))?;
-        decode(&self.trailer, stored, part).ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
+        decode(&self.trailer, stored.into(), part).ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
     }
 
     /// Reads a part if it is in memory, without waiting for the disk. `None` also if it is
     /// damaged: [`Self::read_as`] does what is to be done then.
     fn read_cached<T>(&self, part: &Range<u64>, decode: Decode<T>) -> Option<T> {
         let Range { start, end } = self.trailer.stored_range(part);
-        let mut bytes = vec![0; (end - start) as usize];
-        let is_cached = self.file.read_cached(&mut bytes, start);
-        is_cached.then(|| decode(&self.trailer, bytes, part))?
+        let read = |bytes: &mut [u8]| self.file.read_cached(bytes, start);
+        let stored = self.reader.buffers.read((end - start) as usize, read)?;
+        decode(&self.trailer, stored, part)
     }
 
     /// Quarantines the replica, unless another has taken its place.

@@ -1,5 +1,6 @@
 //! Reads of stored blobs. Every byte is checked against its checksum before it is returned.
 
+pub(crate) mod buffers;
 pub(crate) mod large;
 mod small;
 
@@ -12,7 +13,7 @@ use weir_cluster::{
     blob::{BlobStream, Frame, FrameStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
 };
 
-use self::large::OpenFile;
+use self::{buffers::Buffers, large::OpenFile};
 use crate::{
     blocking::ReadPool, files::OpenFileLimit, index::Index, layout::Body, quarantine::Quarantine,
     segments::Segments, volume::Volume,
@@ -32,6 +33,7 @@ pub(crate) struct Reader {
     pub(crate) segments: Arc<Segments>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) pool: ReadPool,
+    pub(crate) buffers: Buffers,
     pub(crate) open_files: OpenFileLimit,
 }
 

@@ -22,9 +22,9 @@ impl Reader {
             *budget = budget.checked_sub(digest.size)?;
         }
         let segment = self.segments.get(extent.location.segment)?;
-        let mut stored = vec![0; extent.stored_len() as usize];
-        let is_cached = segment.read_cached(&mut stored, extent.location.byte_offset());
-        is_cached.then(|| record::decode(stored, digest).ok()?)?
+        let read = |bytes: &mut [u8]| segment.read_cached(bytes, extent.location.byte_offset());
+        let stored = self.buffers.read(extent.stored_len() as usize, read)?;
+        record::decode(stored, digest).ok()?
     }
 
     /// Reads a blob from its segment. It is damaged if `decode` returns `None`. Blocks.

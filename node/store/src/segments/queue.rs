@@ -16,12 +16,17 @@ use crate::{
 /// this many is far more than a sync needs to pay off.
 const QUEUE_LEN: usize = 1024;
 
+/// Most bytes of a group with several jobs, so that some are written while others are synced.
+const WRITE_BYTES: u64 = GROUP_BYTES / 4;
+
 /// Job of the appender.
 pub(crate) enum Job {
     /// New blobs: one answer for the lot.
     Put {
         records: Vec<NewRecord>,
         reservation: Reservation,
+        /// The part of the reservation that durable records have taken.
+        stored_bytes: u64,
         answer: oneshot::Sender<Result<(), Error>>,
         /// Counts against the length of the queue.
         permit: OwnedSemaphorePermit,
@@ -83,6 +88,7 @@ impl Queue {
         self.push(Job::Put {
             records,
             reservation,
+            stored_bytes: 0,
             answer,
             permit,
         });
@@ -160,7 +166,7 @@ impl Queue {
         let mut bytes = 0;
         while let Some(job) = waiting.jobs.front() {
             bytes += job.bytes();
-            if !group.is_empty() && bytes > GROUP_BYTES {
+            if !group.is_empty() && bytes > WRITE_BYTES {
                 break;
             }
             group.extend(waiting.jobs.pop_front());
@@ -170,7 +176,13 @@ impl Queue {
 }
 
 impl Job {
-    fn bytes(&self) -> u64 {
+    pub(crate) fn add_stored(&mut self, bytes: u64) {
+        if let Self::Put { stored_bytes, .. } = self {
+            *stored_bytes += bytes;
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Put { records, .. } => records.iter().map(NewRecord::len).sum(),
             Self::Copy { records, .. } => records.iter().map(|(record, _)| record.len()).sum(),

@@ -140,6 +140,57 @@ async fn groups_of_writers_survive_a_cut_anywhere() {
     check_cuts(&disk, 0, &blobs, 3).await;
 }
 
+/// A store in which groups are large enough to be written while earlier ones are synced.
+fn open_pipelined(disk: &SimDisk) -> Arc<LocalStore> {
+    let config = StoreConfig {
+        segment_bytes: 4 << 20,
+        ..tiny()
+    };
+    LocalStore::open(config, Arc::new(disk.clone())).unwrap()
+}
+
+/// Uploads twelve blobs of 500 KB at once, each twice; returns the uploads that succeeded.
+async fn upload_overlapping(store: &LocalStore, disk: &SimDisk) -> Vec<Acknowledged> {
+    let blobs: Vec<_> = (500..512).map(|seed| sample(seed, 500_000)).collect();
+    let uploads = blobs.iter().chain(&blobs).map(async |bytes| {
+        Some(Acknowledged {
+            digest: put_bytes(store, bytes.clone()).await.ok()?,
+            bytes: bytes.clone(),
+            after: disk.operations(),
+            until: usize::MAX,
+        })
+    });
+    let uploads = futures::future::join_all(uploads).await;
+    uploads.into_iter().flatten().collect()
+}
+
+#[tokio::test]
+async fn overlapping_groups_survive_a_cut_anywhere_and_store_each_blob_once() {
+    let disk = SimDisk::new();
+    let store = open_pipelined(&disk);
+    let from = disk.operations();
+    let blobs = upload_overlapping(&store, &disk).await;
+    assert_eq!(blobs.len(), 24);
+    let bytes = store.volume.used();
+    assert!((6_000_000..6_400_000).contains(&bytes), "{bytes} bytes");
+    drop(store);
+    check_cuts(&disk, from, &blobs, 1).await;
+}
+
+#[tokio::test]
+async fn a_failed_sync_among_overlapping_groups_loses_nothing_acknowledged() {
+    for nth in 1..=5 {
+        let disk = SimDisk::new();
+        let store = open_pipelined(&disk);
+        disk.fail_sync(nth);
+        let blobs = upload_overlapping(&store, &disk).await;
+        assert!(blobs.len() < 24, "sync {nth} did not fail");
+        let at = disk.operations();
+        drop(store);
+        check_cut(&disk, at, Keep::Nothing, &blobs).await;
+    }
+}
+
 #[tokio::test]
 async fn closing_and_opening_survive_a_cut_anywhere() {
     let disk = SimDisk::new();

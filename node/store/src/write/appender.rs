@@ -1,21 +1,20 @@
 //! Appender thread: the only writer of the active segment, with group commits.
 //!
-//! It takes all waiting jobs, writes them with one call, syncs once, adds them to
-//! the index, then answers. Nothing is visible before it is durable, so "present"
-//! never means "will be lost".
+//! It takes the waiting jobs and writes their records with one call. The
+//! [committer](super::committer) does the rest.
 
 use std::{
     collections::HashSet,
     io::{self, IoSlice},
-    ops::Deref,
     sync::Arc,
 };
 
 use weir_cluster::{
     Digest, Error,
-    disk::{DiskFile, is_shortage, write_zeros},
+    disk::{is_shortage, write_zeros},
 };
 
+use super::committer::{ActiveSegment, Committer, Group, Pipeline, Written, WrittenRecord};
 use crate::{
     clock::Clock,
     config::Durability,
@@ -23,16 +22,18 @@ use crate::{
     index::{Index, Touch},
     layout::{Location, contents::Contents, record::NewRecord, segment::SEGMENT_HEADER},
     lease_state::{Renewal, Source},
-    leases::Leases,
     maintenance_queue::MaintenanceQueue,
     purged::{self, Purged},
     segments::{
         Segment, Segments,
         queue::{Job, Queue},
     },
-    statistics::Statistics,
     volume::Volume,
 };
+
+/// Smallest group that is committed on the other thread while that is idle. A smaller one takes less
+/// time to write than a switch of threads.
+const PIPELINED_BYTES: u64 = 256 << 10;
 
 /// Zeros written behind a small group, so that those after it are synced sooner.
 const ZEROS_AHEAD_BYTES: u64 = 256 << 10;
@@ -48,13 +49,13 @@ pub(crate) struct Appender {
     pub(crate) volume: Arc<Volume>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) index: Arc<Index>,
-    pub(crate) statistics: Arc<Statistics>,
     pub(crate) segments: Arc<Segments>,
     pub(crate) queue: Arc<Queue>,
-    pub(crate) leases: Arc<Leases>,
     pub(crate) purged: Arc<Purged>,
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) committer: Committer,
+    pub(crate) pipeline: Pipeline,
     pub(crate) tail: Tail,
 }
 
@@ -62,26 +63,12 @@ pub(crate) struct Appender {
 #[derive(Default)]
 pub(crate) struct Tail {
     active: Option<ActiveSegment>,
+    /// End of the records that were written to it, durable or not.
+    end: u64,
     /// End of the zeros that were written ahead in the active segment.
     zeroed: u64,
     /// Table of contents of the active segment.
     contents: Contents,
-}
-
-/// The segment that grows, with its file. That stays open: only the descriptor that has written
-/// is certain to learn of a failure to write back.
-#[derive(Clone)]
-struct ActiveSegment {
-    segment: Arc<Segment>,
-    file: Arc<dyn DiskFile>,
-}
-
-impl Deref for ActiveSegment {
-    type Target = Segment;
-
-    fn deref(&self) -> &Segment {
-        &self.segment
-    }
 }
 
 /// Record that is to be written, and the job that it belongs to.
@@ -101,27 +88,39 @@ impl Appender {
         self.seal();
     }
 
-    fn commit(&mut self, mut group: Vec<Job>) {
-        let written = self.write_group(&mut group);
-        for job in group {
+    fn commit(&mut self, mut jobs: Vec<Job>) {
+        self.pipeline.wait_for_turn(&jobs);
+        let bytes = jobs.iter().map(Job::bytes).sum();
+        let plan = plan_group(&jobs, self.clock.now(), &self.index, &self.purged);
+        let mut durable = Vec::new();
+        let written = self.write_items(&plan.items, &mut durable);
+        let GroupPlan {
+            blobs,
+            renewed,
+            repeated,
+            ..
+        } = plan;
+        for (job, bytes) in durable {
+            jobs[job].add_stored(bytes);
+        }
+        let is_pipelined = self.durability == Durability::Fsync
+            && jobs.iter().all(|job| matches!(job, Job::Put { .. }))
+            && (bytes >= PIPELINED_BYTES || !self.pipeline.is_empty());
+        let group = Group {
+            jobs,
+            written,
+            renewed,
+            repeated,
+        };
+        if is_pipelined {
+            return self.pipeline.push(group, bytes, blobs);
+        }
+        let (outcome, others) = self.committer.commit(group);
+        for job in others {
             // The submitter may have gone.
             match job {
-                Job::Put {
-                    answer,
-                    reservation,
-                    permit,
-                    ..
-                } => {
-                    // Before the answer, so that the submitter finds the space
-                    // released.
-                    drop((reservation, permit));
-                    let _ = answer.send(written.clone());
-                }
-                Job::Copy { answer, .. } => {
-                    let _ = answer.send(written.clone());
-                }
                 Job::DurablePosition { answer } => {
-                    let _ = answer.send(written.clone().and_then(|()| self.durable_position()));
+                    let _ = answer.send(outcome.clone().and_then(|()| self.durable_position()));
                 }
                 Job::Seal {
                     takes_number,
@@ -134,55 +133,40 @@ impl Appender {
                         false => Ok(self.segments.next()),
                     }));
                 }
+                Job::Put { .. } | Job::Copy { .. } => {}
             }
         }
     }
 
-    /// Writes the records of all jobs, in as few groups as segments allow.
-    fn write_group(&mut self, group: &mut [Job]) -> Result<(), Error> {
+    /// Writes records, and returns those that are in the last segment. Those that fill an earlier one
+    /// are committed here, and added to `durable` with their jobs.
+    fn write_items(
+        &mut self,
+        mut items: &[PendingRecord<'_>],
+        durable: &mut Vec<(usize, u64)>,
+    ) -> Result<Option<Written>, Error> {
         if let Some(why) = self.volume.fenced() {
             return Err(Error::Fenced(why.to_owned()));
         }
-        let mut kept = vec![0; group.len()];
-        let GroupPlan {
-            items,
-            repeated,
-            mut renewed,
-        } = plan_group(group, self.clock.now(), &self.index, &self.purged);
-        let outcome = self.write_items(items, &mut kept).and_then(|()| {
-            let now = self.clock.now();
-            for (digest, source) in repeated {
-                renewed.extend(self.index.renew(&digest, source, now).renewal());
-            }
-            self.leases.persist_blocking(&renewed)
-        });
-        for (job, kept) in group.iter_mut().zip(kept) {
-            if let Job::Put { reservation, .. } = job {
-                reservation.keep(kept);
-            }
-        }
-        outcome
-    }
-
-    fn write_items(
-        &mut self,
-        items: Vec<PendingRecord<'_>>,
-        kept: &mut [u64],
-    ) -> Result<(), Error> {
-        let mut rest = &items[..];
-        while let Some(first) = rest.first() {
-            let segment = self.segment_for(first.record.len())?;
-            let mut end = segment.end();
-            let fitting = (1..).zip(rest).take_while(|(records, item)| {
+        while let Some(first) = items.first() {
+            let active = self.segment_for(first.record.len())?;
+            let mut end = self.tail.end;
+            let fitting = (1..).zip(items).take_while(|(records, item)| {
                 end += item.record.len();
-                self.fits(&segment, end, *records)
+                self.fits(&active.segment, end, *records)
             });
-            let fitting = fitting.count();
-            let (now, later) = rest.split_at(fitting);
-            self.write(&segment, now, kept)?;
-            rest = later;
+            let (now, later) = items.split_at(fitting.count());
+            let written = self.write(active, now)?;
+            if later.is_empty() {
+                return Ok(Some(written));
+            }
+            self.pipeline.drain();
+            self.committer.sync(&written.active)?;
+            self.committer
+                .publish(written, |job, bytes| durable.push((job, bytes)));
+            items = later;
         }
-        Ok(())
+        Ok(None)
     }
 
     /// `true` if so many more records, which end at `end`, fit with the table of
@@ -191,13 +175,12 @@ impl Appender {
         end + self.tail.contents.len_with(records) <= segment.allocated
     }
 
-    /// Writes records with one call, syncs once, then adds them to the index.
+    /// Writes records with one call.
     fn write(
         &mut self,
-        segment: &ActiveSegment,
+        active: ActiveSegment,
         items: &[PendingRecord<'_>],
-        kept: &mut [u64],
-    ) -> Result<(), Error> {
+    ) -> Result<Written, Error> {
         let mut parts = Vec::with_capacity(items.len() * 3);
         for PendingRecord { record, .. } in items {
             parts.push(IoSlice::new(&record.header));
@@ -206,54 +189,57 @@ impl Appender {
                 parts.push(IoSlice::new(record.padding()));
             }
         }
-        let mut end = segment.end();
-        let group_bytes: u64 = items.iter().map(|item| item.record.len()).sum();
-        segment
-            .file
-            .write_parts_at(&parts, end)
-            .map_err(|error| append_failed(&self.volume, segment, &error))?;
-        if self.durability == Durability::Fsync {
-            let group_end = end + group_bytes;
-            if group_end > self.tail.zeroed && group_bytes <= SMALL_GROUP_BYTES {
-                let ahead = ZEROS_AHEAD_BYTES.min(segment.allocated - group_end);
-                write_zeros(&*segment.file, group_end, ahead)
-                    .map_err(|error| append_failed(&self.volume, segment, &error))?;
-                self.tail.zeroed = group_end + ahead;
-            }
-            segment
-                .file
-                .sync()
-                .map_err(|error| self.volume.fence("cannot sync a segment", &error))?;
+        let bytes: u64 = items.iter().map(|item| item.record.len()).sum();
+        let end = self.tail.end + bytes;
+        let written = active.file.write_parts_at(&parts, self.tail.end);
+        written.map_err(|error| self.append_failed(&active, &error))?;
+        let is_small = self.durability == Durability::Fsync && bytes <= SMALL_GROUP_BYTES;
+        if is_small && end > self.tail.zeroed {
+            let ahead = ZEROS_AHEAD_BYTES.min(active.segment.allocated - end);
+            let zeroed = write_zeros(&*active.file, end, ahead);
+            zeroed.map_err(|error| self.append_failed(&active, &error))?;
+            self.tail.zeroed = end + ahead;
         }
-        let mut last_end = 0;
-        for item in items {
-            let to = item.record.extent(Location::at(segment.number, end));
-            let (digest, len) = (item.record.digest, to.stored_len());
-            end += len;
-            self.tail.contents.add(&digest, to.location.offset);
-            match item.from {
-                None => {
-                    self.index.put_small(digest, to, item.record.lease_state);
-                    last_end = last_end.max(item.record.lease_state.lease_end);
-                    kept[item.job] += len;
-                }
-                Some(from) => {
-                    self.index.move_small(&digest, from, to);
-                    self.volume.add(len);
-                }
+        let records = items.iter().map(|PendingRecord { record, from, job }| {
+            let location = Location::at(active.segment.number, self.tail.end);
+            self.tail.end += record.len();
+            self.tail.contents.add(&record.digest, location.offset);
+            WrittenRecord {
+                digest: record.digest,
+                extent: record.extent(location),
+                lease_state: record.lease_state,
+                from: *from,
+                job: *job,
+            }
+        });
+        let records = records.collect();
+        Ok(Written {
+            active,
+            records,
+            end,
+        })
+    }
+
+    /// Handles a failed append. A lack of space comes from a file system that could not
+    /// reserve it: the end of the segment has not moved, so that nothing is lost by
+    /// rejecting the records. What was written of them is cut off, or a start after a crash
+    /// might find a part of it.
+    fn append_failed(&mut self, active: &ActiveSegment, error: &io::Error) -> Error {
+        self.pipeline.drain();
+        let doing = "cannot write to a segment";
+        if is_shortage(error) {
+            let cut = active.file.set_len(self.tail.end);
+            if let Err(error) = cut.and_then(|()| active.file.set_len(active.segment.allocated)) {
+                return self.volume.fence(doing, &error);
             }
         }
-        segment.set_end(end);
-        let now = self.clock.now();
-        self.leases.wrote(now, last_end);
-        self.statistics.add_written(now, group_bytes);
-        Ok(())
+        self.volume.failed(doing, error)
     }
 
     /// Returns the active segment if it has space for `len` bytes, else a new one.
     fn segment_for(&mut self, len: u64) -> Result<ActiveSegment, Error> {
         if let Some(active) = &self.tail.active
-            && self.fits(active, active.end() + len, 1)
+            && self.fits(&active.segment, self.tail.end + len, 1)
         {
             return Ok(active.clone());
         }
@@ -276,7 +262,7 @@ impl Appender {
         let segment = ActiveSegment { segment, file };
         self.maintenance.segment_began();
         self.tail.active = Some(segment.clone());
-        self.tail.zeroed = 0;
+        (self.tail.end, self.tail.zeroed) = (SEGMENT_HEADER, 0);
         Ok(segment)
     }
 
@@ -292,14 +278,19 @@ impl Appender {
     /// Seals the active segment with its table of contents, and releases the space
     /// that it did not need.
     fn seal(&mut self) {
-        let Some(active) = self.tail.active.take() else {
+        self.pipeline.drain();
+        let Some(ActiveSegment {
+            segment: active,
+            file,
+        }) = self.tail.active.take()
+        else {
             return;
         };
         let contents = std::mem::take(&mut self.tail.contents).finish();
         if self.volume.fenced().is_some() {
             return;
         }
-        let (file, mut end) = (&active.file, active.end());
+        let mut end = active.end();
         let written = match file.write_at(&contents, end) {
             // The table can be done without.
             Err(error) if is_shortage(&error) => Ok(()),
@@ -331,30 +322,16 @@ impl Appender {
                 .sync()
                 .map_err(|error| volume.fence("cannot sync a segment", &error))?;
         }
-        Ok(Location::at(active.number, active.end()))
+        Ok(Location::at(active.segment.number, active.segment.end()))
     }
-}
-
-/// Handles a failed append. A lack of space comes from a file system that could not
-/// reserve it: the end of the segment has not moved, so that nothing is lost by
-/// refusing them. What was written of them is cut off, or a start after a crash
-/// might find a part of it.
-fn append_failed(volume: &Volume, segment: &ActiveSegment, error: &io::Error) -> Error {
-    let doing = "cannot write to a segment";
-    if is_shortage(error) {
-        let file = &segment.file;
-        let cut = file.set_len(segment.end());
-        if let Err(error) = cut.and_then(|()| file.set_len(segment.allocated)) {
-            return volume.fence(doing, &error);
-        }
-    }
-    volume.failed(doing, error)
 }
 
 /// Work of one group commit.
 struct GroupPlan<'a> {
     /// Records to write, without those that are stored already, came twice or are purged.
     items: Vec<PendingRecord<'a>>,
+    /// All blobs that are uploaded.
+    blobs: HashSet<Digest>,
     /// Leases of those that are stored already.
     renewed: Vec<Renewal>,
     /// Those that came twice: each source may extend the lease.
@@ -404,6 +381,7 @@ fn plan_group<'a>(group: &'a [Job], now: u32, index: &Index, purged: &Purged) ->
     }
     GroupPlan {
         items,
+        blobs: seen,
         renewed,
         repeated,
     }

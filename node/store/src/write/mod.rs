@@ -2,6 +2,7 @@
 //! streamed into its own [`mod@file`].
 
 pub(crate) mod appender;
+pub(crate) mod committer;
 pub(crate) mod file;
 pub(crate) mod large;
 pub(crate) mod small;

@@ -1,28 +1,32 @@
-//! Batched writes: the answers to calls that end at about the same time leave in one packet.
+//! Batched writes: the frames of requests that end at about the same time leave in one packet.
 //!
-//! The HTTP server flushes after each answer, and a write to a socket costs more than the whole
-//! rest of a small call. So a flush only asks for the next turn of the connection's task. Until
-//! then other calls add their answers, and all of them are written when the task is polled again.
-//! That is at once where no other task waits, so a lone call is not delayed.
+//! `h2` flushes after each frame, and a write to a socket costs more than the whole rest of a small
+//! request. So a flush only asks for the next turn of the connection's task. Until then other
+//! requests add their frames, and all are written when the task is polled again. That is at once
+//! where no other task waits, so a lone request is not delayed.
 //!
-//! Only HTTP/2 has calls side by side, and a server that reads at each turn. On HTTP/1.1 bytes that
-//! wait for the next read could wait for the end of a long answer, so all is written at once.
+//! A turn is also limited in bytes. `h2` reads for as long as data arrive, and only then writes; so a
+//! fast upload would delay the responses on its connection, and the other tasks of its thread.
 
 use std::{
     io::{self, IoSlice},
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    task::yield_now,
+};
 
-use super::wrong_protocol::HTTP2_PREFACE;
+/// Bytes that are read or written in one turn. They stay in the CPU's cache until they are used.
+const TURN_BYTES: usize = 512 << 10;
 
 /// Most bytes that wait for the next turn.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// Memory of a batch of short answers.
+/// Memory of a batch of short responses.
 const SHORT_BATCH_BYTES: usize = 16 << 10;
 
 /// Longest write that is copied into the batch: a frame of the length that most clients take. To
@@ -41,8 +45,8 @@ const SKEW_BYTES: usize = 2 << 10;
 /// task does by itself, since it was woken for that; or when it is shut down.
 pub(super) struct BatchedWrites<T> {
     inner: T,
-    /// `true` on HTTP/2; none before the first bytes have come.
-    is_http2: Option<bool>,
+    /// Bytes that were read, and written, since that last had to wait.
+    turn: [usize; 2],
     /// Without memory while nothing waits, as most connections are idle.
     batch: BytesMut,
     /// `true` if the task was woken to write the batch.
@@ -53,7 +57,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     pub(super) fn new(inner: T) -> Self {
         Self {
             inner,
-            is_http2: None,
+            turn: [0; 2],
             batch: BytesMut::new(),
             is_woken: false,
         }
@@ -89,7 +93,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     }
 
     /// Writes the batch now.
-    pub(super) fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.batch.is_empty() {
             ready!(self.poll_write_through(context, &[]))?;
         }
@@ -97,8 +101,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     }
 }
 
-/// A batch with these bytes, and room for `more`.
-fn with_room(bytes: &[u8], more: usize) -> BytesMut {
+/// A batch with these bytes, and capacity for `more`.
+fn with_capacity(bytes: &[u8], more: usize) -> BytesMut {
     if bytes.is_empty() && more <= SHORT_BATCH_BYTES / 4 {
         return BytesMut::with_capacity(SHORT_BATCH_BYTES);
     }
@@ -121,14 +125,27 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
         {
             return Poll::Ready(Err(error));
         }
+        let Self { inner, turn, .. } = &mut *self;
+        ready!(poll_turn(&mut turn[0], context));
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.inner).poll_read(context, buffer);
-        let received = &buffer.filled()[before..];
-        if self.is_http2.is_none() && !received.is_empty() {
-            self.is_http2 = Some(received.starts_with(HTTP2_PREFACE));
+        let read = Pin::new(inner).poll_read(context, buffer);
+        match read {
+            Poll::Ready(_) => turn[0] += buffer.filled().len() - before,
+            Poll::Pending => *turn = [0; 2],
         }
         read
     }
+}
+
+/// Ends the turn if so many bytes are enough for one.
+fn poll_turn(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
+    if *bytes < TURN_BYTES {
+        return Poll::Ready(());
+    }
+    *bytes = 0;
+    // Unlike a wake-up, this lets the runtime poll the other sockets first.
+    let _ = pin!(yield_now()).poll(context);
+    Poll::Pending
 }
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
@@ -145,13 +162,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let length = pieces.iter().map(|piece| piece.len()).sum();
+        let length: usize = pieces.iter().map(|piece| piece.len()).sum();
         let is_long = length > COPIED_BYTES || self.batch.len() + length > BATCH_BYTES;
-        if is_long || self.is_http2 != Some(true) {
+        ready!(poll_turn(&mut self.turn[1], context));
+        self.turn[1] += length;
+        if is_long {
             return self.poll_write_through(context, pieces);
         }
         if self.batch.len() + length > self.batch.capacity() {
-            self.batch = with_room(&self.batch, length);
+            self.batch = with_capacity(&self.batch, length);
         }
         for piece in pieces {
             self.batch.extend_from_slice(piece);
@@ -190,46 +209,30 @@ mod tests {
 
     use super::*;
 
-    const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
     /// A socket that takes some of what it is given, or nothing for a while.
     struct Socket {
-        received: &'static [u8],
         written: Vec<Vec<u8>>,
         rng: StdRng,
         is_slow: bool,
     }
 
     impl Socket {
-        /// A connection that has received these bytes.
-        async fn connection(
-            received: &'static [u8],
-            seed: u64,
-            is_slow: bool,
-        ) -> BatchedWrites<Self> {
-            let mut connection = BatchedWrites::new(Self {
-                received,
+        fn connection(seed: u64, is_slow: bool) -> BatchedWrites<Self> {
+            BatchedWrites::new(Self {
                 written: Vec::new(),
                 rng: StdRng::seed_from_u64(seed),
                 is_slow,
-            });
-            let mut first = vec![0; received.len()];
-            connection.read_exact(&mut first).await.unwrap();
-            connection
+            })
         }
     }
 
     impl AsyncRead for Socket {
         fn poll_read(
-            mut self: Pin<&mut Self>,
+            self: Pin<&mut Self>,
             _: &mut Context<'_>,
-            buffer: &mut ReadBuf<'_>,
+            _: &mut ReadBuf<'_>,
         ) -> Poll<io::Result<()>> {
-            if self.received.is_empty() {
-                return Poll::Pending;
-            }
-            buffer.put_slice(std::mem::take(&mut self.received));
-            Poll::Ready(Ok(()))
+            Poll::Pending
         }
     }
 
@@ -273,10 +276,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_of_one_turn_leave_together() {
-        let mut connection = Socket::connection(HTTP2, 0, false).await;
-        for answer in [b"one", b"two"] {
-            connection.write_all(answer).await.unwrap();
+    async fn responses_of_one_turn_leave_together() {
+        let mut connection = Socket::connection(0, false);
+        for response in [b"one", b"two"] {
+            connection.write_all(response).await.unwrap();
             connection.flush().await.unwrap();
         }
         assert!(connection.inner.written.is_empty());
@@ -289,21 +292,19 @@ mod tests {
         );
     }
 
-    /// Its server may read the next time when an answer of some minutes has ended.
-    #[tokio::test]
-    async fn answers_by_http_1_do_not_wait_for_a_read() {
-        let received = b"PROPFIND /kv/a HTTP/1.1\r\n\r\nGET /";
-        let mut connection = Socket::connection(received, 0, false).await;
-        connection.write_all(b"one").await.unwrap();
-        connection.flush().await.unwrap();
-        assert_eq!(connection.inner.written, [b"one"]);
+    #[test]
+    fn endless_input_does_not_keep_the_turn() {
+        let endless = tokio::io::join(tokio::io::repeat(7), tokio::io::sink());
+        let (mut connection, mut buffer) = (BatchedWrites::new(endless), vec![0; TURN_BYTES / 2]);
+        let reads = [(); 4].map(|()| connection.read(&mut buffer).now_or_never().is_some());
+        assert_eq!(reads, [true, true, false, true]);
     }
 
     #[tokio::test]
     async fn a_flush_wakes_the_task() {
-        let mut connection = Socket::connection(HTTP2, 0, false).await;
+        let mut connection = Socket::connection(0, false);
         let mut polls = 0;
-        let answering = poll_fn(|context| {
+        let responding = poll_fn(|context| {
             polls += 1;
             if polls == 1 {
                 let writing = connection.write_all(b"one").now_or_never();
@@ -314,14 +315,14 @@ mod tests {
             turn(&mut connection);
             Poll::Ready(())
         });
-        answering.await;
+        responding.await;
         assert_eq!(connection.inner.written, [b"one"]);
     }
 
     #[tokio::test]
     async fn all_bytes_arrive_in_their_order() {
         for seed in 0..200 {
-            let mut connection = Socket::connection(HTTP2, seed, true).await;
+            let mut connection = Socket::connection(seed, true);
             let mut rng = StdRng::seed_from_u64(seed);
             let mut sent = Vec::new();
             for _ in 0..100 {

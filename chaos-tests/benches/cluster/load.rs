@@ -1,0 +1,184 @@
+//! The load generator: runs a line against a server, on one thread.
+
+use std::{
+    cell::Cell,
+    collections::HashSet,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use futures::{TryStreamExt, stream::FuturesUnordered};
+use prost::Message;
+use tokio::time::{sleep, timeout};
+use weir_chaos_tests::harness::{process::processor_seconds, runtime::single_threaded};
+use weir_proto::reapi::FindMissingBlobsResponse;
+
+use super::{
+    blobs::{Blob, KIB},
+    client::{Address, Client},
+    lines::{Line, Plan},
+    proxy::Proxy,
+    requests::Request,
+    servers::Server,
+};
+
+/// Turns a hang into the failure of one line.
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Concurrency of the requests that are not timed.
+const SETUP_CONCURRENCY: usize = 8;
+
+/// A server is idle once it uses at most one clock tick of CPU in this interval.
+const IDLE_INTERVAL: Duration = Duration::from_millis(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+pub(super) struct Figure {
+    /// A rate, or seconds for BuildStream.
+    pub(super) value: f64,
+    /// CPU time of all server processes: s/GiB beside MiB/s, µs per request beside requests/s.
+    pub(super) cpu: f64,
+}
+
+/// Runs a line once. The server must not have run it before.
+pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
+    let plan = line.plan();
+    let address = match line.uses_refs() {
+        true => server.refs.as_ref().context("it does not store refs")?,
+        false => &server.address,
+    };
+    let proxy = line.is_far.then(|| Proxy::to(address.socket)).transpose()?;
+    let address = Address {
+        socket: proxy.as_ref().map_or(address.socket, |proxy| proxy.socket),
+        ..address.clone()
+    };
+    let measured = block_on(async {
+        for blobs in &plan.stored {
+            store(&server.address, blobs).await?;
+        }
+        let clients = connect(&address, line.connections()).await?;
+        send_all(&clients, SETUP_CONCURRENCY, &plan.setup).await?;
+        // Lets the connections finish exchanging their settings.
+        sleep(IDLE_INTERVAL).await;
+        let stopwatch = Stopwatch::start(server)?;
+        let sent = send(&clients, line.concurrency, &plan).await?;
+        Ok((sent as f64, stopwatch.stop()?))
+    });
+    let (sent, (seconds, cpu)) = measured.map_err(|error| server.explain(error))?;
+    Ok(match line.mebibytes() {
+        Some(size) => Figure {
+            value: sent * size as f64 / seconds,
+            cpu: cpu * 1024.0 / (sent * size as f64),
+        },
+        None => Figure {
+            value: sent / seconds,
+            cpu: cpu * 1e6 / sent,
+        },
+    })
+}
+
+/// Measures elapsed time and a server's CPU time.
+pub(super) struct Stopwatch<'a> {
+    server: &'a Server,
+    cpu: f64,
+    started: Instant,
+}
+
+impl<'a> Stopwatch<'a> {
+    /// First flushes the page cache, so that nobody pays for what an earlier line left unwritten.
+    pub(super) fn start(server: &'a Server) -> Result<Self> {
+        rustix::fs::sync();
+        Ok(Self {
+            server,
+            cpu: cpu_once_idle(server)?,
+            started: Instant::now(),
+        })
+    }
+
+    /// Elapsed and CPU seconds. The latter include work after the last response, such as writing
+    /// the third replica.
+    pub(super) fn stop(self) -> Result<(f64, f64)> {
+        let seconds = self.started.elapsed().as_secs_f64();
+        Ok((seconds, cpu_once_idle(self.server)? - self.cpu))
+    }
+}
+
+fn cpu_once_idle(server: &Server) -> Result<f64> {
+    let started = Instant::now();
+    let mut before = processor_seconds(&server.pids)?;
+    loop {
+        thread::sleep(IDLE_INTERVAL);
+        let now = processor_seconds(&server.pids)?;
+        if now - before < 0.015 || started.elapsed() > IDLE_TIMEOUT {
+            return Ok(now);
+        }
+        before = now;
+    }
+}
+
+/// Runs a client on the calling thread, which leaves the other cores to the server.
+pub(super) fn block_on<T>(client: impl Future<Output = Result<T>>) -> Result<T> {
+    single_threaded()?.block_on(async { timeout(TIMEOUT, client).await? })
+}
+
+pub(super) async fn connect(address: &Address, count: usize) -> Result<Vec<Client>> {
+    let connecting = (0..count).map(|_| Client::connect(address));
+    FuturesUnordered::from_iter(connecting).try_collect().await
+}
+
+/// Sends each request once.
+pub(super) async fn send_all(
+    clients: &[Client],
+    concurrency: usize,
+    requests: &[Request],
+) -> Result<()> {
+    let plan = Plan {
+        timed: requests.to_vec(),
+        ..Plan::default()
+    };
+    send(clients, concurrency, &plan).await.map(drop)
+}
+
+/// Sends the timed requests of a plan, and returns their number. Stops at the first failure.
+async fn send(clients: &[Client], concurrency: usize, plan: &Plan) -> Result<usize> {
+    let (started, sent) = (Instant::now(), &Cell::new(0));
+    let has_more = &|| {
+        (plan.repeats || sent.get() < plan.timed.len())
+            && plan.duration.is_none_or(|limit| started.elapsed() < limit)
+    };
+    let workers = clients.iter().cycle().take(concurrency);
+    let workers = workers.map(|client| async move {
+        while has_more() {
+            let number = sent.replace(sent.get() + 1);
+            client.call(&plan.timed[number % plan.timed.len()]).await?;
+        }
+        anyhow::Ok(())
+    });
+    let workers = FuturesUnordered::from_iter(workers);
+    workers.try_collect::<Vec<()>>().await?;
+    Ok(sent.get())
+}
+
+/// Uploads those blobs that the server does not have.
+async fn store(address: &Address, blobs: &[Blob]) -> Result<()> {
+    let clients = connect(address, 1).await?;
+    let mut uploads = Vec::new();
+    for group in blobs.chunks(200) {
+        let digests = group.iter().map(|blob| blob.digest.clone()).collect();
+        let lookup = Request::find_missing(digests, 0);
+        let response = FindMissingBlobsResponse::decode(clients[0].response(&lookup).await?)?;
+        let digests = response.missing_blob_digests.into_iter();
+        let hashes: HashSet<_> = digests.map(|digest| digest.hash).collect();
+        let mut missing = group.to_vec();
+        missing.retain(|blob| hashes.contains(&blob.digest.hash));
+        match missing.first() {
+            None => {}
+            Some(blob) if blob.data.len() <= 4 * KIB => {
+                uploads.push(Request::batch_update(&missing));
+            }
+            Some(_) => uploads.extend(missing.iter().map(Request::write)),
+        }
+    }
+    send_all(&clients, SETUP_CONCURRENCY, &uploads).await
+}

@@ -1,0 +1,134 @@
+//! The body of a request or response that is received.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
+};
+
+use bytes::Bytes;
+use h2::{Reason, RecvStream};
+use http::{HeaderMap, header::CONTENT_LENGTH};
+use http_body::{Frame, SizeHint};
+use http_body_util::Full;
+use tokio::time::Instant;
+use tonic::{Status, body::Body};
+
+use super::{receiving::Receiving, window::demand};
+
+/// Largest body that is taken out of flow control if it has arrived whole. It is below every window.
+const WHOLE_BYTES: usize = 32 << 10;
+
+/// The body of the message with these headers.
+pub(super) fn body(
+    headers: &HeaderMap,
+    mut stream: RecvStream,
+    receiving: &Arc<Receiving>,
+) -> Body {
+    receiving.heard();
+    let mut first = None;
+    if stream.flow_control().used_capacity() <= WHOLE_BYTES {
+        // An error is returned again by the next poll.
+        let polled = stream.poll_data(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(Some(Ok(data))) = polled {
+            first = Some(data);
+        }
+        if stream.is_end_stream() {
+            let data = first.unwrap_or_default();
+            let _ = stream.flow_control().release_capacity(data.len());
+            return Body::new(Full::new(data));
+        }
+    }
+    receiving.open(stream.flow_control().clone());
+    let length = headers.get(CONTENT_LENGTH);
+    Body::new(Incoming {
+        id: stream.stream_id().into(),
+        stream,
+        first,
+        left: length.and_then(|length| length.to_str().ok()?.parse().ok()),
+        receiving: Arc::clone(receiving),
+        sample: (0, Instant::now()),
+    })
+}
+
+struct Incoming {
+    id: u32,
+    stream: RecvStream,
+    /// Data that were taken from the stream already.
+    first: Option<Bytes>,
+    /// The rest of the announced length, which `h2` enforces.
+    left: Option<u64>,
+    receiving: Arc<Receiving>,
+    /// Bytes that were read since a time.
+    sample: (usize, Instant),
+}
+
+impl Incoming {
+    /// Lets the sender go on, and asks for the window that its rate needs.
+    fn consume(&mut self, bytes: usize) {
+        self.receiving.heard();
+        // It fails only if the stream has ended.
+        let _ = self.stream.flow_control().release_capacity(bytes);
+        self.left = self.left.map(|left| left.saturating_sub(bytes as u64));
+        let (window, (read, since)) = (self.receiving.window(), &mut self.sample);
+        *read += bytes;
+        if *read >= window as usize / 2 {
+            let elapsed = since
+                .elapsed()
+                .mul_f64(f64::from(window / 2) / *read as f64);
+            let round_trip = self.receiving.round_trip();
+            self.receiving.ask_for(demand(window, elapsed, round_trip));
+            self.sample = (0, Instant::now());
+        }
+    }
+}
+
+impl http_body::Body for Incoming {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let data = match self.first.take() {
+            Some(data) => Some(Ok(data)),
+            None => ready!(self.stream.poll_data(context)),
+        };
+        let frame = match data {
+            Some(data) => data.map(|data| {
+                self.consume(data.len());
+                Some(Frame::data(data))
+            }),
+            None => ready!(self.stream.poll_trailers(context)).map(|it| it.map(Frame::trailers)),
+        };
+        Poll::Ready(match frame {
+            // The sender has stopped without a fault (RFC 9113, section 8.1).
+            Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => None,
+            frame => frame.map_err(status_of).transpose(),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_none() && self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.receiving.close(self.id);
+    }
+}
+
+/// The status of a stream that has failed: UNAVAILABLE if its connection has.
+pub(super) fn status_of(error: h2::Error) -> Status {
+    let is_closing = error.is_go_away() && error.reason() == Some(Reason::NO_ERROR);
+    match error.is_io() || is_closing {
+        true => Status::unavailable(format!("the connection was closed: {error}")),
+        false => Status::from_error(Box::new(error)),
+    }
+}

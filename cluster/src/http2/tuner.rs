@@ -1,0 +1,163 @@
+//! Applies the rules of [`super::window`] to a connection.
+
+use std::{pin::Pin, sync::atomic::Ordering::Relaxed, task::Context, time::Duration};
+
+use bytes::Bytes;
+use h2::FlowControl;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, Sleep, sleep},
+};
+
+use super::{Http2Settings, WINDOW_MAX, receiving::Receiving, window::Reservation};
+
+/// Interval in which a connection with a wide window returns the memory that it no longer needs.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time after which a window that no stream has needed is halved.
+const DEMAND_TIME: Duration = Duration::from_secs(1);
+
+/// The calls that the connections of `h2`'s client and server have in common.
+pub(super) trait Windows {
+    /// Fails while the other end has not acknowledged the previous change.
+    fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error>;
+    fn set_connection_window(&mut self, bytes: u32);
+}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, Bytes> {
+    fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
+        self.set_initial_window_size(bytes)
+    }
+
+    fn set_connection_window(&mut self, bytes: u32) {
+        self.set_target_window_size(bytes);
+    }
+}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::client::Connection<T, Bytes> {
+    fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
+        self.set_initial_window_size(bytes)
+    }
+
+    fn set_connection_window(&mut self, bytes: u32) {
+        self.set_target_window_size(bytes);
+    }
+}
+
+pub(super) struct Tuner {
+    reservation: Reservation,
+    /// The connection's window without a reservation.
+    connection_window: u32,
+    /// The widest recent demand, and its time.
+    wanted: (u32, Instant),
+    /// `false` from a narrowing to the next review, so that the window does not oscillate.
+    may_widen: bool,
+    /// `true` while the acknowledgement of a narrower window is awaited, at most until the review.
+    is_narrowing: bool,
+    /// None while the window is the least and nothing is reserved.
+    review: Option<Pin<Box<Sleep>>>,
+}
+
+impl Tuner {
+    /// None if the window is fixed.
+    pub(super) fn new(settings: &Http2Settings) -> Option<Self> {
+        Some(Self {
+            reservation: Reservation::new(settings.budget.as_ref()?, settings.stream_window),
+            connection_window: settings.connection_window(),
+            wanted: (0, Instant::now()),
+            may_widen: true,
+            is_narrowing: false,
+            review: None,
+        })
+    }
+
+    /// Call it each time after polling the connection. Returns `true` if that has to be polled
+    /// again, to send the new window.
+    pub(super) fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+        receiving: &Receiving,
+        connection: &mut dyn Windows,
+    ) -> bool {
+        receiving.task.register(context.waker());
+        let review = self.review.as_mut();
+        let is_review = review.is_some_and(|timer| timer.as_mut().poll(context).is_ready());
+        if is_review || (self.is_narrowing && is_applied(receiving)) {
+            self.is_narrowing = false;
+            announce_windows(receiving);
+        }
+        if !receiving.is_changed.swap(false, Relaxed) && !is_review {
+            return false;
+        }
+        self.may_widen |= is_review;
+        let is_sent = self.adjust(receiving, connection);
+        if is_review {
+            self.reservation.shrink_to(self.needed_bytes(receiving));
+            self.review = None;
+        }
+        let extra = self.reservation.bytes().min(WINDOW_MAX.into()) as u32;
+        connection.set_connection_window((self.connection_window + extra).min(WINDOW_MAX));
+        let is_idle = extra == 0 && self.wanted.0 <= receiving.least_window;
+        if self.review.is_none() && !is_idle {
+            let timer = self.review.insert(Box::pin(sleep(REVIEW_INTERVAL)));
+            let _ = timer.as_mut().poll(context);
+        }
+        is_sent
+    }
+
+    /// Changes the window if need be; `true` if it did.
+    fn adjust(&mut self, receiving: &Receiving, connection: &mut dyn Windows) -> bool {
+        let (now, window) = (Instant::now(), receiving.window());
+        let demand = receiving.demand.swap(0, Relaxed);
+        if demand >= self.wanted.0 || now >= self.wanted.1 + DEMAND_TIME {
+            self.wanted = (demand.max(self.wanted.0 / 2), now);
+        }
+        let wanted = match self.may_widen {
+            true => self.wanted.0,
+            false => self.wanted.0.min(window),
+        };
+        let streams = receiving.bodies.lock().len();
+        let granted = self.reservation.grant(wanted, streams);
+        if granted == window {
+            return false;
+        }
+        if connection.set_stream_window(granted).is_err() {
+            // The acknowledgement of the previous change wakes the task.
+            receiving.is_changed.store(true, Relaxed);
+            return false;
+        }
+        receiving.window.store(granted, Relaxed);
+        if granted < window {
+            (self.may_widen, self.is_narrowing) = (false, true);
+        }
+        true
+    }
+
+    /// The memory that the streams may hold above the least window. A stalled one still has the
+    /// bytes of an earlier, wider window.
+    fn needed_bytes(&self, receiving: &Receiving) -> u64 {
+        let (window, least) = (receiving.window(), receiving.least_window);
+        let bodies = receiving.bodies.lock();
+        let held = bodies.values().map(|body| {
+            let open = body.available_capacity().max(0) as u64;
+            (open + body.used_capacity() as u64).max(window.into()) - u64::from(least)
+        });
+        held.sum::<u64>().max((window - least).into())
+    }
+}
+
+/// `true` if the newest stream has the current window. One that has ended misses changes, so this is
+/// only a hint.
+fn is_applied(receiving: &Receiving) -> bool {
+    let window = |body: &FlowControl| body.available_capacity() + body.used_capacity() as isize;
+    let newest = receiving.bodies.lock().values().next_back().map(window);
+    newest == Some(receiving.window() as isize)
+}
+
+/// A narrower window can leave a stream at zero although its reader has read everything. `h2` sends
+/// window updates only when bytes are released, so this releases zero bytes of each stream.
+fn announce_windows(receiving: &Receiving) {
+    for body in receiving.bodies.lock().values_mut() {
+        let _ = body.release_capacity(0);
+    }
+}

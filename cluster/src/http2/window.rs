@@ -1,0 +1,163 @@
+//! The flow control window of a connection's streams: wide enough for the distance, and no wider
+//! than memory allows.
+//!
+//! A stream carries one window per round trip, and a window is memory once the reader stalls. So
+//! each connection starts narrow, widens to a few times the bandwidth-delay product of its fastest
+//! stream, and pays for the difference from a [`WindowBudget`].
+//!
+//! HTTP/2 has one window size for all streams of a connection, so the price is the difference times
+//! the open streams. More streams, here or on other connections, narrow the window again.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// Widest window: 1.3 GB/s at 25 ms.
+pub const WIDEST_WINDOW: u32 = 32 << 20;
+
+/// Round trips that a window should last. `h2` returns a window in steps of a third, and a stream
+/// that is limited by its window has to ask for more than it has.
+const ROUND_TRIPS: f64 = 4.0;
+
+/// Most growth in one step. Bytes that were buffered are read faster than any link delivers them.
+const GROWTH: f64 = 8.0;
+
+/// Memory that connections share for windows above their least. Clones share it.
+#[derive(Clone, Debug)]
+pub struct WindowBudget(Arc<Budget>);
+
+#[derive(Debug)]
+struct Budget {
+    bytes: u64,
+    free: AtomicU64,
+    /// Streams of the connections that want a wider window.
+    streams: AtomicU64,
+}
+
+impl WindowBudget {
+    #[must_use]
+    pub fn new(bytes: u64) -> Self {
+        Self(Arc::new(Budget {
+            bytes,
+            free: AtomicU64::new(bytes),
+            streams: AtomicU64::new(0),
+        }))
+    }
+
+    #[cfg(test)]
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.0.bytes - self.0.free.load(Relaxed)
+    }
+}
+
+/// The window that a stream needs, if it has read half of `window` in `elapsed`.
+pub(super) fn demand(window: u32, elapsed: Duration, round_trip: Duration) -> u32 {
+    let growth = ROUND_TRIPS / 2.0 * round_trip.div_duration_f64(elapsed);
+    ((f64::from(window) * growth.min(GROWTH)) as u32).min(WIDEST_WINDOW)
+}
+
+/// The part of a [`WindowBudget`] that one connection holds; returned when dropped.
+pub(super) struct Reservation {
+    budget: Arc<Budget>,
+    /// The window that costs nothing.
+    least: u32,
+    bytes: u64,
+    streams: u64,
+}
+
+impl Reservation {
+    pub(super) fn new(budget: &WindowBudget, least: u32) -> Self {
+        Self {
+            budget: Arc::clone(&budget.0),
+            least,
+            bytes: 0,
+            streams: 0,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Reserves memory for so many open streams, and returns their window: `wanted`, or less if
+    /// that exceeds a fair share or the free memory. It is the least window times a power of two,
+    /// so that it rarely changes.
+    pub(super) fn grant(&mut self, wanted: u32, streams: usize) -> u32 {
+        // The next stream gets the window before anybody can narrow it.
+        let streams = streams.max(1) as u64;
+        let extra = u64::from(wanted.saturating_sub(self.least));
+        let all_streams = self.count(if extra > 0 { streams } else { 0 });
+        let fair = self.rounded(extra.min(self.budget.bytes / all_streams.max(1)));
+        let missing = (u64::from(fair - self.least) * streams).saturating_sub(self.bytes);
+        let take = |free: u64| Some(free.saturating_sub(missing));
+        let (Ok(free) | Err(free)) = self.budget.free.fetch_update(Relaxed, Relaxed, take);
+        self.bytes += missing.min(free);
+        fair.min(self.rounded(self.bytes / streams))
+    }
+
+    /// Returns the memory above `bytes` to the budget.
+    pub(super) fn shrink_to(&mut self, bytes: u64) {
+        let returned = self.bytes.saturating_sub(bytes);
+        self.bytes -= returned;
+        self.budget.free.fetch_add(returned, Relaxed);
+    }
+
+    /// Sets this connection's streams among those that share the budget, and returns their total.
+    fn count(&mut self, streams: u64) -> u64 {
+        let change = streams.wrapping_sub(self.streams);
+        self.streams = streams;
+        (self.budget.streams.fetch_add(change, Relaxed)).wrapping_add(change)
+    }
+
+    /// The widest window that costs at most `extra`.
+    fn rounded(&self, extra: u64) -> u32 {
+        let extra = extra.min(WIDEST_WINDOW.into()) as u32;
+        self.least << (1 + extra / self.least).ilog2()
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.count(0);
+        self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEAST: u32 = 256 << 10;
+
+    #[test]
+    fn demand_follows_the_bandwidth_delay_product() {
+        let demand =
+            |window, ms| demand(window, Duration::from_millis(ms), Duration::from_millis(25));
+        assert_eq!(demand(LEAST, 25), 2 * LEAST, "limited by its window");
+        assert_eq!(demand(LEAST, 200), LEAST / 4, "limited by its link");
+        assert_eq!(demand(LEAST, 0), 8 * LEAST);
+        assert_eq!(demand(WIDEST_WINDOW, 1), WIDEST_WINDOW);
+    }
+
+    #[test]
+    fn one_stream_gets_a_wide_window_and_a_thousand_get_narrow_ones() {
+        let budget = WindowBudget::new(256 << 20);
+        let mut first = Reservation::new(&budget, LEAST);
+        assert_eq!(first.grant(WIDEST_WINDOW, 1), WIDEST_WINDOW);
+        let mut others = [(); 4].map(|()| Reservation::new(&budget, LEAST));
+        for other in &mut others {
+            let window = other.grant(WIDEST_WINDOW, 250);
+            assert!(u64::from(window - LEAST) * 250 <= other.bytes());
+        }
+        assert_eq!(budget.used_bytes(), 256 << 20);
+        assert_eq!(first.grant(WIDEST_WINDOW, 1), 2 * LEAST);
+        drop(others);
+        assert_eq!(first.grant(WIDEST_WINDOW, 1), WIDEST_WINDOW);
+        drop(first);
+        assert_eq!(budget.used_bytes(), 0);
+    }
+}

@@ -1,0 +1,146 @@
+//! Pacing of pushes to learners, so that the messages for a push do not grow with the cluster.
+//!
+//! openraft sends each entry, and then its commit, to every node at once. But only voters are
+//! needed to commit a push, and only the proposer waits to apply it. So the leader holds such a
+//! message to any other learner until that learner's next heartbeat is due, and sends it in place
+//! of the heartbeat. Entries that are appended meanwhile share the next message.
+//!
+//! A learner is not paced while it forwards proposals or asks for read barriers, nor while it is
+//! catching up. No learner is paced just after an entry that is not a push.
+//!
+//! To Raft this is a slow link, so safety does not depend on it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+use crate::{placement::NODE_LIMIT, raft::types::TypeConfig, state::Command};
+
+/// Clusters with at most this many learners do not pace them: it would save little.
+pub(super) const UNPACED_LEARNERS: usize = 2;
+/// Longest time that a message is held, if no heartbeat is due earlier.
+const HOLD_LIMIT: Duration = Duration::from_millis(200);
+/// Time for which messages are sent at once after a node has needed one.
+const EXPEDITE_FOR: Duration = Duration::from_millis(200);
+
+/// The leader's held messages. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Pacing {
+    // A blocking mutex: held for map operations only.
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Dropping a sender releases the message to that node.
+    held: BTreeMap<u64, oneshot::Sender<()>>,
+    expedited_until: BTreeMap<u64, Instant>,
+    all_expedited_until: Option<Instant>,
+}
+
+impl Pacing {
+    /// Waits until a message with entries or a commit may be sent; `true` if it was held.
+    pub(super) async fn wait(
+        &self,
+        to: u64,
+        is_paced: bool,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> bool {
+        let mut payloads = request.entries.iter().map(|entry| &entry.payload);
+        let has_only_pushes = payloads.all(|payload| {
+            matches!(payload, EntryPayload::Normal(proposal)
+                if matches!(proposal.command, Command::SetRefs { .. } | Command::PushRefs { .. }))
+        });
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let is_catching_up = last.or(request.prev_log_id) < request.leader_commit;
+        if is_catching_up {
+            return false;
+        }
+        if !has_only_pushes {
+            self.expedite_all();
+            return false;
+        }
+        is_paced && self.hold(to).await
+    }
+
+    async fn hold(&self, to: u64) -> bool {
+        let (release, released) = oneshot::channel();
+        {
+            let mut state = self.state.lock();
+            let own = state.expedited_until.get(&to).copied();
+            if Some(Instant::now()) < own.max(state.all_expedited_until) {
+                return false;
+            }
+            state.held.insert(to, release);
+        }
+        let _ = timeout(HOLD_LIMIT, released).await;
+        true
+    }
+
+    /// Sends the message that is held for a node; `false` if there is none.
+    pub(super) fn release(&self, node: u64) -> bool {
+        let held = self.state.lock().held.remove(&node);
+        held.is_some_and(|release| !release.is_closed())
+    }
+
+    /// Stops pacing a node for a moment, because it waits for entries.
+    pub(super) fn expedite(&self, node: u64) {
+        let mut state = self.state.lock();
+        if state.expedited_until.len() > NODE_LIMIT {
+            // Forgets nodes that left.
+            state.expedited_until.clear();
+        }
+        let until = Instant::now() + EXPEDITE_FOR;
+        state.expedited_until.insert(node, until);
+        state.held.remove(&node);
+    }
+
+    fn expedite_all(&self) {
+        let mut state = self.state.lock();
+        state.all_expedited_until = Some(Instant::now() + EXPEDITE_FOR);
+        state.held.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::poll;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_held_message_replaces_one_heartbeat() {
+        let pacing = Pacing::default();
+        let mut held = pin!(pacing.hold(1));
+        assert!(poll!(&mut held).is_pending());
+        assert!(!pacing.release(2));
+        assert!(pacing.release(1));
+        assert!(poll!(&mut held).is_ready());
+        assert!(!pacing.release(1));
+        assert!(pacing.hold(1).await, "it is sent without a heartbeat too");
+        assert!(!pacing.release(1), "a heartbeat would be skipped for it");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_waits_gets_its_messages_at_once() {
+        let pacing = Pacing::default();
+        let (mut one, mut other) = (pin!(pacing.hold(1)), pin!(pacing.hold(2)));
+        assert!(poll!(&mut one).is_pending() && poll!(&mut other).is_pending());
+        pacing.expedite(1);
+        assert!(poll!(&mut one).is_ready() && poll!(&mut other).is_pending());
+        assert!(!pacing.hold(1).await);
+        pacing.expedite_all();
+        assert!(poll!(&mut other).is_ready());
+        assert!(!pacing.hold(3).await);
+        sleep(EXPEDITE_FOR).await;
+        assert!(pacing.hold(1).await);
+    }
+}

@@ -1,0 +1,94 @@
+//! Buffers for reads from the page cache, used again and again.
+//!
+//! A new buffer has to be zeroed before it is read into, which costs as much as the read.
+
+use std::{collections::VecDeque, mem, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+/// Buffers have a multiple of this size, so that one fits blobs of similar sizes. Shorter reads
+/// get a new buffer.
+const STEP_BYTES: usize = 32 << 10;
+
+/// Most buffers that wait to be used again. Each has little more than 1 MiB at most.
+const IDLE_BUFFERS: usize = 32;
+
+/// Most bytes of those.
+const IDLE_BYTES: usize = 8 << 20;
+
+/// Buffers that are not in use, the most recent last. Clones share them.
+// A blocking mutex: held to take or add a buffer.
+#[derive(Clone, Default)]
+pub(crate) struct Buffers(Arc<Mutex<VecDeque<Vec<u8>>>>);
+
+/// Returns its buffer when the last slice of it is dropped.
+struct Lent {
+    buffer: Vec<u8>,
+    len: usize,
+    home: Buffers,
+}
+
+impl Buffers {
+    /// The `len` bytes that `fill` writes; none if it returns `false`. It has to overwrite all of
+    /// them, since they may be those of another blob.
+    pub(super) fn read(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
+        if len < STEP_BYTES {
+            let mut bytes = vec![0; len];
+            return fill(&mut bytes).then(|| bytes.into());
+        }
+        let size = len.next_multiple_of(STEP_BYTES);
+        let mut idle = self.0.lock();
+        let found = idle.iter().rposition(|buffer| buffer.len() == size);
+        let buffer = found.and_then(|place| idle.remove(place));
+        drop(idle);
+        let mut lent = Lent {
+            buffer: buffer.unwrap_or_else(|| vec![0; size]),
+            len,
+            home: self.clone(),
+        };
+        fill(&mut lent.buffer[..len]).then(|| Bytes::from_owner(lent))
+    }
+}
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer[..self.len]
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        let mut idle = self.home.0.lock();
+        idle.push_back(mem::take(&mut self.buffer));
+        while idle.len() > IDLE_BUFFERS || idle.iter().map(Vec::len).sum::<usize>() > IDLE_BYTES {
+            idle.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_is_used_again_only_after_its_last_slice_is_dropped() {
+        let buffers = Buffers::default();
+        let read = |len, byte| {
+            let fill = |bytes: &mut [u8]| {
+                bytes.fill(byte);
+                true
+            };
+            buffers.read(len, fill).unwrap()
+        };
+        let first = read(100_000, 1).slice(..10);
+        let (address, second) = (first.as_ptr(), read(100_000, 2));
+        assert_eq!((&first[..], second[0]), (&[1; 10][..], 2));
+        drop(first);
+        let third = read(99_000, 3);
+        assert_eq!((third.as_ptr(), third.len()), (address, 99_000));
+
+        drop([(); 20].map(|()| read(1 << 20, 4)));
+        assert_eq!(buffers.0.lock().len(), IDLE_BYTES >> 20);
+    }
+}

@@ -1,0 +1,239 @@
+//! Second half of a group commit: sync what the appender has written, add it to the index, respond.
+//!
+//! Nothing is visible before it is durable, so "present" never means "will be lost". For large groups
+//! this runs on a thread of its own, so that the disk is busy while the next group is copied into the
+//! page cache. One sync covers all groups that have been written by then.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    sync::{Arc, mpsc},
+};
+
+use weir_cluster::{Digest, Error, disk::DiskFile};
+
+use crate::{
+    clock::Clock,
+    config::Durability,
+    index::Index,
+    layout::{Extent, Location, segment::GROUP_BYTES},
+    lease_state::{LeaseState, Renewal, Source},
+    leases::Leases,
+    segments::{Segment, queue::Job},
+    statistics::Statistics,
+    volume::Volume,
+};
+
+/// The segment that grows, with its file. That stays open: only the descriptor that has written
+/// is certain to learn of a failure to write back.
+#[derive(Clone)]
+pub(super) struct ActiveSegment {
+    pub(super) segment: Arc<Segment>,
+    pub(super) file: Arc<dyn DiskFile>,
+}
+
+/// Adjacent records that are written, and not yet durable.
+pub(super) struct Written {
+    pub(super) active: ActiveSegment,
+    pub(super) records: Vec<WrittenRecord>,
+    pub(super) end: u64,
+}
+
+pub(super) struct WrittenRecord {
+    pub(super) digest: Digest,
+    pub(super) extent: Extent,
+    pub(super) lease_state: LeaseState,
+    /// Old place of a blob that is moved.
+    pub(super) from: Option<Location>,
+    /// Index of its job in the group.
+    pub(super) job: usize,
+}
+
+/// Jobs that succeed or fail together.
+pub(super) struct Group {
+    pub(super) jobs: Vec<Job>,
+    /// The records that are still to be synced.
+    pub(super) written: Result<Option<Written>, Error>,
+    /// Leases of the blobs that are stored already.
+    pub(super) renewed: Vec<Renewal>,
+    /// Blobs that came twice: each source may extend the lease.
+    pub(super) repeated: Vec<(Digest, Source)>,
+}
+
+/// See the [module](self).
+#[derive(Clone)]
+pub(crate) struct Committer {
+    pub(crate) durability: Durability,
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) statistics: Arc<Statistics>,
+    pub(crate) leases: Arc<Leases>,
+}
+
+impl Committer {
+    /// Returns the work of the committer's thread, and the queue to it.
+    pub(crate) fn pipeline(&self) -> (impl FnOnce() + Send + use<>, Pipeline) {
+        let ((groups, queue), (report, done)) = (mpsc::channel(), mpsc::channel());
+        let this = self.clone();
+        let run = move || {
+            while let Ok(first) = queue.recv() {
+                let mut groups: Vec<Group> = [first].into_iter().chain(queue.try_iter()).collect();
+                // All are in one segment.
+                let written = groups
+                    .iter()
+                    .find_map(|it| it.written.as_ref().ok()?.as_ref());
+                let synced = written.map_or(Ok(()), |it| this.sync(&it.active));
+                for group in groups.drain(..) {
+                    // Its jobs have their responses, and there are no others.
+                    let _ = this.finish(group, synced.clone());
+                    let _ = report.send(());
+                }
+            }
+        };
+        let unsynced = VecDeque::new();
+        (
+            run,
+            Pipeline {
+                groups,
+                done,
+                unsynced,
+            },
+        )
+    }
+
+    /// Commits a group on this thread. Returns its outcome, and the jobs without records.
+    pub(super) fn commit(&self, group: Group) -> (Result<(), Error>, Vec<Job>) {
+        let synced = match &group.written {
+            Ok(Some(written)) => self.sync(&written.active),
+            _ => Ok(()),
+        };
+        self.finish(group, synced)
+    }
+
+    pub(super) fn sync(&self, active: &ActiveSegment) -> Result<(), Error> {
+        // After a failed sync the next would succeed, although the pages are lost.
+        if let Some(why) = self.volume.fenced() {
+            return Err(Error::Fenced(why.to_owned()));
+        }
+        if self.durability == Durability::Fsync {
+            let synced = active.file.sync();
+            synced.map_err(|error| self.volume.fence("cannot sync a segment", &error))?;
+        }
+        Ok(())
+    }
+
+    /// Adds durable records to the index. Calls `stored` with the job and length of each new one.
+    pub(super) fn publish(&self, written: Written, mut stored: impl FnMut(usize, u64)) {
+        let (mut last_end, mut bytes) = (0, 0);
+        for record in written.records {
+            let len = record.extent.stored_len();
+            bytes += len;
+            if let Some(from) = record.from {
+                self.index.move_small(&record.digest, from, record.extent);
+                self.volume.add(len);
+                continue;
+            }
+            self.index
+                .put_small(record.digest, record.extent, record.lease_state);
+            last_end = last_end.max(record.lease_state.lease_end);
+            stored(record.job, len);
+        }
+        written.active.segment.set_end(written.end);
+        let now = self.clock.now();
+        self.leases.wrote(now, last_end);
+        self.statistics.add_written(now, bytes);
+    }
+
+    fn finish(&self, group: Group, synced: Result<(), Error>) -> (Result<(), Error>, Vec<Job>) {
+        let Group {
+            mut jobs,
+            written,
+            mut renewed,
+            repeated,
+        } = group;
+        let outcome = synced.and(written).and_then(|written| {
+            if let Some(written) = written {
+                self.publish(written, |job, bytes| jobs[job].add_stored(bytes));
+            }
+            let now = self.clock.now();
+            for (digest, source) in repeated {
+                renewed.extend(self.index.renew(&digest, source, now).renewal());
+            }
+            self.leases.persist_blocking(&renewed)
+        });
+        let mut others = Vec::new();
+        for job in jobs {
+            // The submitter may have gone.
+            match job {
+                Job::Put {
+                    answer,
+                    mut reservation,
+                    stored_bytes,
+                    permit,
+                    ..
+                } => {
+                    reservation.keep(stored_bytes);
+                    // Before the response, so that the submitter finds the space released.
+                    drop((reservation, permit));
+                    let _ = answer.send(outcome.clone());
+                }
+                Job::Copy { answer, .. } => drop(answer.send(outcome.clone())),
+                other => others.push(other),
+            }
+        }
+        (outcome, others)
+    }
+}
+
+/// The appender's end of the queue to the committer's thread.
+pub(crate) struct Pipeline {
+    groups: mpsc::Sender<Group>,
+    /// One message for each finished group.
+    done: mpsc::Receiver<()>,
+    /// Bytes and blobs of the groups that are not finished, oldest first.
+    unsynced: VecDeque<(u64, HashSet<Digest>)>,
+}
+
+impl Pipeline {
+    pub(super) fn push(&mut self, group: Group, bytes: u64, blobs: HashSet<Digest>) {
+        self.unsynced.push_back((bytes, blobs));
+        // Without the thread, the submitters learn that the store is closed.
+        let _ = self.groups.send(group);
+    }
+
+    pub(super) fn is_empty(&mut self) -> bool {
+        let finished = self.done.try_iter().count();
+        self.unsynced.drain(..finished);
+        self.unsynced.is_empty()
+    }
+
+    /// Waits until these jobs may be written: recovery expects that a power cut tears at most
+    /// [`GROUP_BYTES`], and the index has to show whether a blob is stored already.
+    pub(super) fn wait_for_turn(&mut self, jobs: &[Job]) {
+        let bytes: u64 = jobs.iter().map(Job::bytes).sum();
+        while !self.is_empty() {
+            let unsynced: u64 = self.unsynced.iter().map(|(bytes, _)| bytes).sum();
+            let is_unsynced = |blob: Digest| self.unsynced.iter().any(|(_, it)| it.contains(&blob));
+            let is_independent = |job: &Job| match job {
+                Job::Put { records, .. } => !records.iter().any(|it| is_unsynced(it.digest)),
+                _ => false,
+            };
+            if unsynced + bytes <= GROUP_BYTES && jobs.iter().all(is_independent) {
+                return;
+            }
+            self.wait_for_one();
+        }
+    }
+
+    /// Waits until all groups are finished.
+    pub(super) fn drain(&mut self) {
+        while !self.unsynced.is_empty() {
+            self.wait_for_one();
+        }
+    }
+
+    fn wait_for_one(&mut self) {
+        let _ = self.done.recv();
+        self.unsynced.pop_front();
+    }
+}
