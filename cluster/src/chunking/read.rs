@@ -4,7 +4,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
-use tokio::{sync::OwnedSemaphorePermit, task::JoinHandle, time::Instant};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tracing::Instrument;
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Digest, Error,
     blob::{BlobStream, ClusterBlobs, Frame, FrameStream, Lease, plain_frames_batch},
-    task::spawn,
+    task::{AbortOnDrop, spawn},
 };
 
 /// Most batches that one read fetches ahead. Each has at most 1 MiB.
@@ -124,14 +124,8 @@ struct Reader {
 
 /// A batch that is being fetched, or waits for the client.
 struct Fetching {
-    task: JoinHandle<Result<Vec<Frame>, Error>>,
+    task: AbortOnDrop<Result<Vec<Frame>, Error>>,
     _memory: Option<OwnedSemaphorePermit>,
-}
-
-impl Drop for Fetching {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl Reader {
@@ -147,7 +141,7 @@ impl Reader {
             }
         }
         match self.fetching.pop_front() {
-            Some(mut next) => (&mut next.task).await.map_err(task_failed)?.map(Some),
+            Some(mut next) => (&mut next.task.0).await.map_err(task_failed)?.map(Some),
             None => Ok(None),
         }
     }
@@ -162,7 +156,7 @@ impl Reader {
         let batch = self.chunks.drain(..count).collect();
         let task = fetch(Arc::clone(&self.layer.inner), batch, self.fetch);
         self.fetching.push_back(Fetching {
-            task: spawn(task.in_current_span()),
+            task: AbortOnDrop(spawn(task.in_current_span())),
             _memory: memory,
         });
     }

@@ -84,7 +84,7 @@ impl UploadBody {
                 return Ok(Some(data));
             }
         }
-        // To hyper, a stream of HTTP/2 that is reset with NO_ERROR has simply ended.
+        // A stream of HTTP/2 that is reset with NO_ERROR ends without an error.
         if self.length.is_some_and(|length| self.received < length) {
             let text = "the upload ended before its Content-Length; nothing was stored";
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
     use crate::config::ApiConfig;
 
-    /// A body of eight bytes as hyper gives it when its stream is reset with NO_ERROR.
+    /// A body of eight bytes as it arrives when its stream is reset with NO_ERROR.
     struct Reset(Option<Bytes>);
 
     impl http_body::Body for Reset {
