@@ -14,10 +14,12 @@ const FILES: &[&str] = &[
     "v1/peer.proto",
     "v1/raft.proto",
     "v1/admin.proto",
+    "v1/archive.proto",
     "v1/authority.proto",
     "v1/joining.proto",
     "v1/pins.proto",
     "v1/result.proto",
+    "v1/upstream.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

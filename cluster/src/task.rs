@@ -20,7 +20,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 }
 
 /// A task that is cancelled when this is dropped.
-pub(crate) struct AbortOnDrop<T>(pub(crate) JoinHandle<T>);
+pub struct AbortOnDrop<T>(pub JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {

@@ -171,6 +171,7 @@ const RULES: &[Rule] = &[
             "node/src/listen/",
             "node/src/admin",
             "node/src/joining/",
+            "node/src/upstream/",
             // Writes the whole stack out, routes included.
             "node/src/assemble",
         ],

@@ -117,6 +117,7 @@ impl Decoder for Raw {
 async fn serve(store: impl BlobStore) -> Channel {
     let consensus = MemoryConsensus::empty(NodeId(1));
     let parts = ClientPortParts {
+        outside: Default::default(),
         chunked: None,
         refusals: Arc::new(|| Box::pin(async { false })),
         action_cache: action_cache(&MemoryStore::new(), &consensus),

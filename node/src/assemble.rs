@@ -40,7 +40,7 @@ use weir_cluster::{
 #[doc(hidden)]
 pub use self::raft_lifecycle::RaftLifecycle as Starting;
 pub use self::{
-    client_port::{ClientPort, ClientPortParts},
+    client_port::{ClientPort, ClientPortParts, OutsideParts},
     raft_lifecycle::RaftLifecycle,
     services::NodeRoutes,
 };

@@ -254,6 +254,7 @@ async fn client_port() -> Routes {
     let consensus = consensus.expect("one member is a cluster");
     let store = MemoryStore::default();
     let parts = ClientPortParts {
+        outside: Default::default(),
         chunked: None,
         refusals: Arc::new(|| Box::pin(async { false })),
         action_cache: action_cache(&store, &consensus),

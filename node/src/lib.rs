@@ -5,26 +5,31 @@
 
 pub mod access;
 pub mod admin;
+mod archive;
 pub mod assemble;
 mod background;
 pub mod cli;
 mod clock;
 pub mod config;
 pub mod data_dir;
+mod download;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod grpc;
 pub mod http;
 mod joining;
 pub mod listen;
+mod outbound;
 pub mod readiness;
 pub mod removals;
 pub mod serve;
 mod service;
+mod spool;
 pub mod status;
 pub mod telemetry;
 mod text_file;
 pub mod tls;
+mod upstream;
 
 use weir_cluster::disk::open_files;
 pub use weir_store as store;

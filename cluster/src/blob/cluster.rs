@@ -106,7 +106,8 @@ pub struct CopyStatus {
 }
 
 /// Splits blobs into batches of at most `limit` bytes. A larger blob is a batch of its own.
-pub(crate) fn batches_by_size(blobs: &[Digest], limit: u64) -> Vec<&[Digest]> {
+#[must_use]
+pub fn batches_by_size(blobs: &[Digest], limit: u64) -> Vec<&[Digest]> {
     let mut sum = 0;
     let fits = |last: &Digest, next: &Digest| {
         sum += last.size;

@@ -33,8 +33,7 @@ pub mod listing;
 pub mod stage;
 
 pub use chunk_list::{ChunkList, ListRecord};
-pub(crate) use cluster::batches_by_size;
-pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence};
+pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence, batches_by_size};
 pub use copies::Copies;
 pub use copy_stream::{CopyError, copy_stream};
 pub use frame::{FRAME_BYTES, Frame, FrameStream};

@@ -14,7 +14,8 @@ const _: () = assert!(MAX_CHUNK_BYTES <= SMALL_BLOB_BYTES);
 
 /// The lengths of the chunks in `bytes`, which begin at a cut point. Unless they are the end of
 /// their blob, the rest is left out, since its cut point depends on what follows.
-pub(super) fn chunk_lengths(bytes: &[u8], is_end: bool) -> Vec<usize> {
+#[must_use]
+pub fn chunk_lengths(bytes: &[u8], is_end: bool) -> Vec<usize> {
     let [min, average, max] =
         [MIN_CHUNK_BYTES, AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES].map(|size| size as usize);
     let chunks = FastCDC::with_level(bytes, min, average, max, Normalization::Level2);

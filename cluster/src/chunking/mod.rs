@@ -38,7 +38,7 @@ use std::sync::{
 
 use tokio::sync::{Semaphore, watch};
 
-pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES};
+pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
 pub use crate::blob::{ChunkList, ListRecord};
 use crate::{

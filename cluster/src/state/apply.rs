@@ -168,6 +168,21 @@ pub fn apply(
             let added = state.blob_purges.add_chunked(search, &blobs, list, at);
             added.map(|()| CHANGED)
         }
+        Command::SetUpstream { name, upstream } => {
+            super::upstreams::set(&mut state.upstreams, name, upstream).map(|()| CHANGED)
+        }
+        Command::MirrorRefs { keys, value, now } => mirror_refs(rows, keys, &value, now, revision)?,
+        Command::ChangeArchive { step } => {
+            super::archive::apply(state, step, revision).map(|()| CHANGED)
+        }
+        Command::ArchiveRefs {
+            refs,
+            archive,
+            round,
+        } => retention::archive(state, rows, refs, archive, round)?,
+        Command::UnarchiveRefs { refs, round, now } => {
+            retention::unarchive(state, rows, refs, round, now)?
+        }
     };
     if matches!(done, Ok(Change { changed: true, .. })) {
         // A report, a lifted purge or the removal of a member may end it.
@@ -262,6 +277,30 @@ fn set_refs(
         let held = rows.get(&key)?;
         if !held.is_some_and(|held| held.is_pinned_at(now)) {
             changed.insert(key, Some(row.clone()));
+        }
+    }
+    Ok(Ok(Change {
+        changed: false,
+        rows: changed.into_iter().collect(),
+    }))
+}
+
+/// Sets refs to a copy from an upstream, except for those that a client pushed or that are pinned.
+fn mirror_refs(
+    rows: &dyn RefRows,
+    keys: Vec<RefKey>,
+    value: &RefValue,
+    now: u64,
+    revision: u64,
+) -> Result<Result<Change, Rejection>, Error> {
+    if let Err(reason) = check_keys(&keys) {
+        return Ok(Err(reason));
+    }
+    let mut changed = BTreeMap::new();
+    for key in keys {
+        let stays = |held: Ref| held.value.upstream().is_none() || held.is_pinned_at(now);
+        if !rows.get(&key)?.is_some_and(stays) {
+            changed.insert(key, Some(Ref::new(value.clone(), revision)));
         }
     }
     Ok(Ok(Change {

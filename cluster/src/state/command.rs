@@ -6,8 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterVersion, ContentHash, JoinToken, Member, NewPin, Pin, PinId, RefKey, RefValue,
-    ResultFilter, Settings, authority::RotationStep, refs::manifest::ArtifactParts,
+    ResultFilter, Settings,
+    archive::{ArchiveId, ArchiveStep},
+    authority::RotationStep,
+    refs::manifest::ArtifactParts,
     retention::Usage,
+    upstreams::Upstream,
 };
 use crate::{ClusterId, Digest, Epoch, NodeId};
 
@@ -180,6 +184,32 @@ pub enum Command {
         list: Option<Digest>,
         at: u64,
     },
+    /// Adds, replaces or removes an upstream.
+    SetUpstream {
+        name: String,
+        upstream: Option<Box<Upstream>>,
+    },
+    /// As [`Self::PushRefs`] for a copy from an upstream: refs that a client pushed stay, too.
+    MirrorRefs {
+        keys: Vec<RefKey>,
+        value: RefValue,
+        now: u64,
+    },
+    /// Changes the state of the archive.
+    ChangeArchive { step: ArchiveStep },
+    /// Records that an archive has the closures of refs, each only if it still has the given
+    /// revision. Without a round, that is known from a backup.
+    ArchiveRefs {
+        refs: Vec<(RefKey, u64)>,
+        archive: ArchiveId,
+        round: Option<u64>,
+    },
+    /// Ends that for refs that are not pinned at the Unix second `now`.
+    UnarchiveRefs {
+        refs: Vec<(RefKey, u64)>,
+        round: u64,
+        now: u64,
+    },
 }
 
 impl Command {
@@ -195,13 +225,16 @@ impl Command {
                 | Self::AddPin { .. }
                 | Self::RemovePin { .. }
                 | Self::TrimRefs { .. }
+                | Self::MirrorRefs { .. }
+                | Self::ArchiveRefs { .. }
+                | Self::UnarchiveRefs { .. }
         )
     }
 
     /// Replaces the proposer's idea of the present, before the leader appends the command to the log.
     pub fn set_time(&mut self, time: ClusterTime) {
         match self {
-            Self::PushRefs { value, now, .. } => {
+            Self::PushRefs { value, now, .. } | Self::MirrorRefs { value, now, .. } => {
                 (value.pushed_at, *now) = (time.latest, time.earliest);
             }
             Self::RemoveRefs {
@@ -212,6 +245,7 @@ impl Command {
                 unless_pinned_at: Some(now),
                 ..
             }
+            | Self::UnarchiveRefs { now, .. }
             | Self::AddPin { now, .. } => *now = time.earliest,
             _ => {}
         }
@@ -222,6 +256,9 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::ChangeSettings { settings, .. } if !settings.downloads.is_default() => {
+                ClusterVersion::OUTSIDE_SOURCES
+            }
             Self::ChangeSettings { settings, .. } if settings.compress_between_zones => {
                 ClusterVersion::COMPRESSION
             }
@@ -269,6 +306,11 @@ impl Command {
             Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
             Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
             Self::AddPin { .. } | Self::RemovePin { .. } => ClusterVersion::NAMED_PINS,
+            Self::SetUpstream { .. }
+            | Self::MirrorRefs { .. }
+            | Self::ChangeArchive { .. }
+            | Self::ArchiveRefs { .. }
+            | Self::UnarchiveRefs { .. } => ClusterVersion::OUTSIDE_SOURCES,
         }
     }
 
@@ -276,13 +318,15 @@ impl Command {
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         match self {
-            Self::SetRefs { keys, .. } | Self::PushRefs { keys, .. } => {
-                keys.iter().map(RefKey::text_bytes).sum()
-            }
+            Self::SetRefs { keys, .. }
+            | Self::PushRefs { keys, .. }
+            | Self::MirrorRefs { keys, .. } => keys.iter().map(RefKey::text_bytes).sum(),
             Self::RemoveRefs { refs, .. }
             | Self::PinRefs { refs, .. }
             | Self::AddPin { refs, .. }
             | Self::RemovePin { refs, .. }
+            | Self::ArchiveRefs { refs, .. }
+            | Self::UnarchiveRefs { refs, .. }
             | Self::TrimRefs { refs, .. } => refs.iter().map(|(key, _)| key.text_bytes()).sum(),
             Self::SetAccess { text, .. }
             | Self::SetRetention { text, .. }
@@ -310,6 +354,8 @@ impl Command {
             | Self::BeginChunkSearch
             | Self::EndChunkSearch { .. }
             | Self::PurgeChunkedBlobs { .. }
+            | Self::SetUpstream { .. }
+            | Self::ChangeArchive { .. }
             | Self::PurgeResults { .. } => 0,
         }
     }

@@ -6,6 +6,7 @@
 //! same [`Effects`] on every node, whatever the time or the machine.
 
 pub mod apply;
+pub mod archive;
 pub mod authority;
 pub mod blob_purges;
 mod chunk_purges;
@@ -15,6 +16,7 @@ pub mod purges;
 pub mod refs;
 pub mod retention;
 pub mod settings;
+pub mod upstreams;
 pub mod version;
 
 use std::{
@@ -67,6 +69,10 @@ pub struct ClusterState {
     /// Blobs that no node may store or serve.
     #[serde(default, skip_serializing_if = "BlobPurges::is_unused")]
     pub blob_purges: BlobPurges,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub upstreams: upstreams::Upstreams,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<archive::Archive>,
 }
 
 /// A secret with which machines become nodes, for some time and a number of them.

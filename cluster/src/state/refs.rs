@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use self::manifest::ArtifactParts;
-use super::{Pin, PinId};
+use super::{Pin, PinId, archive::ArchiveId};
 use crate::Digest;
 
 /// Kind of a ref, by the service it belongs to. The same URI may name one ref of
@@ -97,6 +97,9 @@ pub struct Ref {
     /// Parts of the artifact that it does not promise any more, as a retention rule says.
     #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
+    /// The archive that has its closure; see [`super::ClusterState::is_archived`].
+    #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveId>,
 }
 
 impl Ref {
@@ -109,6 +112,7 @@ impl Ref {
             pin: None,
             named_pins: BTreeMap::new(),
             without: ArtifactParts::empty(),
+            archive: None,
         }
     }
 

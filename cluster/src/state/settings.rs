@@ -1,5 +1,6 @@
 //! Cluster settings: the same on all nodes, and kept in Raft, not in `weir.toml`.
 
+pub mod downloads;
 mod text;
 
 use std::time::Duration;
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use text::SettingError;
 
+use self::downloads::Downloads;
 use super::refs::is_within;
 
 /// Most copies of a blob. Beyond it a write costs more than any loss it guards against.
@@ -59,6 +61,8 @@ pub struct Settings {
     pub compress_between_zones: bool,
     /// Prefixes of the instance names whose refs are an index only.
     pub index_only: Vec<String>,
+    #[serde(default, skip_serializing_if = "Downloads::is_default")]
+    pub downloads: Downloads,
 }
 
 /// Consistency of ref reads (promise P4).
@@ -171,6 +175,7 @@ impl Default for Settings {
             scrub_seconds: 14 * 86_400,
             compress_between_zones: false,
             index_only: Vec::new(),
+            downloads: Downloads::default(),
         }
     }
 }

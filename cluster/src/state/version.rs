@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(7);
+    pub const NEWEST: Self = Self(8);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -62,6 +62,8 @@ impl ClusterVersion {
     pub const COMPRESSION: Self = Self(7);
     /// Large blobs that are stored as chunks.
     pub const CHUNKING: Self = Self(7);
+    /// Upstreams, the archive, and downloads from origins.
+    pub const OUTSIDE_SOURCES: Self = Self(8);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

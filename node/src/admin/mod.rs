@@ -11,6 +11,7 @@
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
 
+pub(crate) mod archive;
 mod capacities;
 mod census;
 mod change_settings;
@@ -47,6 +48,7 @@ mod tail;
 pub(crate) mod tests;
 mod tracker;
 mod upgrade;
+pub(crate) mod upstreams;
 
 use std::{
     sync::{Arc, Weak},
@@ -90,7 +92,7 @@ use self::{
 use crate::{
     clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
     service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
-    tls::NodeCa,
+    tls::NodeCa, upstream::UpstreamClients,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
@@ -125,6 +127,7 @@ pub struct AdminParts {
     pub history_folder: Arc<dyn Disk>,
     /// Finds the results of the action cache.
     pub(crate) results: ResultFinder,
+    pub(crate) upstreams: Arc<UpstreamClients>,
     /// Makes this node's own report.
     pub report: ReportSource,
     /// Starts a scrub of this node's copies.

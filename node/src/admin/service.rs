@@ -8,18 +8,26 @@ use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use weir_proto::cluster::{
-    AddPinRequest, ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
-    DiagnosticsRequest, DiagnosticsResponse, DrainRequest, ExplainResultRequest,
-    ExplainResultResponse, FinalizeRequest, GetAccessRequest, GetRetentionRequest,
-    LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, NamedPin, PinRefsRequest,
-    PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse, PurgeBlobsRequest,
-    PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow, RelabelRequest,
-    RemovePinsRequest, RemoveRequest, RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse,
-    ResultFilter, ResultRow, RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest,
-    SettleRequest, StatusRequest, StatusResponse, admin_server::Admin as AdminApi,
+    AddPinRequest, AddUpstreamRequest, ArchiveUpdate, ChangeResponse, CreateJoinTokenRequest,
+    CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse, DrainRequest,
+    ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
+    GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, LiftPurgesRequest,
+    ListPurgesRequest, ListPurgesResponse, ListUpstreamsRequest, ListUpstreamsResponse, NamedPin,
+    PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse,
+    PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow,
+    RelabelRequest, RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest,
+    RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
+    RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest, SetArchiveRequest,
+    SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest, VerifyArchiveRequest,
+    VerifyArchiveResponse, admin_server::Admin as AdminApi,
 };
 
-use super::{Admin, pins::Actor, refs::Action};
+use super::{
+    Admin,
+    archive::{self, Updates},
+    pins::Actor,
+    refs::Action,
+};
 use crate::{
     access::Permission, grpc::arguments::connection, listen::caller::Connection,
     telemetry::requests::is_grpc,
@@ -97,6 +105,89 @@ impl AdminApi for AdminService {
             access_rules: state.access.text.clone(),
             retention_rules: state.retention.rules.text.clone(),
         }))
+    }
+
+    async fn add_upstream(
+        &self,
+        request: Request<AddUpstreamRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let added = self.admin.add_upstream(request.into_inner()).await;
+        added.map(done(operator))
+    }
+
+    async fn remove_upstream(
+        &self,
+        request: Request<RemoveUpstreamRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let removed = self.admin.remove_upstream(request.into_inner().name).await;
+        removed.map(done(operator))
+    }
+
+    async fn list_upstreams(
+        &self,
+        request: Request<ListUpstreamsRequest>,
+    ) -> Result<Response<ListUpstreamsResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        let check = request.into_inner().check;
+        Ok(Response::new(self.admin.list_upstreams(check).await))
+    }
+
+    async fn get_archive(
+        &self,
+        request: Request<GetArchiveRequest>,
+    ) -> Result<Response<GetArchiveResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        let state = self.admin.parts.consensus.state().borrow().clone();
+        let config = state
+            .archive
+            .as_ref()
+            .map(|it| archive::to_message(it.config.clone()));
+        Ok(Response::new(GetArchiveResponse { config }))
+    }
+
+    async fn set_archive(
+        &self,
+        request: Request<SetArchiveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let set = self.admin.set_archive(request.into_inner()).await;
+        set.map(done(operator))
+    }
+
+    type RemoveArchiveStream = Updates<ArchiveUpdate>;
+
+    async fn remove_archive(
+        &self,
+        request: Request<RemoveArchiveRequest>,
+    ) -> Result<Response<Self::RemoveArchiveStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let force = request.into_inner().force;
+        tracing::info!(%operator, force, "an operator is removing the archive");
+        Ok(Response::new(self.admin.remove_archive(force)))
+    }
+
+    type SyncArchiveStream = Updates<ArchiveUpdate>;
+
+    async fn sync_archive(
+        &self,
+        request: Request<SyncArchiveRequest>,
+    ) -> Result<Response<Self::SyncArchiveStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(self.admin.sync_archive()))
+    }
+
+    type VerifyArchiveStream = Updates<VerifyArchiveResponse>;
+
+    async fn verify_archive(
+        &self,
+        request: Request<VerifyArchiveRequest>,
+    ) -> Result<Response<Self::VerifyArchiveStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(
+            self.admin.verify_archive(request.into_inner()),
+        ))
     }
 
     type TailStream = Pin<Box<dyn Stream<Item = Result<RequestRow, Status>> + Send>>;

@@ -95,6 +95,7 @@ impl Cluster {
             chunks: ChunkPurger::new(Replicated::clone(&blobs)),
             retention: RetentionAdmin::new(blobs, consensus.state()),
             results,
+            upstreams: crate::upstream::UpstreamClients::new(consensus.state()),
             removal_log: RemovalLog::open(std::env::temp_dir().join("no weir")).0,
             me: NodeId(1),
             cluster: ClusterId(1),

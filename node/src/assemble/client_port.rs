@@ -16,8 +16,13 @@ use crate::{
     grpc::{self, Health},
     http::{HttpCache, JsonMapping, UsageSource},
     listen::admission::Limits,
-    service::{ServiceParts, Services, publish::RejectionSource, result_finder::ResultFinder},
+    service::{
+        ServiceParts, Services, publish::RejectionSource, read_through::Transfers,
+        result_finder::ResultFinder, sources::BlobSource,
+    },
+    spool::Spool,
     telemetry::{metrics::Lookups, requests::is_grpc},
+    upstream::UpstreamClients,
 };
 
 /// Dependencies of the client port.
@@ -33,7 +38,15 @@ pub struct ClientPortParts {
     pub usage: UsageSource,
     /// Says whether a node of the cluster refuses uploads.
     pub refusals: RejectionSource,
+    pub outside: OutsideParts,
     pub config: ApiConfig,
+}
+
+/// Dependencies for blobs from outside the cluster. By default, there is no archive.
+#[derive(Default)]
+pub struct OutsideParts {
+    pub(crate) archive: Option<Arc<dyn BlobSource>>,
+    pub(crate) spool: Spool,
 }
 
 /// The client port, ready to be served.
@@ -46,6 +59,8 @@ pub struct ClientPort {
     /// Counts the lookups of refs.
     pub lookups: Lookups,
     pub(crate) results: ResultFinder,
+    pub(crate) upstreams: Arc<UpstreamClients>,
+    pub(crate) transfers: Transfers,
     /// Admission control, for services that are added to the routes.
     pub(crate) limits: Arc<Limits>,
 }
@@ -55,6 +70,7 @@ impl ClientPort {
     pub async fn new(parts: ClientPortParts) -> Result<Self, Error> {
         let config = &parts.config;
         let limits = Limits::new(config);
+        let upstreams = UpstreamClients::new(parts.consensus.state());
         let services = Services::new(ServiceParts {
             store: parts.store,
             chunked: parts.chunked,
@@ -63,11 +79,15 @@ impl ClientPort {
             suspects: parts.suspects,
             refusals: parts.refusals,
             limits: limits.clone(),
+            upstreams: upstreams.clone(),
+            archive: parts.outside.archive,
+            spool: parts.outside.spool,
             config,
         });
         let unkept = services.publisher.unkept();
         let lookups = services.finder.lookups();
         let results = services.results.finder();
+        let transfers = services.transfers.clone();
         let json = JsonMapping::new();
         let http = Arc::new(HttpCache {
             blobs: Arc::clone(&services.blobs),
@@ -88,6 +108,8 @@ impl ClientPort {
             unkept,
             lookups,
             results,
+            upstreams,
+            transfers,
             limits,
         })
     }

@@ -81,6 +81,7 @@ impl Services {
             removal_log: cluster.removal_log.clone(),
             history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
             results: client.results,
+            upstreams: client.upstreams,
             report: reporter.into_source(),
             scrub: scrub_trigger(cluster),
             readiness: Arc::clone(&readiness),
@@ -120,6 +121,7 @@ fn client_port_parts(config: &Config, cluster: &Cluster, metrics: &Metrics) -> C
         suspects: cluster.retention.suspects(),
         usage: usage_source(cluster),
         refusals: FullStoreCheck::new(cluster).into_source(),
+        outside: Default::default(),
         config: config.api_on_this_volume(),
     }
 }

@@ -7,6 +7,7 @@
 mod access;
 mod action_cache;
 mod admin_client;
+mod archive;
 mod backup;
 mod blob;
 mod certs;
@@ -43,6 +44,7 @@ mod tail;
 mod terminal;
 mod times;
 mod token;
+mod upstream;
 mod variables;
 mod whoami;
 
@@ -95,6 +97,8 @@ enum Command {
     Ac(action_cache::ActionCache),
     Kv(key_value::KeyValue),
     Retention(retention::Retention),
+    Upstream(upstream::Upstream),
+    Archive(archive::Archive),
     Access(access::Access),
     Scrub(scrub::Scrub),
     Finalize(finalize::Finalize),
@@ -168,6 +172,8 @@ pub fn main() -> ExitCode {
         Command::Ac(command) => command.run(),
         Command::Kv(command) => command.run(),
         Command::Retention(command) => command.run(),
+        Command::Upstream(command) => command.run(),
+        Command::Archive(command) => command.run(),
         Command::Access(command) => command.run(),
         Command::Scrub(command) => command.run(),
         Command::Finalize(command) => command.run(),

@@ -41,11 +41,13 @@ mod completeness;
 mod compressed_reads;
 pub(crate) mod compression;
 mod directories;
+pub(crate) mod downloads;
 pub(crate) mod error;
 mod leaderless;
 pub(crate) mod publish;
 mod purge_filter;
 mod read_repair;
+pub(crate) mod read_through;
 mod readable;
 pub(crate) mod reapi_digest;
 mod record_reads;
@@ -55,6 +57,7 @@ pub(crate) mod result_finder;
 mod result_outputs;
 mod resumable_uploads;
 pub(crate) mod settings;
+pub(crate) mod sources;
 pub(crate) mod split;
 pub(crate) mod tree;
 pub(crate) mod uploads;
@@ -72,6 +75,9 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) suspects: mpsc::Sender<Suspect>,
     pub(crate) refusals: publish::RejectionSource,
     pub(crate) limits: Arc<Limits>,
+    pub(crate) upstreams: Arc<dyn sources::Upstreams>,
+    pub(crate) archive: Option<Arc<dyn sources::BlobSource>>,
+    pub(crate) spool: crate::spool::Spool,
     pub(crate) config: &'a ApiConfig,
 }
 
@@ -82,6 +88,8 @@ pub(crate) struct Services {
     pub(crate) publisher: Publisher,
     pub(crate) results: ActionResults,
     pub(crate) values: Values,
+    pub(crate) downloads: downloads::Downloads,
+    pub(crate) transfers: read_through::Transfers,
 }
 
 impl Services {
@@ -94,6 +102,9 @@ impl Services {
             suspects,
             refusals,
             limits,
+            upstreams: _upstreams,
+            archive: _archive,
+            spool,
             config,
         } = parts;
         let settings = ClusterSettings::new(&*consensus);
@@ -135,17 +146,27 @@ impl Services {
         let results = ResultFinder {
             cache: action_cache,
             store: store.clone(),
-            settings,
+            settings: settings.clone(),
         };
         let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
         let results = ActionResults::new(results, blobs.clone(), closures.clone(), reads, config);
-        let publisher = Publisher::new(closures, consensus, store, refusals);
+        let publisher = Publisher::new(closures, consensus.clone(), store, refusals);
+        let downloads = downloads::Downloads::new(downloads::DownloadParts {
+            downloader: crate::download::Downloader::new(spool),
+            blobs: blobs.clone(),
+            finder: finder.clone(),
+            publisher: publisher.clone(),
+            settings,
+            consensus,
+        });
         Self {
             blobs,
             finder,
             publisher,
             results,
             values,
+            downloads,
+            transfers: read_through::Transfers,
         }
     }
 }

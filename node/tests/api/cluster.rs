@@ -68,6 +68,7 @@ impl Cluster {
             interval: Duration::from_millis(100),
         });
         let parts = ClientPortParts {
+            outside: Default::default(),
             chunked: None,
             refusals: Arc::new(|| Box::pin(async { false })),
             store: Arc::new(gateway.clone()),

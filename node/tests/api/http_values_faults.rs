@@ -47,6 +47,7 @@ impl Cluster {
             let events = ResultEvents::default();
             let gateway = Replicated::new(*id, local.clone(), others.clone(), views(*id));
             let parts = ClientPortParts {
+                outside: Default::default(),
                 chunked: None,
                 refusals: Arc::new(|| Box::pin(async { false })),
                 store: Arc::new(gateway),

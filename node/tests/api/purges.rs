@@ -235,6 +235,7 @@ async fn a_push_that_a_purge_overtakes_is_removed_by_its_gateway() {
     let secret = server.put(sample(1, 100)).await;
     let root = server.put(directory(&[secret], &[])).await;
     let parts = ClientPortParts {
+        outside: Default::default(),
         chunked: None,
         store: Arc::new(server.store.clone()),
         consensus: Arc::new(PurgeBeforePush(

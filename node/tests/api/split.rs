@@ -56,6 +56,7 @@ impl Gateway {
         let state = watch::Sender::new(Arc::clone(&consensus.state().borrow()));
         let blobs = Chunked::new(replicated, state.subscribe(), config.chunking_config());
         let parts = ClientPortParts {
+            outside: Default::default(),
             store: Arc::new(blobs.clone()),
             chunked: Some(blobs.clone()),
             consensus: consensus.clone(),

@@ -69,6 +69,7 @@ impl Server {
         let is_refusing = Arc::new(AtomicBool::new(false));
         let asked = is_refusing.clone();
         let parts = ClientPortParts {
+            outside: Default::default(),
             chunked: None,
             refusals: Arc::new(move || Box::pin(ready(asked.load(Ordering::Relaxed)))),
             store: Arc::new(store.clone()),

@@ -66,6 +66,7 @@ fn settings() -> Settings {
         scrub_seconds: 7,
         compress_between_zones: false,
         index_only: vec!["t".into()],
+        downloads: Settings::default().downloads,
     }
 }
 
@@ -415,6 +416,8 @@ fn snapshot_header() -> SnapshotHeader {
             retention: Retention::default(),
             purges: Purges::default(),
             blob_purges: BlobPurges::default(),
+            upstreams: BTreeMap::new(),
+            archive: None,
         },
         recent: vec![(5, vec![(5, RequestId(7))])],
     }

@@ -1,4 +1,4 @@
-//! Commands on retention: pins, parts that refs go without, and the end of a pass.
+//! Commands on retention: pins, parts that refs go without, archived refs, and the end of a pass.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,7 @@ use crate::{
     Error, NodeId,
     state::{
         NewPin, Pin, PinId,
+        archive::{ArchiveId, NO_ARCHIVE},
         refs::manifest::ArtifactParts,
         retention::{MAX_USAGE_ROWS, Usage},
     },
@@ -89,6 +90,39 @@ pub(super) fn trim(
             row.without |= parts;
         }
     })
+}
+
+pub(super) fn archive(
+    state: &ClusterState,
+    rows: &dyn RefRows,
+    refs: Vec<(RefKey, u64)>,
+    id: ArchiveId,
+    round: Option<u64>,
+) -> Result<Result<Change, Rejection>, Error> {
+    let archive = state.archive.as_ref().filter(|it| it.config.id == id);
+    match archive.map(|archive| archive.check_round(round)) {
+        None => Ok(Err("the cluster does not use this archive".into())),
+        Some(Err(reason)) => Ok(Err(reason)),
+        Some(Ok(())) => change(rows, refs, |row| row.archive = Some(id)),
+    }
+}
+
+pub(super) fn unarchive(
+    state: &ClusterState,
+    rows: &dyn RefRows,
+    refs: Vec<(RefKey, u64)>,
+    round: u64,
+    now: u64,
+) -> Result<Result<Change, Rejection>, Error> {
+    match state.archive.as_ref().map(|it| it.check_round(Some(round))) {
+        None => Ok(Err(NO_ARCHIVE.into())),
+        Some(Err(reason)) => Ok(Err(reason)),
+        Some(Ok(())) => change(rows, refs, |row| {
+            if !row.is_pinned_at(now) {
+                row.archive = None;
+            }
+        }),
+    }
 }
 
 fn change(

@@ -213,6 +213,7 @@ mod tests {
             scrub_seconds: 604_800,
             compress_between_zones: true,
             index_only: vec!["index".into(), "team/a".into()],
+            downloads: Settings::default().downloads,
         };
         assert_eq!(settings, expected);
         for (name, value) in [

@@ -2,7 +2,10 @@
 
 use weir_cluster::{
     Digest,
-    state::{Pin, PinId, Ref, RefKey, RefKind, RefValue, refs::manifest::ArtifactParts},
+    state::{
+        Pin, PinId, Ref, RefKey, RefKind, RefValue, archive::ArchiveId,
+        refs::manifest::ArtifactParts,
+    },
 };
 use weir_proto::cluster::{self as proto, NamedPin, RefRow};
 
@@ -42,6 +45,7 @@ pub(crate) fn row(key: RefKey, found: Ref) -> RefRow {
         without: found.without.names().collect(),
         kept_by: Vec::new(),
         lacks: String::new(),
+        archive: found.archive.map_or(0, |id| id.0),
     }
 }
 
@@ -99,6 +103,7 @@ pub(crate) fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), St
         pushed_by: row.pushed_by,
     };
     let mut found = Ref::new(value, revision);
+    found.archive = (row.archive > 0).then_some(ArchiveId(row.archive));
     let without = row.without.iter();
     found.without = without
         .filter_map(|it| ArtifactParts::of_name(it))

@@ -62,6 +62,8 @@ pub(crate) struct Limits {
     pub(crate) compressors: Compressors,
     /// Of SpliceBlob calls, which may read for minutes and must not keep downloads waiting.
     pub(crate) splices: MemoryBudget,
+    /// Of blobs on their way from an upstream or the archive, which may be slow.
+    pub(crate) transfers: MemoryBudget,
     pub(crate) calls: Calls,
     pub(crate) max_result_bytes: u64,
     /// Of `answers` and `encoders`: a client that does not read holds either.
@@ -75,6 +77,9 @@ const ENCODERS_SHARE: u64 = 4;
 /// Share of `api.memory_bytes` that splices may have beside it: a quarter.
 const SPLICES_SHARE: u64 = 4;
 
+/// Share of `api.memory_bytes` that transfers may have beside it: a quarter.
+const TRANSFERS_SHARE: u64 = 4;
+
 impl Limits {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
         let patience = config.overload_patience();
@@ -85,6 +90,7 @@ impl Limits {
             answers: for_responses(config.memory_bytes),
             encoders: for_responses(config.memory_bytes / ENCODERS_SHARE),
             splices: MemoryBudget::new(config.memory_bytes / SPLICES_SHARE, 1, patience),
+            transfers: MemoryBudget::new(config.memory_bytes / TRANSFERS_SHARE, 1, patience),
             responses,
             compressors: Compressors::default(),
             calls: Calls::new(config.calls_per_caller),

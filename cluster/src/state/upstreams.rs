@@ -1,0 +1,139 @@
+//! Upstreams: other caches that the cluster asks on a miss.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{RefValue, refs::is_within};
+
+/// Most upstreams. A miss asks all that cover its instance.
+pub const MAX_UPSTREAMS: usize = 16;
+
+/// Longest name of an upstream.
+pub const MAX_NAME_BYTES: usize = 32;
+
+/// Most text in the configuration of one upstream or bucket, nearly all of it CA certificates.
+pub const MAX_CONFIG_BYTES: usize = 32 << 10;
+
+/// Start of the identity under which mirrored refs and results are stored. No client has one.
+const IDENTITY_PREFIX: &str = "upstream:";
+
+/// The upstreams by name. Where several have a ref, the first name wins.
+pub type Upstreams = BTreeMap<String, Upstream>;
+
+/// Configuration of an upstream. It holds no secret: those are files that each node reads.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Upstream {
+    /// Serves refs and action results, and blobs unless there is a `storage_url`.
+    pub url: String,
+    pub storage_url: Option<String>,
+    /// It is asked for this instance and those below it; empty for all.
+    pub instance: String,
+    /// Replaces the prefix `instance` in requests to the upstream.
+    pub upstream_instance: Option<String>,
+    /// CA certificates in PEM, trusted instead of the system's.
+    pub ca: Option<String>,
+    pub token_file: Option<String>,
+    pub cert_file: Option<String>,
+    pub key_file: Option<String>,
+    /// `true` if build trees, build roots and sources of artifacts are copied too.
+    pub build_trees: bool,
+    /// Age at which a mirrored ref is compared with the upstream's again.
+    pub refresh_seconds: u32,
+    /// Time after which a lookup counts as a miss.
+    pub timeout_ms: u32,
+    /// Bytes per second that each node reads from it at most; 0 for no limit.
+    pub bytes_per_second: u64,
+}
+
+impl Upstream {
+    /// An upstream for all instances, with the default of every option.
+    #[must_use]
+    pub fn new(url: impl Into<String>) -> Self {
+        Self {
+            url: url.into(),
+            storage_url: None,
+            instance: String::new(),
+            upstream_instance: None,
+            ca: None,
+            token_file: None,
+            cert_file: None,
+            key_file: None,
+            build_trees: false,
+            refresh_seconds: 600,
+            timeout_ms: 3_000,
+            bytes_per_second: 0,
+        }
+    }
+
+    /// `true` if misses of this instance are asked there.
+    #[must_use]
+    pub fn covers(&self, instance: &str) -> bool {
+        is_within(instance, &self.instance)
+    }
+
+    fn text_bytes(&self) -> usize {
+        let optional = [
+            &self.storage_url,
+            &self.upstream_instance,
+            &self.ca,
+            &self.token_file,
+            &self.cert_file,
+            &self.key_file,
+        ];
+        let texts = optional.into_iter().flatten();
+        let texts = texts.chain([&self.url, &self.instance]);
+        texts.map(String::len).sum()
+    }
+}
+
+/// The identity under which copies from an upstream are stored.
+#[must_use]
+pub fn identity(name: &str) -> String {
+    format!("{IDENTITY_PREFIX}{name}")
+}
+
+impl RefValue {
+    /// Name of the upstream that it was copied from; none if a client pushed it.
+    #[must_use]
+    pub fn upstream(&self) -> Option<&str> {
+        self.pushed_by.strip_prefix(IDENTITY_PREFIX)
+    }
+}
+
+/// Checks the name of an upstream.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    match (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed) {
+        true => Ok(()),
+        false => Err(format!(
+            "expected a name of 1 to {MAX_NAME_BYTES} letters, digits, dots, hyphens or underscores"
+        )),
+    }
+}
+
+/// Adds, replaces or removes an upstream.
+pub(super) fn set(
+    upstreams: &mut Upstreams,
+    name: String,
+    upstream: Option<Box<Upstream>>,
+) -> Result<(), String> {
+    check_name(&name)?;
+    let Some(upstream) = upstream else {
+        let removed = upstreams.remove(&name).map(drop);
+        return removed.ok_or_else(|| format!("there is no upstream named {name}"));
+    };
+    if upstream.text_bytes() > MAX_CONFIG_BYTES {
+        return Err(format!(
+            "the URLs, paths and CA certificates exceed {MAX_CONFIG_BYTES} bytes"
+        ));
+    }
+    if upstreams.len() >= MAX_UPSTREAMS && !upstreams.contains_key(&name) {
+        return Err(format!(
+            "there are {MAX_UPSTREAMS} upstreams already, which is the limit"
+        ));
+    }
+    upstreams.insert(name, *upstream);
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! Admin calls for the archive.
+
+use std::sync::Arc;
+
+use futures::stream::BoxStream;
+use tonic::Status;
+use weir_cluster::state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
+use weir_proto::cluster::{
+    self as proto, ArchiveUpdate, SetArchiveRequest, VerifyArchiveRequest, VerifyArchiveResponse,
+};
+
+use super::Admin;
+
+/// Values of `credentials` that are not paths.
+pub(crate) const ENVIRONMENT: &str = "environment";
+pub(crate) const INSTANCE_METADATA: &str = "instance-metadata";
+
+pub(super) type Updates<T> = BoxStream<'static, Result<T, Status>>;
+
+impl Admin {
+    pub(super) async fn set_archive(&self, _request: SetArchiveRequest) -> Result<String, Status> {
+        Err(Status::unimplemented("SKELETON"))
+    }
+
+    pub(super) fn remove_archive(self: &Arc<Self>, _force: bool) -> Updates<ArchiveUpdate> {
+        Box::pin(futures::stream::empty())
+    }
+
+    pub(super) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
+        Box::pin(futures::stream::empty())
+    }
+
+    pub(super) fn verify_archive(
+        self: &Arc<Self>,
+        _request: VerifyArchiveRequest,
+    ) -> Updates<VerifyArchiveResponse> {
+        Box::pin(futures::stream::empty())
+    }
+}
+
+pub(crate) fn to_message(config: ArchiveConfig) -> proto::ArchiveConfig {
+    let bucket = config.bucket;
+    let (credentials, profile) = match bucket.credentials {
+        CredentialSource::File { path, profile } => (path, profile),
+        CredentialSource::Environment => (ENVIRONMENT.into(), String::new()),
+        CredentialSource::InstanceMetadata => (INSTANCE_METADATA.into(), String::new()),
+    };
+    proto::ArchiveConfig {
+        url: bucket.url,
+        endpoint: bucket.endpoint,
+        region: bucket.region,
+        ca: bucket.ca,
+        credentials,
+        profile,
+        grace_seconds: config.grace_seconds,
+        backup_seconds: config.backup_seconds,
+        id: config.id.0,
+    }
+}
+
+pub(crate) fn from_message(message: proto::ArchiveConfig) -> ArchiveConfig {
+    let credentials = match &*message.credentials {
+        ENVIRONMENT => CredentialSource::Environment,
+        INSTANCE_METADATA => CredentialSource::InstanceMetadata,
+        _ => CredentialSource::File {
+            path: message.credentials,
+            profile: message.profile,
+        },
+    };
+    ArchiveConfig {
+        id: ArchiveId(message.id),
+        bucket: BucketConfig {
+            url: message.url,
+            endpoint: message.endpoint,
+            region: message.region,
+            ca: message.ca,
+            credentials,
+        },
+        grace_seconds: message.grace_seconds,
+        backup_seconds: message.backup_seconds,
+    }
+}

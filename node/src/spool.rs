@@ -1,0 +1,101 @@
+//! Temporary files for data that is too large for memory and is not a blob yet.
+//!
+//! The files have no names, so a crash leaves nothing behind.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use weir_cluster::task::spawn_blocking;
+
+/// Limit of all temporary files of a node together.
+pub(crate) const SPOOL_BYTES: u64 = 8 << 30;
+
+/// Free space that temporary files leave on the volume.
+const RESERVE_BYTES: u64 = 512 << 20;
+
+/// Creates temporary files in one directory. Clones share the limit.
+#[derive(Clone)]
+pub(crate) struct Spool {
+    directory: Arc<Path>,
+    used: Arc<AtomicU64>,
+}
+
+/// A temporary file, which one task appends to and any number read.
+pub(crate) struct SpoolFile {
+    file: Arc<File>,
+    len: AtomicU64,
+    used: Arc<AtomicU64>,
+}
+
+/// In the system's directory for temporary files.
+impl Default for Spool {
+    fn default() -> Self {
+        Self::new(std::env::temp_dir())
+    }
+}
+
+impl Spool {
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self {
+            directory: directory.into(),
+            used: Arc::default(),
+        }
+    }
+
+    pub(crate) async fn create(&self) -> io::Result<SpoolFile> {
+        let directory = Arc::clone(&self.directory);
+        let file = spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
+        Ok(SpoolFile {
+            file: Arc::new(file),
+            len: AtomicU64::new(0),
+            used: Arc::clone(&self.used),
+        })
+    }
+}
+
+impl SpoolFile {
+    /// Appends bytes. Fails with [`io::ErrorKind::StorageFull`] at a limit; after any error, the
+    /// file is useless.
+    pub(crate) async fn append(&self, bytes: Bytes) -> io::Result<()> {
+        let len = bytes.len() as u64;
+        let offset = self.len.fetch_add(len, Relaxed);
+        let used = self.used.fetch_add(len, Relaxed) + len;
+        let file = Arc::clone(&self.file);
+        let write = move || {
+            let volume = rustix::fs::fstatvfs(&file)?;
+            let free = volume.f_bavail.saturating_mul(volume.f_frsize);
+            if used > SPOOL_BYTES || free < RESERVE_BYTES {
+                let problem = "no space is left for temporary files";
+                return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
+            }
+            file.write_all_at(&bytes, offset)
+        };
+        spawn_blocking(write).await?
+    }
+
+    /// Reads bytes that were appended before.
+    pub(crate) async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let file = Arc::clone(&self.file);
+        let read = move || {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset)?;
+            Ok(bytes.into())
+        };
+        spawn_blocking(read).await?
+    }
+}
+
+impl Drop for SpoolFile {
+    fn drop(&mut self) {
+        self.used.fetch_sub(*self.len.get_mut(), Relaxed);
+    }
+}
