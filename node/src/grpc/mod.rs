@@ -77,6 +77,8 @@ pub(crate) async fn routes(
         blobs,
         finder,
         publisher,
+        downloads: _,
+        transfers: _,
         results,
         // No gRPC service has them.
         values: _,
