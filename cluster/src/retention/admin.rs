@@ -39,15 +39,23 @@ impl RetentionAdmin {
     }
 
     /// Marks the closure of a ref for a retention pass. Returns one of its blobs that no node
-    /// holds, if there is any.
+    /// holds, if there is any. An archived ref needs no marks.
     ///
     /// Fails if a blob was not found and a node did not respond.
     pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
+        if self.state.borrow().is_archived(found) {
+            return Ok(None);
+        }
         let closure = match self.closure(found).await {
             Err(Error::NotFound(manifest)) => return Ok(Some(manifest)),
             closure => closure?,
         };
-        let marked = self.blobs.mark(&closure, pass).await?;
+        self.mark(&closure, pass).await
+    }
+
+    /// As [`Self::keep`], for any blobs.
+    pub async fn mark(&self, blobs: &[Digest], pass: u32) -> Result<Option<Digest>, Error> {
+        let marked = self.blobs.mark(blobs, pass).await?;
         let failure = marked.unreached.into_values().next();
         match (marked.absent.first(), failure) {
             (Some(_), Some(error)) => Err(error),
@@ -110,7 +118,8 @@ impl RetentionAdmin {
         refs: &[&Ref],
         hashes: &BTreeSet<ContentHash>,
     ) -> Vec<Result<bool, Error>> {
-        containing(&*self.blobs, refs, hashes).await
+        let state = self.state.borrow().clone();
+        containing(&*self.blobs, &state, refs, hashes).await
     }
 
     /// See [`ClusterBlobs::locate`].

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use crate::{
     Digest, Error,
     blob::{ClusterBlobs, batches_by_size},
-    state::{ContentHash, Ref, refs::manifest},
+    state::{ClusterState, ContentHash, Ref, refs::manifest},
 };
 
 /// Bytes of manifests that are held at once, unless a single one is larger.
@@ -14,6 +14,7 @@ const BATCH_BYTES: u64 = 16 << 20;
 /// See [`RetentionAdmin::containing`](super::RetentionAdmin::containing).
 pub(super) async fn containing(
     blobs: &dyn ClusterBlobs,
+    state: &ClusterState,
     refs: &[&Ref],
     hashes: &BTreeSet<ContentHash>,
 ) -> Vec<Result<bool, Error>> {
@@ -39,8 +40,8 @@ pub(super) async fn containing(
                 answers[*index] = match &bytes {
                     Ok(bytes) => manifest::decode(bytes, refs[*index].parts())
                         .map(|closure| closure.into_iter().any(is_wanted)),
-                    // Without its manifest a ref is never served again.
-                    Err(Error::NotFound(_)) => Ok(false),
+                    // Without its manifest a ref is never served again, unless it is archived.
+                    Err(Error::NotFound(_)) if !state.is_archived(refs[*index]) => Ok(false),
                     Err(error) => Err(error.clone()),
                 };
             }

@@ -32,6 +32,7 @@ pub enum DocumentError {
 pub(super) struct Remarks {
     pub(super) warnings: Vec<String>,
     pub(super) new_syntax: Option<String>,
+    pub(super) has_archive_key: bool,
 }
 
 #[derive(Deserialize)]
@@ -58,6 +59,7 @@ struct RuleEntry {
     build_trees: Option<String>,
     sources: Option<String>,
     build_roots: Option<String>,
+    archive: Option<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -113,6 +115,7 @@ pub fn is_forever(text: &str) -> bool {
 
 impl RuleEntry {
     fn remark(&self, remarks: &mut Remarks) {
+        remarks.has_archive_key |= self.archive.is_some();
         let rule = format!("rule {:?}", self.name);
         let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
         if printable(&self.name) != self.name {
@@ -189,6 +192,7 @@ impl RuleEntry {
             keep,
             keep_last: self.keep_last,
             shorter,
+            archive: self.archive.unwrap_or(false),
         })
     }
 }

@@ -19,6 +19,8 @@
 //! - a blob of a ref that a rule or a pin keeps is not evicted. A mark needs no renewal: it
 //!   holds until a later pass has ended that did not renew it. A node that a pass has not
 //!   reached keeps what it kept before;
+//! - of an archived ref only the manifest and a small target are marked, and it is never removed
+//!   for a missing blob;
 //! - a push or fetch marks the closure of its ref itself ([`RulesSource::lease`]);
 //! - a ref is removed only when every node that may hold one of its blobs has
 //!   reported it missing, or when it has expired. If the result is indeterminate, the ref stays

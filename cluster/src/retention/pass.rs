@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Digest, Error, NodeId,
-    blob::{ClusterBlobs, Presence, batches_by_size},
+    blob::{ClusterBlobs, Presence, SMALL_BLOB_BYTES, batches_by_size},
     raft::Consensus,
     state::{
         ClusterState, Command, Ref, RefKey,
@@ -45,7 +45,9 @@ const MARKED_CACHE_BLOBS: NonZeroUsize = NonZeroUsize::new(110_000).unwrap();
 /// keep, and counts chunks, too.
 pub(super) struct Pass {
     pub(super) number: Option<u32>,
-    changed: u64,
+    /// The agreed state at its beginning. A change after which refs are no longer archived
+    /// outdates the pass.
+    begun: Arc<ClusterState>,
     evaluator: RuleEvaluator,
     /// Members at the beginning that have answered every question so far.
     reached: BTreeSet<NodeId>,
@@ -67,13 +69,13 @@ pub(super) struct Outcome {
 impl Pass {
     pub(super) fn new(
         number: Option<u32>,
-        state: &ClusterState,
+        state: &Arc<ClusterState>,
         rules: Arc<Rules>,
         now: u64,
     ) -> Self {
         Self {
             number,
-            changed: state.retention.changed,
+            begun: Arc::clone(state),
             evaluator: RuleEvaluator::new(rules),
             reached: state.members.keys().copied().collect(),
             survey: Survey::at(now),
@@ -83,14 +85,14 @@ impl Pass {
 
     /// `true` if the rules have changed since it began.
     pub(super) fn is_outdated(&self, state: &ClusterState) -> bool {
-        state.retention.changed != self.changed
+        state.retention.changed != self.begun.retention.changed
     }
 
     /// The command that ends it.
     pub(super) fn end(&self, now: u64) -> Command {
         Command::EndPass {
             pass: self.number.unwrap_or(0),
-            changed: self.changed,
+            changed: self.begun.retention.changed,
             nodes: self.reached.clone(),
             usage: self.usage(now),
         }
@@ -206,6 +208,15 @@ impl Pass {
             }
             if is_kept && self.number.is_some() {
                 let mut unmarked: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
+                if self.begun.is_archived(found) {
+                    // Purges and garbage collection read the manifest, and listings the target.
+                    let is_small_target = |blob: &Digest| {
+                        *blob == found.value.digest && blob.size <= SMALL_BLOB_BYTES
+                    };
+                    unmarked.retain(|blob| {
+                        Some(*blob) == found.value.manifest || is_small_target(blob)
+                    });
+                }
                 unmarked.retain(|blob| self.marked.get(&cache_key(blob)).is_none());
                 marks.extend(unmarked.iter().copied());
                 needed.push((*key, found.revision, unmarked));

@@ -48,6 +48,8 @@ pub(super) struct Rule {
     pub(super) keep_last: u32,
     /// Parts that are kept for less long: for so many seconds since the push.
     pub(super) shorter: Vec<(ArtifactParts, u64)>,
+    /// `true` if the refs that it keeps are written to the archive.
+    pub(super) archive: bool,
 }
 
 /// Time for which a rule keeps a ref.
@@ -156,6 +158,27 @@ impl Rules {
     #[must_use]
     pub fn new_syntax(&self) -> Option<&str> {
         self.remarks.new_syntax.as_deref()
+    }
+
+    /// `true` if the document has the key `archive`, which needs
+    /// [`ClusterVersion::OUTSIDE_SOURCES`](crate::state::ClusterVersion::OUTSIDE_SOURCES).
+    #[must_use]
+    pub fn has_archive_key(&self) -> bool {
+        self.remarks.has_archive_key
+    }
+
+    /// `true` if one of these rules archives what it keeps.
+    #[must_use]
+    pub fn archives(&self, by: RuleSet) -> bool {
+        let mut rules = by.iter().filter_map(|index| self.rules.get(index));
+        rules.any(|rule| rule.archive)
+    }
+
+    /// `true` if a rule that archives matches this key, whatever the age of the ref.
+    #[must_use]
+    pub fn may_archive(&self, key: &RefKey) -> bool {
+        let mut rules = self.rules.iter().filter(|rule| rule.archive);
+        rules.any(|rule| rule.fits(key, ArtifactName::of(key), u64::MAX))
     }
 
     /// The name of a member of a [`RuleSet`].

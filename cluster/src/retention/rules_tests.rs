@@ -198,6 +198,7 @@ fn rule() -> impl Strategy<Value = Rule> {
     )
         .prop_map(|(keep, project, keep_last, older_than, shorter)| Rule {
             name: "a".into(),
+            archive: false,
             instance: None,
             project: project.map(|name| Glob::new(name.into())),
             element: None,

@@ -46,13 +46,14 @@ impl RulesSource {
     }
 
     /// The lease that a push or a fetch grants the closure of a ref: that of any use and, if a
-    /// rule or a pin keeps the ref, the mark of the next retention pass. `found` is the ref
-    /// that is fetched.
+    /// rule or a pin keeps the ref and it is not archived, the mark of the next retention pass.
+    /// `found` is the ref that is fetched.
     #[must_use]
     pub fn lease(&self, key: &RefKey, found: Option<&Ref>) -> Lease {
         let is_pinned = found.is_some_and(Ref::has_pins);
         let is_kept = is_pinned || self.rules().keep_new(key);
         let state = self.state.borrow();
+        let is_kept = is_kept && !found.is_some_and(|found| state.is_archived(found));
         Lease {
             seconds: state.settings.lease_seconds,
             pass: if is_kept {

@@ -201,7 +201,10 @@ impl Worker {
         let last = page.last().filter(|_| page.len() == PAGE_REFS);
         let last = last.map(|(key, _)| key.clone());
         let presence = self.blobs.presence(anchors_of(&page)).await;
-        let is_lost = |of: &Ref| of.value.anchors().any(|blob| presence.lost.contains(&blob));
+        let state = self.state.borrow().clone();
+        let is_lost = |of: &Ref| {
+            !state.is_archived(of) && of.value.anchors().any(|blob| presence.lost.contains(&blob))
+        };
         let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
         let (mut lost, mut over, mut left) = (Vec::new(), Vec::new(), Vec::new());
         for (key, of) in page {
@@ -245,7 +248,12 @@ impl Worker {
     }
 
     /// Removes those of the refs that have lost a blob for certain.
-    async fn check(&self, suspects: Vec<Suspect>) {
+    async fn check(&self, mut suspects: Vec<Suspect>) {
+        let state = self.state.borrow().clone();
+        suspects.retain(|suspect| {
+            let found = self.consensus.applied_ref(&suspect.key);
+            matches!(found, Ok(Some(found)) if !state.is_archived(&found))
+        });
         let blobs = suspects.iter().flat_map(|suspect| &suspect.blobs);
         let lost = self.blobs.presence(blobs.copied().collect()).await.lost;
         let is_lost = |suspect: &Suspect| suspect.blobs.iter().any(|blob| lost.contains(blob));

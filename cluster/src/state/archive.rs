@@ -114,16 +114,17 @@ pub enum ArchiveStep {
     Request,
     /// Begins a round.
     Begin,
-    /// Retires packs at a Unix second. Without a round, they were found damaged.
+    /// Retires packs as of a Unix second, which never moves forward. Without a round, they were found damaged.
     Retire {
         round: Option<u64>,
         packs: Vec<PackId>,
         at: u64,
     },
-    /// Reports on a round, which has deleted these retired packs.
+    /// Forgets retired packs that are no longer in the bucket.
+    Forget { packs: Vec<PackId> },
+    /// Reports on a round.
     Report {
         round: u64,
-        deleted: Vec<PackId>,
         progress: Box<ArchiveProgress>,
     },
 }
@@ -170,7 +171,8 @@ impl ClusterState {
     }
 }
 
-pub(super) const NO_ARCHIVE: &str = "the cluster has no archive; see `weir archive set --help`";
+/// The error of operations that need an archive.
+pub const NO_ARCHIVE: &str = "the cluster has no archive; see `weir archive set --help`";
 
 /// Applies a step whose log index is `revision`.
 pub(super) fn apply(
@@ -202,24 +204,23 @@ pub(super) fn apply(
                 ));
             }
             for pack in packs {
-                archive.retired.entry(pack).or_insert(at);
+                let since = archive.retired.entry(pack).or_insert(at);
+                *since = at.min(*since);
             }
             if round.is_none() {
                 // The current round may rely on them.
                 archive.round = revision;
             }
         }
-        ArchiveStep::Report {
-            round,
-            deleted,
-            progress,
-        } => {
+        ArchiveStep::Forget { packs } => {
+            for pack in &packs {
+                archive.retired.remove(pack);
+            }
+        }
+        ArchiveStep::Report { round, progress } => {
             archive.check_round(Some(round))?;
             if progress.error.as_ref().map_or(0, String::len) > MAX_ERROR_BYTES {
                 return Err(format!("the error exceeds {MAX_ERROR_BYTES} bytes"));
-            }
-            for pack in &deleted {
-                archive.retired.remove(pack);
             }
             archive.progress = *progress;
         }

@@ -109,11 +109,12 @@ impl ClusterState {
         is_due && self.has_retention()
     }
 
-    /// `true` if a full node may request a retention pass at a Unix second: there are rules, and
-    /// [`Self::allows_pass_request`].
+    /// `true` if a full node may request a retention pass at a Unix second: there are rules or
+    /// an archive, and [`Self::allows_pass_request`].
     #[must_use]
     pub fn allows_early_pass(&self, now: u64) -> bool {
-        !self.retention.rules.text.is_empty() && self.allows_pass_request(now)
+        let may_free_space = !self.retention.rules.text.is_empty() || self.archive.is_some();
+        may_free_space && self.allows_pass_request(now)
     }
 
     /// `true` if no pass is requested yet at a Unix second, and the last one is ten minutes old, or

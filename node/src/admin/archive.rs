@@ -1,15 +1,12 @@
 //! Admin calls for the archive.
 
-use std::sync::Arc;
+mod configure;
+mod operations;
 
 use futures::stream::BoxStream;
 use tonic::Status;
 use weir_cluster::state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
-use weir_proto::cluster::{
-    self as proto, ArchiveUpdate, SetArchiveRequest, VerifyArchiveRequest, VerifyArchiveResponse,
-};
-
-use super::Admin;
+use weir_proto::cluster as proto;
 
 /// Values of `credentials` that are not paths.
 pub(crate) const ENVIRONMENT: &str = "environment";
@@ -17,25 +14,9 @@ pub(crate) const INSTANCE_METADATA: &str = "instance-metadata";
 
 pub(super) type Updates<T> = BoxStream<'static, Result<T, Status>>;
 
-impl Admin {
-    pub(super) async fn set_archive(&self, _request: SetArchiveRequest) -> Result<String, Status> {
-        Err(Status::unimplemented("SKELETON"))
-    }
-
-    pub(super) fn remove_archive(self: &Arc<Self>, _force: bool) -> Updates<ArchiveUpdate> {
-        Box::pin(futures::stream::empty())
-    }
-
-    pub(super) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
-        Box::pin(futures::stream::empty())
-    }
-
-    pub(super) fn verify_archive(
-        self: &Arc<Self>,
-        _request: VerifyArchiveRequest,
-    ) -> Updates<VerifyArchiveResponse> {
-        Box::pin(futures::stream::empty())
-    }
+/// The status of a failure in the bucket or in the cluster's blobs.
+fn failure(error: impl Into<anyhow::Error>) -> Status {
+    Status::failed_precondition(format!("{:#}", error.into()))
 }
 
 pub(crate) fn to_message(config: ArchiveConfig) -> proto::ArchiveConfig {

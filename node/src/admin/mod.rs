@@ -90,9 +90,9 @@ use self::{
     tracker::Tracker,
 };
 use crate::{
-    clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
-    service::result_finder::ResultFinder, status::ClusterStatus, telemetry::metrics::Metrics,
-    tls::NodeCa, upstream::UpstreamClients,
+    archive::Archive, clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
+    service::read_through::Transfers, service::result_finder::ResultFinder, status::ClusterStatus,
+    telemetry::metrics::Metrics, tls::NodeCa, upstream::UpstreamClients,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is
@@ -128,6 +128,8 @@ pub struct AdminParts {
     /// Finds the results of the action cache.
     pub(crate) results: ResultFinder,
     pub(crate) upstreams: Arc<UpstreamClients>,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) transfers: Transfers,
     /// Makes this node's own report.
     pub report: ReportSource,
     /// Starts a scrub of this node's copies.

@@ -2,12 +2,17 @@
 
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use bytes::Bytes;
+use futures::{
+    Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use tonic::Status;
-use weir_cluster::Digest;
+use weir_cluster::{Digest, Error};
 use weir_proto::cluster::ReadBlobsResponse;
 
 use super::{Admin, refs::convert::digest, to_status};
+use crate::service::sources::{BlobSource, SourceError};
 
 impl Admin {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
@@ -20,12 +25,10 @@ impl Admin {
         let blobs = blobs.map_err(Status::invalid_argument)?;
         let admin = Arc::clone(self);
         let read = stream::iter(blobs).then(move |blob| {
-            let retention = admin.parts.retention.clone();
+            let admin = Arc::clone(&admin);
             async move {
-                let bytes = retention.read(blob).await;
-                let bytes = bytes.map_err(to_status)?;
+                let bytes = admin.read_blob(blob).await?;
                 let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
-                let bytes = bytes.map_err(to_status);
                 let end = ReadBlobsResponse {
                     ends: true,
                     ..ReadBlobsResponse::default()
@@ -34,5 +37,28 @@ impl Admin {
             }
         });
         Ok(read.try_flatten())
+    }
+
+    /// Opens a blob on the nodes, or else in the archive.
+    async fn read_blob(
+        &self,
+        blob: Digest,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let state = self.parts.consensus.state().borrow().clone();
+        let may_be_archived = state.archive.is_some() && !state.blob_purges.contains(&blob.hash);
+        let to_status_of_source = |error| match error {
+            SourceError::NotFound(blob) => to_status(Error::NotFound(blob)),
+            SourceError::Failed(cause) => Status::unavailable(format!("the archive: {cause}")),
+        };
+        match self.parts.retention.read(blob).await {
+            Err(Error::NotFound(_)) if may_be_archived => {
+                let bytes = self.parts.archive.reader.read(blob).await;
+                Ok(bytes
+                    .map_err(to_status_of_source)?
+                    .map_err(to_status_of_source)
+                    .boxed())
+            }
+            bytes => Ok(bytes.map_err(to_status)?.map_err(to_status).boxed()),
+        }
     }
 }

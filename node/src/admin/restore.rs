@@ -65,11 +65,16 @@ impl Admin {
             saved.pin = saved.longest_pin().cloned();
             saved.named_pins.clear();
         }
+        // The archive may have dropped it since the backup. So it counts as archived only if the
+        // nodes do not have it; otherwise it is archived again.
+        let is_archived = self.parts.consensus.state().borrow().is_archived(&saved);
+        let mut archive = saved.archive.take().filter(|_| is_archived);
         let mut trouble = None;
-        if is_pinned && !saved.value.index_only {
+        if (is_pinned || is_archived) && !saved.value.index_only {
             let _turn = checks.acquire().await;
             trouble = self.find_gap(&saved).await;
         }
+        archive = archive.filter(|_| trouble.take().is_some());
         let present = self.applied(&key)?;
         let is_restored = present.as_ref().is_none_or(|present| {
             let differs = present.value.digest != saved.value.digest;
@@ -89,6 +94,17 @@ impl Admin {
         }
         // Also for one that was there: an earlier restore may have been interrupted at this point.
         if let Some(set) = self.applied(&key)? {
+            if let Some(archive) =
+                archive.filter(|_| set.value == saved.value && set.archive != archive)
+            {
+                let (refs, round) = (vec![(key.clone(), set.revision)], None);
+                self.propose(Command::ArchiveRefs {
+                    refs,
+                    archive,
+                    round,
+                })
+                .await?;
+            }
             self.trim_and_pin(&key, &set, &saved, now).await?;
         }
         let why = match self.applied(&key)? {

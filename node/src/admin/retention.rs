@@ -25,6 +25,13 @@ impl Admin {
     pub(super) async fn check_rule_syntax(&self, text: &str) -> Result<(), Status> {
         let rules = Rules::parse(text);
         let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if rules.has_archive_key()
+            && self.fresh_state().await?.version < ClusterVersion::OUTSIDE_SOURCES
+        {
+            return Err(Status::failed_precondition(
+                "the key `archive` needs `weir finalize` after the upgrade",
+            ));
+        }
         match rules.new_syntax() {
             Some(value) if self.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX => {
                 Err(Status::failed_precondition(format!(

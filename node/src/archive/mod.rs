@@ -1,4 +1,121 @@
-//! The archive in object storage.
+//! The archive: closures of kept refs in object storage, from which evicted blobs come back.
+//!
+//! ```text
+//!   bucket   archive.json   the archive's id, and the cluster that may write
+//!            packs/…        immutable: a table, then compressed blobs
+//!            backups/…      the cluster's state
+//!
+//!   leader      archiver ─► round ─► writer, collect, backups ─► bucket
+//!   any node    read-through ─► reader ─► catalog (index, tables) ─► bucket
+//! ```
+//!
+//! Invariants (docs/adr/0032):
+//!
+//! - A ref is recorded as archived only after its closure, and a backup that has the ref, were read
+//!   back from the bucket.
+//! - The listing of the bucket is the only list of packs. Everything on the nodes is a cache.
+//! - A pack is deleted only after Raft has recorded it as retired, and nothing new relies on a
+//!   retired pack. So a former leader's late requests do no harm.
 
+mod archiver;
 pub(crate) mod backups;
 pub(crate) mod bucket;
+mod catalog;
+mod closures;
+mod collect;
+mod index;
+mod liveness;
+pub(crate) mod marker;
+mod objects;
+mod pack;
+mod reader;
+mod round;
+mod selection;
+mod tables;
+#[cfg(test)]
+mod tests;
+pub(crate) mod verify;
+mod writer;
+
+use std::sync::Arc;
+
+use weir_cluster::{
+    NodeId,
+    blob::ClusterBlobs,
+    raft::Consensus,
+    state::{ClusterState, Ref, RefKey},
+    task::spawn,
+};
+
+pub(crate) use self::reader::ArchiveReader;
+use crate::spool::Spool;
+
+/// Size of a pack, unless memory is short.
+const PACK_BYTES: u64 = 64 << 20;
+
+/// Refs that are read at once.
+const PAGE_REFS: usize = 2_000;
+
+/// Dependencies of the archive on one node.
+pub(crate) struct ArchiveParts {
+    pub(crate) me: NodeId,
+    pub(crate) consensus: Arc<dyn Consensus>,
+    pub(crate) blobs: Arc<dyn ClusterBlobs>,
+    pub(crate) spool: Spool,
+    /// `api.memory_bytes`. The pack that is being written takes a quarter at most, and tables a
+    /// sixteenth.
+    pub(crate) memory_bytes: u64,
+}
+
+/// A node's part in the archive. It does nothing until the cluster has one.
+pub(crate) struct Archive {
+    parts: ArchiveParts,
+    pub(crate) reader: Arc<ArchiveReader>,
+}
+
+impl Archive {
+    pub(crate) fn new(parts: ArchiveParts) -> Arc<Self> {
+        let reader = Arc::new(ArchiveReader::new(&parts));
+        Arc::new(Self { parts, reader })
+    }
+
+    /// Starts the background tasks, which end with the runtime.
+    pub(crate) fn start(self: &Arc<Self>) {
+        spawn(Arc::clone(&self.reader).follow());
+        spawn(archiver::run(Arc::clone(self)));
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.parts.consensus.state().borrow().clone()
+    }
+
+    /// The applied refs, page by page.
+    pub(crate) fn pages(&self) -> Pages<'_> {
+        Pages {
+            consensus: &*self.parts.consensus,
+            after: None,
+        }
+    }
+
+    fn pack_bytes(&self) -> u64 {
+        PACK_BYTES.min(self.parts.memory_bytes / 4)
+    }
+}
+
+/// See [`Archive::pages`].
+pub(crate) struct Pages<'a> {
+    consensus: &'a dyn Consensus,
+    after: Option<RefKey>,
+}
+
+impl Pages<'_> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<(RefKey, Ref)>>, weir_cluster::Error> {
+        let page = self.consensus.applied_refs(self.after.as_ref(), PAGE_REFS);
+        let page = page.await?;
+        let Some((last, _)) = page.last() else {
+            return Ok(None);
+        };
+        self.after = Some(last.clone());
+        Ok(Some(page))
+    }
+}

@@ -14,18 +14,20 @@ use weir_cluster::{
 };
 
 use super::{
-    ClientPort, ClientPortParts, cluster::Cluster, full_stores::FullStoreCheck, peer_port,
-    reporter::Reporter,
+    ClientPort, ClientPortParts, OutsideParts, cluster::Cluster, full_stores::FullStoreCheck,
+    peer_port, reporter::Reporter,
 };
 use crate::{
     access::AccessSource,
     admin::{Admin, AdminParts},
+    archive::{Archive, ArchiveParts},
     config::Config,
     data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
     grpc::{self, Health},
     http::{Usage, UsageSource},
     joining::JoiningService,
     readiness::Readiness,
+    spool::Spool,
     telemetry::{MeteredStore, metrics::Metrics},
     tls::Tls,
 };
@@ -63,7 +65,20 @@ impl Services {
             peer_bytes: cluster.peer_meter.bytes.clone(),
             ..Metrics::default()
         };
-        let client = ClientPort::new(client_port_parts(config, cluster, &metrics)).await?;
+        let spool = Spool::new(data.path().to_owned());
+        let archive = Archive::new(ArchiveParts {
+            me: cluster.me,
+            consensus: Arc::clone(consensus) as _,
+            blobs: Arc::clone(&cluster.blobs),
+            spool: spool.clone(),
+            memory_bytes: config.api.memory_bytes,
+        });
+        archive.start();
+        let outside = OutsideParts {
+            archive: Some(archive.reader.clone()),
+            spool,
+        };
+        let client = ClientPort::new(client_port_parts(config, cluster, &metrics, outside)).await?;
         metrics.lookups = client.lookups;
 
         let readiness = Readiness::new(view.clone(), Arc::clone(consensus) as _);
@@ -82,6 +97,8 @@ impl Services {
             history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
             results: client.results,
             upstreams: client.upstreams,
+            archive,
+            transfers: client.transfers,
             report: reporter.into_source(),
             scrub: scrub_trigger(cluster),
             readiness: Arc::clone(&readiness),
@@ -105,7 +122,12 @@ impl Services {
     }
 }
 
-fn client_port_parts(config: &Config, cluster: &Cluster, metrics: &Metrics) -> ClientPortParts {
+fn client_port_parts(
+    config: &Config,
+    cluster: &Cluster,
+    metrics: &Metrics,
+    outside: OutsideParts,
+) -> ClientPortParts {
     let blobs = MeteredStore::new(Arc::clone(&cluster.blobs), metrics.sizes.clone());
     ClientPortParts {
         store: Arc::new(blobs),
@@ -121,7 +143,7 @@ fn client_port_parts(config: &Config, cluster: &Cluster, metrics: &Metrics) -> C
         suspects: cluster.retention.suspects(),
         usage: usage_source(cluster),
         refusals: FullStoreCheck::new(cluster).into_source(),
-        outside: Default::default(),
+        outside,
         config: config.api_on_this_volume(),
     }
 }

@@ -35,7 +35,7 @@ pub(crate) mod action_results;
 pub(crate) mod artifact;
 pub(crate) mod batches;
 pub(crate) mod blobs;
-mod closure;
+pub(crate) mod closure;
 pub(crate) mod closure_builder;
 mod completeness;
 mod compressed_reads;

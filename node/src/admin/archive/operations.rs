@@ -1,0 +1,246 @@
+//! The long operations on the archive: sync, verify and remove. Each ends when its caller
+//! disconnects.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use futures::StreamExt;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use weir_cluster::{
+    state::{
+        ClusterState, Command, Ref, RefKey,
+        archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
+    },
+    task::spawn,
+    types::printable::printable,
+};
+use weir_proto::cluster::{
+    ArchiveUpdate, DamagedObject, IncompleteRef, VerifyArchiveRequest, VerifyArchiveResponse,
+};
+
+use super::{Updates, failure};
+use crate::{
+    admin::{Admin, to_status},
+    archive::verify::Finding,
+    service::sources::BlobSource,
+};
+
+/// Interval of progress messages.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+
+/// Most findings in one message: with the longest keys 2 MiB.
+const FINDINGS: usize = 128;
+
+type Sender<T> = mpsc::Sender<Result<T, Status>>;
+
+/// Runs an operation, and streams `progress` now and then, and at last its result.
+fn stream<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send + 'static>(
+    progress: impl Fn() -> T + Send + 'static,
+    operation: impl FnOnce(Sender<T>) -> F,
+) -> Updates<T> {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut operation = Box::pin(operation(sender.clone()));
+    spawn(async move {
+        let result = loop {
+            tokio::select! {
+                result = &mut operation => break result,
+                () = sender.closed() => return,
+                () = tokio::time::sleep(HEARTBEAT) => {
+                    if let Ok(slot) = sender.try_reserve() {
+                        slot.send(Ok(progress()));
+                    }
+                }
+            }
+        };
+        // The caller may have disconnected.
+        let _ = sender.send(result).await;
+    });
+    ReceiverStream::new(receiver).boxed()
+}
+
+fn update(message: String) -> ArchiveUpdate {
+    ArchiveUpdate { message }
+}
+
+fn progress_of(state: &ClusterState) -> Result<&ArchiveProgress, Status> {
+    let progress = state.archive.as_ref().map(|archive| &archive.progress);
+    progress.ok_or_else(|| Status::failed_precondition(NO_ARCHIVE))
+}
+
+/// The totals so far, and the findings that were not sent yet.
+fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse {
+    let mut found = found.lock();
+    VerifyArchiveResponse {
+        damaged: mem::take(&mut found.damaged),
+        incomplete: mem::take(&mut found.incomplete),
+        ..*found
+    }
+}
+
+/// Adds a finding. `true` if a message is full.
+fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
+    match finding {
+        Finding::Pack { of, bytes } => {
+            (found.packs, found.total_packs) = (found.packs + 1, of);
+            found.bytes += bytes;
+        }
+        Finding::Refs(count) => found.refs += count,
+        Finding::Damaged { name, problem } => found.damaged.push(DamagedObject { name, problem }),
+        Finding::Incomplete { key, missing_blobs } => found.incomplete.push(IncompleteRef {
+            instance: key.instance,
+            uri: key.uri,
+            missing_blobs,
+        }),
+    }
+    found.damaged.len() + found.incomplete.len() >= FINDINGS
+}
+
+impl Admin {
+    pub(in crate::admin) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
+        let (admin, state) = (Arc::clone(self), self.parts.consensus.state());
+        let progress = move || {
+            let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
+            update(format!("{waiting} refs are waiting"))
+        };
+        stream(progress, |_| async move {
+            let done = admin.full_round().await?;
+            let problem = match (done.waiting_refs, done.damaged_refs) {
+                (0, 0) => {
+                    let (refs, packs) = (done.archived_refs, done.packs);
+                    return Ok(update(format!("{refs} refs are archived in {packs} packs")));
+                }
+                (waiting, 0) => {
+                    format!("{waiting} refs cannot be archived: a blob is lost or purged")
+                }
+                (_, damaged) => {
+                    format!("{damaged} archived refs are damaged; run `weir archive verify`")
+                }
+            };
+            Err(Status::failed_precondition(problem))
+        })
+    }
+
+    /// Requests a full round, and waits for its end.
+    async fn full_round(&self) -> Result<ArchiveProgress, Status> {
+        let step = ArchiveStep::Request;
+        progress_of(&*self.fresh_state().await?)?;
+        self.propose(Command::ChangeArchive { step }).await?;
+        let mut states = self.parts.consensus.state();
+        let asked = states
+            .borrow()
+            .archive
+            .as_ref()
+            .map(|it| (it.config.id, it.requested));
+        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, asked) {
+            (Some(now), Some((id, request))) => {
+                now.config.id != id || now.progress.covered >= request
+            }
+            _ => true,
+        };
+        let state = states
+            .wait_for(has_ended)
+            .await
+            .map(|state| Arc::clone(&state));
+        let state = state.map_err(|_| Status::unavailable("the node is stopping"))?;
+        let progress = progress_of(&state)?;
+        match &progress.error {
+            Some(error) => Err(Status::failed_precondition(error)),
+            None => Ok(progress.clone()),
+        }
+    }
+
+    pub(in crate::admin) fn verify_archive(
+        self: &Arc<Self>,
+        request: VerifyArchiveRequest,
+    ) -> Updates<VerifyArchiveResponse> {
+        let (admin, found) = (Arc::clone(self), Arc::<Mutex<_>>::default());
+        let so_far = Arc::clone(&found);
+        stream(
+            move || take_findings(&so_far),
+            |sender| async move {
+                progress_of(&*admin.fresh_state().await?)?;
+                let report = |finding| {
+                    let is_full = add_finding(&mut found.lock(), finding);
+                    let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
+                    async move {
+                        if let Some(message) = message {
+                            let _ = sender.send(Ok(message)).await;
+                        }
+                    }
+                };
+                let damaged = admin.parts.archive.verify(!request.quick, report).await;
+                let packs = damaged.map_err(failure)?;
+                if request.repair {
+                    let findings = take_findings(&found);
+                    let _ = sender.send(Ok(findings)).await;
+                    if !packs.is_empty() {
+                        let (round, at) = (None, admin.now());
+                        let step = ArchiveStep::Retire { round, packs, at };
+                        admin.propose(Command::ChangeArchive { step }).await?;
+                    }
+                    admin.full_round().await?;
+                }
+                Ok(take_findings(&found))
+            },
+        )
+    }
+
+    pub(in crate::admin) fn remove_archive(
+        self: &Arc<Self>,
+        force: bool,
+    ) -> Updates<ArchiveUpdate> {
+        let (admin, copied) = (Arc::clone(self), Arc::new(Mutex::new(0_u64)));
+        let so_far = Arc::clone(&copied);
+        let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
+        stream(progress, |_| async move {
+            let mut pass = None;
+            // Marks last only until the next retention pass has ended.
+            loop {
+                let state = admin.fresh_state().await?;
+                progress_of(&state)?;
+                let next = state.retention.next_pass();
+                if force || pass.replace(next) == Some(next) {
+                    break;
+                }
+                *copied.lock() = 0;
+                let mut pages = admin.parts.archive.pages();
+                while let Some(page) = pages.next().await.map_err(to_status)? {
+                    for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
+                        admin.bring_back(key, found, next).await?;
+                        *copied.lock() += 1;
+                    }
+                }
+            }
+            let step = ArchiveStep::Remove { pass };
+            admin.propose(Command::ChangeArchive { step }).await?;
+            Ok(update(
+                "the archive is turned off; the bucket was not changed".into(),
+            ))
+        })
+    }
+
+    /// Copies the closure of an archived ref to the nodes, and marks it for a retention pass.
+    async fn bring_back(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
+        let archive = &self.parts.archive;
+        let copy = async {
+            let closure = archive.closure(found).await?;
+            let mut closure = closure.ok_or_else(|| anyhow::anyhow!("its manifest is lost"))?;
+            let source: Arc<dyn BlobSource> = archive.reader.clone();
+            source.sort(&mut closure).await;
+            self.parts.transfers.copy(&source, &closure).await?;
+            match self.parts.retention.mark(&closure, pass).await? {
+                Some(blob) => anyhow::bail!("no node has its blob {blob}"),
+                None => Ok(()),
+            }
+        };
+        copy.await.map_err(|error: anyhow::Error| {
+            Status::failed_precondition(format!(
+                "{} cannot be copied back: {error:#}; the archive stays on, unless you add --force \
+                 and lose such refs",
+                printable(&key.uri)
+            ))
+        })
+    }
+}

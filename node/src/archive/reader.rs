@@ -1,0 +1,290 @@
+//! The archive as a source of blobs for this node, with a catalog that follows the bucket.
+//!
+//! A blob that is not in the index costs no request and no wait, so a bucket that is down affects
+//! only the reads of evicted, archived blobs.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout},
+};
+use weir_cluster::{
+    Digest,
+    state::{
+        ClusterState,
+        archive::{BucketConfig, NO_ARCHIVE},
+    },
+};
+
+use super::{
+    ArchiveParts,
+    bucket::{Bucket, BucketError},
+    catalog::{ANY_COPY, Catalog},
+    tables::Tables,
+};
+use crate::service::sources::{BlobSource, SourceError, SourceStream};
+
+/// Shortest time between two listings that reads have asked for.
+const REFRESH_PAUSE: Duration = Duration::from_secs(1);
+/// Longest time between two listings.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Longest wait of the fetch of an archived ref for a listing.
+const REFRESH_WAIT: Duration = Duration::from_secs(20);
+/// Longest wait of a blob read for the first catalog after the node's start.
+const FIRST_WAIT: Duration = Duration::from_secs(3);
+/// Time after a failure in which reads fail at once, and after which a listing is tried again.
+const DOWN_PAUSE: Duration = Duration::from_secs(3);
+
+/// See the [module](self).
+pub(crate) struct ArchiveReader {
+    state: watch::Receiver<Arc<ClusterState>>,
+    tables: Arc<Tables>,
+    /// Held during a refresh.
+    refreshing: tokio::sync::Mutex<()>,
+    /// Changes at the end of every refresh, even a failed one.
+    loaded: watch::Sender<Loaded>,
+    wanted: Notify,
+    /// A blocking mutex: never held across an await.
+    last_failure: Mutex<Option<(Instant, String)>>,
+}
+
+#[derive(Clone, Default)]
+struct Loaded {
+    catalog: Option<Catalog>,
+    /// The bucket that the catalog belongs to.
+    config: Option<BucketConfig>,
+    /// Start of the last refresh, and its error.
+    attempt: Option<(Instant, Option<BucketError>)>,
+}
+
+impl Loaded {
+    fn catalog_of(&self, config: &BucketConfig) -> Option<Catalog> {
+        self.catalog
+            .clone()
+            .filter(|_| self.config.as_ref() == Some(config))
+    }
+}
+
+/// The parts of the agreed state whose change makes a new listing necessary.
+fn version(state: &ClusterState) -> Option<(BucketConfig, u64, u64)> {
+    let archive = state.archive.as_ref()?;
+    let (bucket, progress) = (archive.config.bucket.clone(), &archive.progress);
+    Some((bucket, progress.packs, progress.pack_bytes))
+}
+
+impl ArchiveReader {
+    pub(super) fn new(parts: &ArchiveParts) -> Self {
+        let tables = Tables::new(Arc::clone(&parts.blobs), parts.memory_bytes / 16);
+        Self {
+            state: parts.consensus.state(),
+            tables: Arc::new(tables),
+            refreshing: tokio::sync::Mutex::default(),
+            loaded: watch::Sender::default(),
+            wanted: Notify::new(),
+            last_failure: Mutex::default(),
+        }
+    }
+
+    /// Uses this client for a configuration, instead of opening one.
+    #[cfg(test)]
+    pub(super) fn use_bucket(&self, config: BucketConfig, bucket: Bucket) {
+        let catalog = Some(Catalog::empty(bucket, Arc::clone(&self.tables)));
+        self.loaded
+            .send_modify(|loaded| (loaded.catalog, loaded.config) = (catalog, Some(config)));
+    }
+
+    /// Keeps the catalog current until the node stops.
+    pub(super) async fn follow(self: Arc<Self>) {
+        let (mut state, mut was_failing) = (self.state.clone(), false);
+        loop {
+            let seen = version(&state.borrow());
+            let failure = self.refresh().await.err().filter(|_| seen.is_some());
+            if let Some(error) = failure.as_ref().filter(|_| !was_failing) {
+                tracing::warn!(%error, "this node cannot read the archive; will retry");
+            }
+            was_failing = failure.is_some();
+            sleep(REFRESH_PAUSE).await;
+            let changed = async { state.wait_for(|now| version(now) != seen).await.is_ok() };
+            tokio::select! {
+                is_running = changed => if !is_running { return },
+                () = self.wanted.notified() => {}
+                () = sleep(if was_failing { DOWN_PAUSE } else { REFRESH_INTERVAL }) => {}
+            }
+        }
+    }
+
+    /// The catalog from a listing that began after this call.
+    pub(super) async fn refresh(&self) -> Result<Catalog, BucketError> {
+        let _turn = self.refreshing.lock().await;
+        let Some((config, ..)) = version(&self.state.borrow()) else {
+            self.loaded.send_replace(Loaded::default());
+            return Err(BucketError::Failed(NO_ARCHIVE.into()));
+        };
+        let started = Instant::now();
+        let known = self.loaded.borrow().catalog_of(&config);
+        let refreshed = async {
+            match known {
+                Some(known) => known.refreshed().await,
+                None => {
+                    let bucket = Bucket::open(&config).await?;
+                    let empty = Catalog::empty(bucket, Arc::clone(&self.tables));
+                    empty.refreshed().await
+                }
+            }
+        };
+        let refreshed = refreshed.await;
+        self.loaded.send_modify(|loaded| {
+            loaded.attempt = Some((started, refreshed.as_ref().err().cloned()));
+            if let Ok(catalog) = &refreshed {
+                loaded.catalog = Some(catalog.clone());
+                loaded.config = Some(config);
+            }
+        });
+        refreshed
+    }
+
+    /// A client of this bucket. Does not wait for a refresh, which may be stuck.
+    pub(super) async fn bucket(&self, config: &BucketConfig) -> Result<Bucket, BucketError> {
+        let known = self.loaded.borrow().catalog_of(config);
+        match known {
+            Some(catalog) => Ok(catalog.bucket),
+            None => Bucket::open(config).await,
+        }
+    }
+
+    /// The current catalog, or a new one if there is none.
+    pub(super) async fn current(&self) -> Result<Catalog, BucketError> {
+        let known = self.loaded.borrow().catalog.clone();
+        match known {
+            Some(catalog) => Ok(catalog),
+            None => self.refresh().await,
+        }
+    }
+
+    /// The current catalog. Waits only shortly after the node's start.
+    async fn catalog(&self) -> Option<Catalog> {
+        let mut loaded = self.loaded.subscribe();
+        let first = loaded.wait_for(|it| it.catalog.is_some() || it.attempt.is_some());
+        let loaded = timeout(FIRST_WAIT, first).await.ok()?.ok()?;
+        loaded.catalog.clone()
+    }
+
+    /// The catalog of a new listing, which all callers of the moment share.
+    async fn newer_catalog(&self) -> Result<Catalog, SourceError> {
+        self.check_up()?;
+        let (asked, mut loaded) = (Instant::now(), self.loaded.subscribe());
+        self.wanted.notify_one();
+        let newer = loaded.wait_for(|it| it.attempt.as_ref().is_some_and(|(at, _)| *at >= asked));
+        let newer = timeout(REFRESH_WAIT, newer).await.ok().and_then(Result::ok);
+        match newer.map(|loaded| loaded.clone()) {
+            Some(Loaded {
+                attempt: Some((_, Some(error))),
+                ..
+            }) => Err(self.failed(error)),
+            Some(Loaded {
+                catalog: Some(catalog),
+                ..
+            }) => Ok(catalog),
+            _ => Err(self.failed("the list of packs is not available yet")),
+        }
+    }
+
+    fn check_up(&self) -> Result<(), SourceError> {
+        match &*self.last_failure.lock() {
+            Some((at, cause)) if at.elapsed() < DOWN_PAUSE => {
+                Err(SourceError::Failed(cause.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn failed(&self, cause: impl ToString) -> SourceError {
+        *self.last_failure.lock() = Some((Instant::now(), cause.to_string()));
+        SourceError::Failed(cause.to_string())
+    }
+
+    /// The catalog, if it may have one of the blobs and the bucket is not known to be down.
+    async fn catalog_with(&self, blobs: &[Digest]) -> Result<Option<Catalog>, SourceError> {
+        let has_any = |catalog: &Catalog| blobs.iter().any(|blob| catalog.may_have(*blob));
+        match self.catalog().await.filter(has_any) {
+            Some(catalog) => self.check_up().map(|()| Some(catalog)),
+            None => Ok(None),
+        }
+    }
+
+    async fn read_all(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Bytes>, SourceError> {
+        let Some(catalog) = self.catalog_with(blobs).await? else {
+            return Ok(HashMap::new());
+        };
+        let mut read = catalog
+            .read(blobs)
+            .await
+            .map_err(|error| self.failed(error))?;
+        let mut lost = blobs.to_vec();
+        lost.retain(|blob| !read.contains_key(blob) && catalog.may_have(*blob));
+        if !lost.is_empty() {
+            // Garbage collection may have moved them.
+            let moved = self.newer_catalog().await?.read(&lost).await;
+            read.extend(moved.map_err(|error| self.failed(error))?);
+        }
+        Ok(read)
+    }
+}
+
+#[async_trait]
+impl BlobSource for ArchiveReader {
+    async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>> {
+        let read = self.read_all(blobs).await;
+        let result = |blob: &Digest| {
+            let bytes = read.as_ref().map_err(Clone::clone)?.get(blob);
+            bytes.cloned().ok_or(SourceError::NotFound(*blob))
+        };
+        blobs.iter().map(result).collect()
+    }
+
+    async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError> {
+        let catalog = self.catalog_with(&[blob]).await?;
+        match catalog.ok_or(SourceError::NotFound(blob))?.open(blob).await {
+            Err(SourceError::NotFound(_)) => self.newer_catalog().await?.open(blob).await,
+            Err(SourceError::Failed(cause)) => Err(self.failed(cause)),
+            opened => opened,
+        }
+    }
+
+    /// Callers expect the blobs to be archived, so a new listing confirms that one is missing.
+    async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
+        let missing = match self.catalog().await {
+            Some(catalog) => catalog.missing(blobs, ANY_COPY).await?,
+            None => blobs.to_vec(),
+        };
+        if missing.is_empty() {
+            return Ok(missing);
+        }
+        Ok(self
+            .newer_catalog()
+            .await?
+            .missing(&missing, ANY_COPY)
+            .await?)
+    }
+
+    fn report_mismatch(&self, blob: Digest) {
+        tracing::error!(%blob, "a blob of the archive is damaged; run `weir archive verify`");
+    }
+
+    async fn sort(&self, blobs: &mut [Digest]) {
+        if let Some(catalog) = self.catalog().await
+            && let Ok(places) = catalog.locate(blobs, ANY_COPY).await
+        {
+            let place = |blob: &Digest| {
+                places
+                    .get(blob)
+                    .map(|(file, entry)| (file.id, entry.offset))
+            };
+            blobs.sort_by_cached_key(place);
+        }
+    }
+}
