@@ -33,6 +33,8 @@ pub(crate) struct Spool {
 pub(crate) struct SpoolFile {
     file: Arc<File>,
     len: AtomicU64,
+    /// Bytes that count against the limit even before they are appended.
+    reserved: u64,
     used: Arc<AtomicU64>,
 }
 
@@ -52,13 +54,27 @@ impl Spool {
     }
 
     pub(crate) async fn create(&self) -> io::Result<SpoolFile> {
-        let directory = Arc::clone(&self.directory);
-        let file = spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
-        Ok(SpoolFile {
-            file: Arc::new(file),
-            len: AtomicU64::new(0),
-            used: Arc::clone(&self.used),
-        })
+        self.create_reserved(0).await
+    }
+
+    /// Creates a file whose final size is known. Fails at once with
+    /// [`io::ErrorKind::StorageFull`] if it would not fit.
+    pub(crate) async fn create_reserved(&self, len: u64) -> io::Result<SpoolFile> {
+        let (directory, used) = (Arc::clone(&self.directory), Arc::clone(&self.used));
+        let create = move || {
+            let file = SpoolFile {
+                file: Arc::new(tempfile::tempfile_in(directory)?),
+                len: AtomicU64::new(0),
+                reserved: len.min(SPOOL_BYTES + 1),
+                used,
+            };
+            let used = file.used.fetch_add(file.reserved, Relaxed) + file.reserved;
+            if len > 0 {
+                check_space(&file.file, used, len)?;
+            }
+            Ok(file)
+        };
+        spawn_blocking(create).await?
     }
 }
 
@@ -68,15 +84,13 @@ impl SpoolFile {
     pub(crate) async fn append(&self, bytes: Bytes) -> io::Result<()> {
         let len = bytes.len() as u64;
         let offset = self.len.fetch_add(len, Relaxed);
-        let used = self.used.fetch_add(len, Relaxed) + len;
+        let growth = (offset + len).saturating_sub(offset.max(self.reserved));
+        let used = self.used.fetch_add(growth, Relaxed) + growth;
+        // Reserved bytes were within the limit when the file was created.
+        let used = if growth > 0 { used } else { 0 };
         let file = Arc::clone(&self.file);
         let write = move || {
-            let volume = rustix::fs::fstatvfs(&file)?;
-            let free = volume.f_bavail.saturating_mul(volume.f_frsize);
-            if used > SPOOL_BYTES || free < RESERVE_BYTES {
-                let problem = "no space is left for temporary files";
-                return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
-            }
+            check_space(&file, used, len)?;
             file.write_all_at(&bytes, offset)
         };
         spawn_blocking(write).await?
@@ -96,6 +110,18 @@ impl SpoolFile {
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
-        self.used.fetch_sub(*self.len.get_mut(), Relaxed);
+        let counted = self.reserved.max(*self.len.get_mut());
+        self.used.fetch_sub(counted, Relaxed);
     }
+}
+
+/// Checks that all files together may have `used` bytes, and that the volume can take `len` more.
+fn check_space(file: &File, used: u64, len: u64) -> io::Result<()> {
+    let volume = rustix::fs::fstatvfs(file)?;
+    let free = volume.f_bavail.saturating_mul(volume.f_frsize);
+    if used > SPOOL_BYTES || free.saturating_sub(len) < RESERVE_BYTES {
+        let problem = "no space is left for temporary files";
+        return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
+    }
+    Ok(())
 }

@@ -117,7 +117,8 @@ async fn get(
         stderr: message.inline_stderr,
         files: message.inline_output_files,
     };
-    match results.get(&caller, action.into(), &inline).await? {
+    let found = results.get(&caller, action.into(), Some(action.size), &inline);
+    match found.await? {
         Some((result, permit)) => Ok(with_permit(Encoded(result), permit)),
         None => Err(Status::not_found(format!("no result of action {action}"))),
     }

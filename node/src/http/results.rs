@@ -40,7 +40,8 @@ impl HttpCache {
         action: BlobHash,
         headers: &HeaderMap,
     ) -> Result<Response<Body>, Rejection> {
-        let found = self.results.get(caller, action, &Inline::default()).await?;
+        let inline = Inline::default();
+        let found = self.results.get(caller, action, None, &inline).await?;
         let (result, permit) = found.ok_or_else(|| {
             let text = format!("no result of action {action}");
             Rejection::new(StatusCode::NOT_FOUND, text)

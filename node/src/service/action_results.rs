@@ -3,7 +3,8 @@
 //!
 //! A result is answered only if every blob that it names is readable, now with a renewed lease:
 //! some clients fail a build, and others go on with empty files, when one is missing. Whatever
-//! is in doubt is a miss, after which clients run the action.
+//! is in doubt is a miss, after which clients run the action. A certain miss is passed on to the
+//! upstreams, unless an operator removed the result.
 
 mod update;
 
@@ -12,14 +13,18 @@ use std::{collections::HashMap, sync::Arc};
 use bytes::Bytes;
 use prost::Message;
 use tracing::instrument;
-use weir_cluster::{BlobHash, Keyspace};
-use weir_proto::reapi::{self, ActionResult};
+use weir_cluster::BlobHash;
+use weir_proto::{
+    cluster::ActionRecord,
+    reapi::{self, ActionResult},
+};
 
 pub(crate) use self::update::check_entries;
 use super::{
     Error,
     blobs::Blobs,
     closure_builder::ClosureBuilder,
+    mirror::ResultMirror,
     reapi_digest,
     record_reads::{RECORD_BYTES, RecordReads},
     result_bytes,
@@ -44,6 +49,7 @@ pub(crate) struct ActionResults {
     finder: ResultFinder,
     blobs: Arc<Blobs>,
     closures: ClosureBuilder,
+    mirror: Arc<ResultMirror>,
     reads: RecordReads,
     max_bytes: u64,
 }
@@ -61,6 +67,14 @@ impl Inline {
     fn is_empty(&self) -> bool {
         !self.stdout && !self.stderr && self.files.is_empty()
     }
+
+    /// Memory to reserve for the contents.
+    fn reserved_bytes(&self) -> u64 {
+        match self.is_empty() {
+            true => 0,
+            false => RESPONSE_BYTES as u64,
+        }
+    }
 }
 
 impl ActionResults {
@@ -71,7 +85,9 @@ impl ActionResults {
         reads: RecordReads,
         config: &ApiConfig,
     ) -> Self {
+        let sources = blobs.sources.clone();
         Self {
+            mirror: ResultMirror::new(sources, finder.clone(), closures.clone(), config),
             finder,
             blobs,
             closures,
@@ -86,42 +102,69 @@ impl ActionResults {
     }
 
     /// The result of an action, encoded, with the permit for its memory; none if it is not known
-    /// or lacks a blob.
+    /// or lacks a blob. HTTP clients do not send the size of the action.
     #[instrument(level = "debug", skip_all, fields(%caller, %action))]
     pub(crate) async fn get(
         &self,
         caller: &Caller,
         action: BlobHash,
+        action_size: Option<u64>,
         inline: &Inline,
     ) -> Result<Option<(Bytes, MemoryPermit)>, Error> {
+        let action = action.within(caller.keyspace());
         let found = match caller.check_pull() {
             Ok(()) => {
-                let lookup = self.find(caller, action.within(caller.keyspace()), inline);
+                let lookup = self.find(caller, action, inline);
                 self.reads.leaderless.limit_lookup(lookup).await
             }
             Err(error @ Denied::NoRules) => Err(error.into()),
             Err(denied) => return Err(denied.into()),
         };
-        let (outcome, hit) = match found {
+        let ask_upstreams = |incomplete| {
+            Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))
+        };
+        let (miss, hit) = match found {
             Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Some((result, permit))),
-            Ok((Finding::Absent | Finding::Removed { .. }, _)) => (Lookup::Absent, None),
-            Ok((Finding::Incomplete { blob, .. }, _)) => {
+            Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, None),
+            Ok((Finding::Absent, permit)) => {
+                drop(permit);
+                (Lookup::Absent, ask_upstreams(None).await)
+            }
+            Ok((Finding::Incomplete { record, blob }, permit)) => {
                 tracing::debug!(%blob, "a result has a missing blob");
-                (Lookup::Incomplete, None)
+                drop(permit);
+                (Lookup::Incomplete, ask_upstreams(Some(record)).await)
             }
             Err(error) => {
                 tracing::debug!(%error, "a result counts as a miss");
                 (Lookup::Unreachable, None)
             }
         };
+        let outcome = if hit.is_some() { Lookup::Hit } else { miss };
         self.reads.lookups.count(Cache::Actions, outcome);
         let Some((result, mut permit)) = hit else {
             return Ok(None);
         };
-        let filled = self.fill(result, caller.keyspace(), inline).await;
+        let filled = self.fill(caller, result, inline).await;
         let filled = filled.map_err(malformed)?;
         permit.shrink_to(filled.len() as u64);
         Ok(Some((filled, permit)))
+    }
+
+    /// Finds a result at the upstreams. The caller holds no memory meanwhile, since they may be slow.
+    async fn find_upstream(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        action_size: Option<u64>,
+        inline: &Inline,
+        incomplete: Option<ActionRecord>,
+    ) -> Option<(Bytes, MemoryPermit)> {
+        let result = self.mirror.find(caller, action, action_size, incomplete);
+        let result = result.await?;
+        // The result, and its copy in the response.
+        let bytes = 2 * result.len() as u64 + inline.reserved_bytes();
+        Some((result, self.reads.reserve(caller, bytes).await.ok()?))
     }
 
     /// Finds a result within the memory budget. If it needs more than was reserved, the lookup
@@ -132,11 +175,7 @@ impl ActionResults {
         action: BlobHash,
         inline: &Inline,
     ) -> Result<(Finding, MemoryPermit), Error> {
-        let contents_bytes = if inline.is_empty() {
-            0
-        } else {
-            RESPONSE_BYTES as u64
-        };
+        let contents_bytes = inline.reserved_bytes();
         let mut reserved = RECORD_BYTES;
         loop {
             let mut permit = self
@@ -159,14 +198,15 @@ impl ActionResults {
     /// be read now the client reads itself.
     async fn fill(
         &self,
+        caller: &Caller,
         result: Bytes,
-        space: Keyspace,
         inline: &Inline,
     ) -> Result<Bytes, prost::DecodeError> {
         if inline.is_empty() || result.len() >= RESPONSE_BYTES {
             return result_bytes::with_metadata(result);
         }
         let message = ActionResult::decode(result.clone())?;
+        let space = caller.keyspace();
         let mut room = RESPONSE_BYTES.saturating_sub(result.len());
         let mut small = |digest: &Option<reapi::Digest>| {
             let digest = reapi_digest::parse(digest.as_ref()?).ok()?.within(space);
@@ -196,7 +236,8 @@ impl ActionResults {
             .chain(files.iter().map(|(_, digest)| *digest))
             .collect();
         drop(message);
-        let read = self.finder.store.get_batch(&digests).await;
+        let store = self.blobs.sources.store_for(caller);
+        let read = store.get_batch(&digests).await;
         let mut read = read.into_iter().map(Result::ok);
         let mut answer = result;
         for (field, _) in streams {

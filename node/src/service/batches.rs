@@ -20,7 +20,7 @@ use crate::{
 
 /// Most bytes that are hashed on the call's own thread (some 80 µs). More are hashed on
 /// blocking threads, so that other calls do not wait.
-const INLINE_HASH_BYTES: u64 = 128 << 10;
+pub(super) const INLINE_HASH_BYTES: u64 = 128 << 10;
 
 /// Bytes that one blocking thread hashes: enough to outweigh waking it, little enough to
 /// spread a full batch over the cores.
@@ -37,12 +37,13 @@ impl Blobs {
     ) -> Result<Vec<Result<Bytes, BlobError>>, Error> {
         caller.check_pull()?;
         let digests = &*within(caller, digests);
+        let store = self.sources.store_for(caller);
         let is_small = |digest: &Digest| digest.size <= SMALL_BLOB_BYTES;
         if digests.is_empty() || digests.iter().all(is_small) {
-            return Ok(self.store.get_batch(digests).await);
+            return Ok(store.get_batch(digests).await);
         }
         let small: Vec<_> = digests.iter().copied().filter(is_small).collect();
-        let mut small = self.store.get_batch(&small).await.into_iter();
+        let mut small = store.get_batch(&small).await.into_iter();
         let mut answers = Vec::with_capacity(digests.len());
         for digest in digests {
             answers.push(if is_small(digest) {
@@ -50,7 +51,7 @@ impl Blobs {
                 small.next().unwrap_or_else(lost)
             } else {
                 // Few of them fit into a batch.
-                match self.store.get(*digest, ByteRange::ALL).await {
+                match store.get(*digest, ByteRange::ALL).await {
                     Ok(stream) => collect(stream).await,
                     Err(error) => Err(error),
                 }

@@ -11,7 +11,8 @@ use weir_cluster::{
 };
 
 use super::{
-    Error, readable::ReadCheck, resumable_uploads::ResumableUploads, settings::ClusterSettings,
+    Error, read_through::Sources, readable::ReadCheck, resumable_uploads::ResumableUploads,
+    settings::ClusterSettings,
 };
 use crate::{
     config::ApiConfig,
@@ -21,6 +22,8 @@ use crate::{
 /// The blobs of the cluster, as callers may use them.
 pub(crate) struct Blobs {
     pub(super) store: Arc<dyn BlobStore>,
+    /// Reads go through these; presence checks and uploads do not.
+    pub(super) sources: Sources,
     /// The chunking layer below `store`. It does not hide purged blobs.
     pub(super) chunked: Option<Chunked>,
     pub(super) resumable: Arc<ResumableUploads>,
@@ -43,7 +46,7 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
 
 impl Blobs {
     pub(super) fn new(
-        store: Arc<dyn BlobStore>,
+        sources: Sources,
         chunked: Option<Chunked>,
         readable: ReadCheck,
         settings: ClusterSettings,
@@ -51,7 +54,8 @@ impl Blobs {
         config: &ApiConfig,
     ) -> Self {
         Self {
-            store,
+            store: Arc::clone(&sources.transfers.store),
+            sources,
             chunked,
             readable,
             resumable: ResumableUploads::new(config),
@@ -120,7 +124,7 @@ impl Blobs {
     ) -> Result<BlobStream, Error> {
         caller.check_pull()?;
         let digest = digest.within(caller.keyspace());
-        Ok(self.store.get(digest, range).await?)
+        Ok(self.sources.store_for(caller).get(digest, range).await?)
     }
 
     /// Refuses a blob that is larger than what is announced to clients.

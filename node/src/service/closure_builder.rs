@@ -28,7 +28,7 @@ const ASKED_AT_ONCE: usize = 100_000;
 const WALKS: usize = 3;
 
 /// The references in a push.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Roots {
     pub(crate) blobs: Vec<Digest>,
     pub(crate) directories: Vec<Digest>,
@@ -86,7 +86,7 @@ impl Target {
     }
 }
 
-/// Treatment of an absent directory in a walk.
+/// Treatment of an absent blob in a closure.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Absent {
     /// It is a leaf.
@@ -104,6 +104,8 @@ pub(crate) struct ClosureBuilder {
     chunked: Option<Chunked>,
     settings: ClusterSettings,
     limits: ClosureLimits,
+    /// Treatment of absent references by [`Self::build`].
+    absent: Absent,
     /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
     /// would make BuildStream skip the artifact.
     turns: Arc<Semaphore>,
@@ -128,9 +130,34 @@ impl ClosureBuilder {
                 directory_bytes: config.closure_directory_bytes,
                 depth: config.closure_depth,
             },
+            absent: Absent::Left,
             turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
             large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
         }
+    }
+
+    /// A builder for which any absent blob is an error.
+    pub(super) fn strict(&self) -> Self {
+        Self {
+            absent: Absent::Refused,
+            ..self.clone()
+        }
+    }
+
+    /// Lists the blobs below `roots`, whose directories must be readable from `store`. It takes no
+    /// turn: that store may be slow, and pushes must not wait for it.
+    pub(super) async fn resolve(
+        &self,
+        store: Arc<dyn BlobStore>,
+        roots: &Roots,
+    ) -> Result<Vec<Digest>, ClosureError> {
+        let builder = Self {
+            store,
+            ..self.clone()
+        };
+        let nothing = Target::Blob(Digest::EMPTY);
+        let (closure, _) = builder.walk(nothing, roots, Absent::Refused).await?;
+        Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
     /// Walks the references of a push, grants this lease to all blobs that are present,
@@ -234,7 +261,7 @@ impl ClosureBuilder {
     ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
         let mut walks = 1;
         loop {
-            let (closure, unread) = self.walk(target, roots, Absent::Left).await?;
+            let (closure, unread) = self.walk(target, roots, self.absent).await?;
             let present = self.present(target.digest(), closure, lease).await?;
             match present.iter().find_map(|(digest, _)| unread.get(digest)) {
                 None => return Ok(present),
@@ -334,6 +361,9 @@ impl ClosureBuilder {
             if let Ok(Some(chunk)) = chunked.purged_chunk_of(&absent).await {
                 return Err(ClosureError::Purged(chunk));
             }
+        }
+        if let (Absent::Refused, Some(blob)) = (self.absent, absent.iter().next()) {
+            return Err(ClosureError::TargetAbsent(*blob));
         }
         closure.retain(|(digest, _)| !absent.contains(digest));
         Ok(closure)

@@ -44,7 +44,7 @@ const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 const LEASE_DIVISOR: u32 = 4;
 
 /// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
-const CLOSURE_COPIES: u64 = 3;
+pub(super) const CLOSURE_COPIES: u64 = 3;
 
 /// Checks closures, and caches those that are complete.
 pub(crate) struct CompletenessChecker {
@@ -143,7 +143,7 @@ impl CompletenessChecker {
 
     /// Checks the blobs of a closure, and renews their leases.
     async fn check_blobs(&self, found: &Ref, lease: Lease) -> Result<Readable, BlobError> {
-        let (closure, doubt) = match self.closure(found).await {
+        let (closure, doubt) = match read_closure(&*self.store, found).await {
             Ok(Some(closure)) => (closure, None),
             Ok(None) => {
                 let manifest = found.value.manifest.unwrap_or(found.value.digest);
@@ -159,33 +159,6 @@ impl CompletenessChecker {
             lacks @ Readable::Lacks(_) => Ok(lacks),
             readable => doubt.map_or(Ok(readable), Err),
         }
-    }
-
-    /// The target, the manifest and the digests in it that the ref still promises; `None` if the
-    /// manifest is absent.
-    async fn closure(&self, found: &Ref) -> Result<Option<Vec<Digest>>, BlobError> {
-        let value = &found.value;
-        let Some(digest) = value.manifest else {
-            return Ok(Some(vec![value.digest]));
-        };
-        let bytes = match directories::read_whole(&*self.store, digest).await {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) | Err(BlobError::Corrupt(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let mut closure = match manifest::decode(&bytes, found.parts()) {
-            Ok(closure) => closure,
-            Err(error) => {
-                tracing::error!(%error, %digest, "the manifest of a ref cannot be read");
-                return Ok(None);
-            }
-        };
-        // Ascending as it is in the manifest.
-        if closure.binary_search(&value.digest).is_err() {
-            closure.push(value.digest);
-        }
-        closure.push(digest);
-        Ok(Some(closure))
     }
 
     /// `true` if the closure may still be leased: by the push of the ref, or by the last
@@ -204,6 +177,36 @@ impl CompletenessChecker {
         let check = *self.cache.lock().peek(&found.revision)?;
         check.parts.contains(found.parts()).then_some(check)
     }
+}
+
+/// The target, the manifest and the digests in it that the ref still promises; `None` if the
+/// manifest is absent.
+pub(super) async fn read_closure(
+    store: &dyn BlobStore,
+    found: &Ref,
+) -> Result<Option<Vec<Digest>>, BlobError> {
+    let value = &found.value;
+    let Some(digest) = value.manifest else {
+        return Ok(Some(vec![value.digest]));
+    };
+    let bytes = match directories::read_whole(store, digest).await {
+        Ok(Some(bytes)) => bytes,
+        Ok(None) | Err(BlobError::Corrupt(_)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut closure = match manifest::decode(&bytes, found.parts()) {
+        Ok(closure) => closure,
+        Err(error) => {
+            tracing::error!(%error, %digest, "the manifest of a ref cannot be read");
+            return Ok(None);
+        }
+    };
+    // Ascending as it is in the manifest.
+    if closure.binary_search(&value.digest).is_err() {
+        closure.push(value.digest);
+    }
+    closure.push(digest);
+    Ok(Some(closure))
 }
 
 /// `true` if the lease that a push granted may still hold. The push may have been up to a

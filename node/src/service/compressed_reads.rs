@@ -47,9 +47,10 @@ impl Blobs {
             offset,
             ..ByteRange::ALL
         };
+        let store = self.sources.store_for(caller);
         let frames = match offset {
-            0 => self.store.get_frames(digest).await?,
-            _ => plain_frames(self.store.get(digest, rest).await?),
+            0 => store.get_frames(digest).await?,
+            _ => plain_frames(store.get(digest, rest).await?),
         };
         if offset == digest.size {
             // Decoders reject an empty input.
@@ -68,8 +69,9 @@ impl Blobs {
         let digests = &*within(caller, digests);
         let is_one_frame = |digest: &Digest| digest.size <= FRAME_BYTES as u64;
         let (small, large): (Vec<_>, Vec<_>) = digests.iter().copied().partition(is_one_frame);
+        let store = self.sources.store_for(caller);
         let (small, large) = tokio::join!(
-            self.store.get_frames_batch(&small),
+            store.get_frames_batch(&small),
             self.read_batch(caller, &large)
         );
         let (mut small, mut large) = (small.into_iter(), large?.into_iter());

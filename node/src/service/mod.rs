@@ -13,6 +13,8 @@
 //! refs ─ completeness ─ readable ─────────────────┼─► BlobStore
 //! publish ─ closure_builder ─ closure (no IO) ────┘
 //!    └─► Consensus
+//!
+//! on a miss: mirror, archived_refs ─ jobs ─ read_through ─► sources
 //! ```
 
 use std::sync::Arc;
@@ -24,14 +26,27 @@ use weir_cluster::{
 };
 
 use self::{
-    action_results::ActionResults, blobs::Blobs, closure_builder::ClosureBuilder,
-    completeness::CompletenessChecker, leaderless::Leaderless, publish::Publisher,
-    purge_filter::PurgeFilter, readable::ReadCheck, record_reads::RecordReads, refs::RefFinder,
-    result_finder::ResultFinder, settings::ClusterSettings, values::Values,
+    action_results::ActionResults,
+    archived_refs::ArchivedRefs,
+    blobs::Blobs,
+    closure_builder::ClosureBuilder,
+    completeness::CompletenessChecker,
+    leaderless::Leaderless,
+    mirror::RefMirror,
+    publish::Publisher,
+    purge_filter::PurgeFilter,
+    read_through::{Sources, Transfers},
+    readable::ReadCheck,
+    record_reads::RecordReads,
+    refs::RefFinder,
+    result_finder::ResultFinder,
+    settings::ClusterSettings,
+    values::Values,
 };
 use crate::{config::ApiConfig, listen::admission::Limits};
 
 pub(crate) mod action_results;
+mod archived_refs;
 pub(crate) mod artifact;
 pub(crate) mod batches;
 pub(crate) mod blobs;
@@ -43,7 +58,10 @@ pub(crate) mod compression;
 mod directories;
 pub(crate) mod downloads;
 pub(crate) mod error;
+mod flights;
+mod jobs;
 mod leaderless;
+mod mirror;
 pub(crate) mod publish;
 mod purge_filter;
 mod read_repair;
@@ -59,6 +77,8 @@ mod resumable_uploads;
 pub(crate) mod settings;
 pub(crate) mod sources;
 pub(crate) mod split;
+#[cfg(test)]
+mod testing;
 pub(crate) mod tree;
 pub(crate) mod uploads;
 pub(crate) mod values;
@@ -89,7 +109,7 @@ pub(crate) struct Services {
     pub(crate) results: ActionResults,
     pub(crate) values: Values,
     pub(crate) downloads: downloads::Downloads,
-    pub(crate) transfers: read_through::Transfers,
+    pub(crate) transfers: Transfers,
 }
 
 impl Services {
@@ -102,8 +122,8 @@ impl Services {
             suspects,
             refusals,
             limits,
-            upstreams: _upstreams,
-            archive: _archive,
+            upstreams,
+            archive,
             spool,
             config,
         } = parts;
@@ -112,10 +132,22 @@ impl Services {
             inner: store,
             settings: settings.clone(),
         });
+        let transfers = Transfers::new(
+            store.clone(),
+            settings.clone(),
+            limits.clone(),
+            spool.clone(),
+            config,
+        );
+        let sources = Sources {
+            transfers: transfers.clone(),
+            archive,
+            upstreams,
+        };
         let readable = ReadCheck::new(store.clone());
         let leaderless = Leaderless::new(consensus.clone());
         let blobs = Arc::new(Blobs::new(
-            store.clone(),
+            sources.clone(),
             chunked.clone(),
             readable.clone(),
             settings.clone(),
@@ -129,14 +161,24 @@ impl Services {
             limits.clone(),
             config,
         );
+        let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
+        let publisher =
+            Publisher::new(closures.clone(), consensus.clone(), store.clone(), refusals);
         let finder = RefFinder::new(
             consensus.clone(),
             settings.clone(),
             completeness,
             suspects,
             leaderless.clone(),
+            ArchivedRefs::new(sources.clone(), config),
+            RefMirror::new(
+                sources,
+                consensus.clone(),
+                closures.clone(),
+                publisher.clone(),
+                config,
+            ),
         );
-        let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
         let reads = RecordReads {
             readable,
             leaderless,
@@ -145,12 +187,11 @@ impl Services {
         };
         let results = ResultFinder {
             cache: action_cache,
-            store: store.clone(),
+            store,
             settings: settings.clone(),
         };
         let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
-        let results = ActionResults::new(results, blobs.clone(), closures.clone(), reads, config);
-        let publisher = Publisher::new(closures, consensus.clone(), store, refusals);
+        let results = ActionResults::new(results, blobs.clone(), closures, reads, config);
         let downloads = downloads::Downloads::new(downloads::DownloadParts {
             downloader: crate::download::Downloader::new(spool),
             blobs: blobs.clone(),
@@ -166,7 +207,7 @@ impl Services {
             results,
             values,
             downloads,
-            transfers: read_through::Transfers,
+            transfers,
         }
     }
 }

@@ -17,9 +17,9 @@ use futures::future::BoxFuture;
 use tracing::instrument;
 use weir_cluster::{
     Digest,
-    blob::BlobStore,
+    blob::{BlobStore, Lease},
     raft::Consensus,
-    state::{Response, refs::RefValue},
+    state::{Command, RefKey, Response, refs::RefValue, upstreams::identity},
 };
 
 use super::{
@@ -27,6 +27,7 @@ use super::{
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
     refs::RefNames,
     settings::ClusterSettings,
+    sources::SourceError,
 };
 use crate::{
     access::{Denied, Permission, Permit},
@@ -44,6 +45,14 @@ pub(crate) enum Published {
     /// For this reason: the store has no space for the blobs that it refers to, one of them is
     /// purged, or an access rule says so.
     NotKept(&'static str),
+}
+
+/// The state of the cluster on which a closure was built.
+#[derive(Clone, Copy)]
+struct Basis {
+    lease: Lease,
+    /// Number of the latest purge of a blob.
+    purge: u64,
 }
 
 /// Publishes refs.
@@ -125,11 +134,10 @@ impl Publisher {
         let (target, roots) = (target.within(space), roots.within(space));
         let index_only = self.settings.is_index_only(caller.instance());
         let keys = names.keys(caller);
-        let lease = self.settings.lease_of_push(&keys);
-        let known_purge = self.settings.latest_blob_purge();
+        let basis = self.basis(&keys);
         let built = match index_only {
             true => Ok(None),
-            false => self.closures.build(target, &roots, lease).await,
+            false => self.closures.build(target, &roots, basis.lease).await,
         };
         let manifest = match built {
             Ok(manifest) => manifest,
@@ -151,31 +159,94 @@ impl Publisher {
             pushed_by: caller.identity(),
         };
         let set = self.consensus.state().borrow().push(keys.clone(), value);
-        let revision = match self.consensus.propose(set).await? {
-            Response::Done { revision } => revision,
-            Response::Refused { reason } => return Err(Error::invalid(reason)),
+        let revision = self.propose(set).await?;
+        if index_only {
+            return Ok(Published::Kept);
+        }
+        let purged = self.catch_up(keys, revision, target, &roots, basis).await?;
+        Ok(purged.map_or(Published::Kept, |blob| discard(blob, caller)))
+    }
+
+    /// Publishes the copy of an upstream's ref, unless the key is pinned or was pushed by a client.
+    /// Unlike in a push, every blob below `roots` must be present.
+    pub(super) async fn mirror(
+        &self,
+        key: &RefKey,
+        target: Target,
+        roots: &Roots,
+        upstream: &str,
+    ) -> Result<(), SourceError> {
+        let keys = vec![key.clone()];
+        let basis = self.basis(&keys);
+        let closures = self.closures.strict();
+        let manifest = closures.build(target, roots, basis.lease).await?;
+        let now = cluster_now(&*self.consensus);
+        let value = RefValue {
+            digest: target.digest(),
+            manifest,
+            index_only: false,
+            expire_at: None,
+            pushed_at: now,
+            pushed_by: identity(upstream),
         };
+        let command = Command::MirrorRefs {
+            keys: keys.clone(),
+            value,
+            now,
+        };
+        let revision = self.propose(command).await?;
+        match self.catch_up(keys, revision, target, roots, basis).await? {
+            Some(blob) => Err(ClosureError::Purged(blob).into()),
+            None => Ok(()),
+        }
+    }
+
+    fn basis(&self, keys: &[RefKey]) -> Basis {
+        Basis {
+            lease: self.settings.lease_of_push(keys),
+            purge: self.settings.latest_blob_purge(),
+        }
+    }
+
+    /// Returns the revision of the command.
+    async fn propose(&self, command: Command) -> Result<u64, weir_cluster::Error> {
+        match self.consensus.propose(command).await? {
+            Response::Done { revision } => Ok(revision),
+            Response::Refused { reason } => Err(weir_cluster::Error::Invalid(reason)),
+        }
+    }
+
+    /// Builds the closure of new refs again if their basis has changed. If it contains a purged
+    /// blob, removes the refs and returns that blob.
+    async fn catch_up(
+        &self,
+        keys: Vec<RefKey>,
+        revision: u64,
+        target: Target,
+        roots: &Roots,
+        basis: Basis,
+    ) -> Result<Option<Digest>, weir_cluster::Error> {
         // A retention pass that has ended meanwhile did not see the ref, and the next one may
         // come to it late. Nor did the search of a purge that has begun meanwhile.
-        let now = self.settings.lease_of_push(&keys);
-        let is_outdated = now.pass > lease.pass || self.settings.latest_blob_purge() != known_purge;
-        if !index_only && is_outdated {
-            match self.closures.build(target, &roots, now).await {
-                Ok(_) => {}
-                Err(ClosureError::Purged(blob)) => {
-                    let refs = keys.into_iter().map(|key| (key, revision)).collect();
-                    let why = format!("it contains the purged blob {blob}");
-                    let removal = self.consensus.state().borrow().removal(refs, &why, None);
-                    self.consensus.propose(removal).await?;
-                    return Ok(discard(blob, caller));
-                }
-                Err(error) => tracing::info!(
-                    ?error,
-                    "the next retention pass has to keep what was pushed"
-                ),
-            }
+        let now = self.basis(&keys);
+        if now.lease.pass <= basis.lease.pass && now.purge == basis.purge {
+            return Ok(None);
         }
-        Ok(Published::Kept)
+        match self.closures.build(target, roots, now.lease).await {
+            Ok(_) => {}
+            Err(ClosureError::Purged(blob)) => {
+                let refs = keys.into_iter().map(|key| (key, revision)).collect();
+                let why = format!("it contains the purged blob {blob}");
+                let removal = self.consensus.state().borrow().removal(refs, &why, None);
+                self.consensus.propose(removal).await?;
+                return Ok(Some(blob));
+            }
+            Err(error) => tracing::info!(
+                ?error,
+                "the next retention pass has to keep what was pushed"
+            ),
+        }
+        Ok(None)
     }
 
     /// `true` if a closure was not stored since the cluster is full. A client that is refused a

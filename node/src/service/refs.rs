@@ -3,6 +3,9 @@
 //! A ref is shown only while its closure is complete. For instances in the setting
 //! `refs.index_only`, other servers keep the blobs, and closures are not checked.
 //!
+//! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
+//! passed on to the upstreams.
+//!
 //! Clients build what is a miss, and end their build on any error. So in the mode `available`
 //! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
 
@@ -19,8 +22,10 @@ use weir_cluster::{
 
 use super::{
     Error,
+    archived_refs::ArchivedRefs,
     completeness::{Completeness, CompletenessChecker},
     leaderless::Leaderless,
+    mirror::RefMirror,
     settings::ClusterSettings,
 };
 use crate::{
@@ -39,6 +44,8 @@ pub(crate) struct RefFinder {
     /// Receives refs that have lost a blob, to be withdrawn.
     suspects: mpsc::Sender<Suspect>,
     leaderless: Leaderless,
+    archived: Arc<ArchivedRefs>,
+    mirror: Arc<RefMirror>,
     lookups: Lookups,
 }
 
@@ -97,12 +104,14 @@ struct Progress {
 }
 
 impl RefFinder {
-    pub(crate) fn new(
+    pub(super) fn new(
         consensus: Arc<dyn Consensus>,
         settings: ClusterSettings,
         completeness: CompletenessChecker,
         suspects: mpsc::Sender<Suspect>,
         leaderless: Leaderless,
+        archived: Arc<ArchivedRefs>,
+        mirror: Arc<RefMirror>,
     ) -> Self {
         Self {
             consensus,
@@ -110,6 +119,8 @@ impl RefFinder {
             completeness: Arc::new(completeness),
             suspects,
             leaderless,
+            archived,
+            mirror,
             lookups: Lookups::default(),
         }
     }
@@ -150,6 +161,15 @@ impl RefFinder {
             self.leaderless.limit_lookup(lookup).await
         } else {
             self.find_linearizable(asked, &mut progress).await
+        };
+        let found = match found {
+            Ok(Some(hit)) => {
+                self.mirror.refresh(caller, &keys[hit.index], &hit.value);
+                Ok(Some(hit))
+            }
+            // Boxed, so that a hit does not pay for the size of this future.
+            Ok(None) => Ok(Box::pin(self.mirror.find(caller, &keys, oldest)).await),
+            Err(error) => Err(error),
         };
         let (outcome, found) = match found {
             Ok(Some(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
@@ -224,12 +244,20 @@ impl RefFinder {
                 continue;
             }
             *step = Unconfirmed::Unreadable;
-            match self.completeness.check(key, &found).await? {
+            let checked = self.completeness.check(key, &found).await;
+            let is_complete = matches!(checked, Ok(Completeness::Complete { .. }));
+            let is_archived = !is_complete && self.settings.is_archived(&found);
+            if is_archived && Box::pin(self.archived.serve(&found)).await {
+                return Ok(Some(hit(expire_at)));
+            }
+            match checked? {
                 Completeness::Complete { leased_until } => {
                     let leased_until = unix_seconds(leased_until);
                     let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
                     return Ok(Some(hit(Some(end))));
                 }
+                // Its blobs may be evicted, and the bucket may come back.
+                Completeness::Lacks(_) if is_archived => hidden.push(found.revision),
                 Completeness::Lacks(absent) => {
                     hidden.push(found.revision);
                     // If the queue is full, the next fetch reports the ref again.

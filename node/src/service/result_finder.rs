@@ -8,8 +8,8 @@ use bytes::Bytes;
 use prost::Message;
 use weir_cluster::{
     BlobHash, Digest, Error,
-    action_cache::ActionCache,
-    blob::BlobStore,
+    action_cache::{ActionCache, MAX_RECORD_BYTES},
+    blob::{BlobStore, Verified, put_blob},
     results::written,
     state::refs::manifest::{self, ArtifactParts},
     types::{digest, key::ActionKey},
@@ -18,6 +18,9 @@ use weir_proto::cluster::{ActionRecord, Value};
 
 use super::{directories, readable::ReadCheck, result_outputs::outputs, settings::ClusterSettings};
 use crate::{clock::unix_now, listen::caller::Caller};
+
+/// Space in a record for all but the result.
+const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
 /// Finds results. Cheap to clone.
 #[derive(Clone)]
@@ -38,6 +41,16 @@ pub(crate) enum Finding {
     Removed { record: ActionRecord },
     /// It lacks a blob.
     Incomplete { record: ActionRecord, blob: Digest },
+}
+
+impl Finding {
+    /// The result, if it is complete.
+    pub(super) fn into_result(self) -> Option<Bytes> {
+        match self {
+            Self::Complete { result, .. } => Some(result),
+            _ => None,
+        }
+    }
 }
 
 impl ResultFinder {
@@ -67,6 +80,25 @@ impl ResultFinder {
             ..record.clone()
         };
         removal.encode_to_vec().into()
+    }
+
+    /// Stores the record of a result with the manifest of its directories. A result that does not
+    /// fit into the record becomes a blob.
+    pub(super) async fn put(
+        &self,
+        action: BlobHash,
+        mut record: ActionRecord,
+        manifest: Option<Digest>,
+    ) -> Result<(), Error> {
+        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
+        if record.result.len() + RECORD_OVERHEAD_BYTES > MAX_RECORD_BYTES {
+            let result = Verified::of_within(std::mem::take(&mut record.result), action.space);
+            let blob = put_blob(&*self.store, result).await?;
+            record.result_blob = digest::pack(&[blob]).into();
+        }
+        let key = ActionKey::of(&record.instance, action);
+        let record = self.encode(&record);
+        self.cache.put(action.space, key, record).await
     }
 
     /// The newest record of an action, whatever is in it.

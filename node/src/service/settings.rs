@@ -75,6 +75,18 @@ impl ClusterSettings {
         inlines_purged(record, |hash| owned.blob_purges.contains(hash))
     }
 
+    pub(super) fn has_archive(&self) -> bool {
+        self.state.borrow().archive.is_some()
+    }
+
+    pub(super) fn is_archived(&self, found: &Ref) -> bool {
+        self.state.borrow().is_archived(found)
+    }
+
+    pub(super) fn has_upstream(&self, name: &str) -> bool {
+        self.state.borrow().upstreams.contains_key(name)
+    }
+
     /// The read mode of refs (`refs.reads`).
     pub(crate) fn ref_reads(&self) -> ReadMode {
         self.state.borrow().settings.ref_reads

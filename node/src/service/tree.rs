@@ -57,7 +57,7 @@ impl Blobs {
         let root = root.within(caller.keyspace());
         tracing::debug!(%caller, %root, skip, "tree");
         Ok(TreeWalk {
-            store: self.store.clone(),
+            store: self.sources.store_for(caller).into_owned(),
             share: self.limits.answers.share_of(caller),
             max_directory_bytes: self.max_directory_bytes,
             page,

@@ -78,7 +78,7 @@ const ENCODERS_SHARE: u64 = 4;
 const SPLICES_SHARE: u64 = 4;
 
 /// Share of `api.memory_bytes` that transfers may have beside it: a quarter.
-const TRANSFERS_SHARE: u64 = 4;
+pub(crate) const TRANSFERS_SHARE: u64 = 4;
 
 impl Limits {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
@@ -97,6 +97,11 @@ impl Limits {
             max_result_bytes: config.max_result_bytes,
             stall: config.stall(),
         })
+    }
+
+    /// `true` if a request has waited long for memory for its response.
+    pub(crate) fn is_starved_of_answers(&self) -> bool {
+        self.answers.for_the_node().is_wanted()
     }
 
     /// Watches a response that will hold memory, for the request with these extensions.

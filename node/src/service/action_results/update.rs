@@ -3,13 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use tracing::instrument;
-use weir_cluster::{
-    BlobHash,
-    action_cache::MAX_RECORD_BYTES,
-    blob::{Verified, put_blob},
-    results::ResultEvent,
-    types::{digest, key::ActionKey},
-};
+use weir_cluster::{BlobHash, results::ResultEvent, types::key::ActionKey};
 use weir_proto::reapi::ActionResult;
 
 use super::{ActionResults, RESPONSE_BYTES, malformed};
@@ -27,9 +21,6 @@ use crate::{
         result_outputs::{Output, outputs},
     },
 };
-
-/// Room in a record for all but the result.
-const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
 /// Files, directories and symlinks that any result may have. Decoded, each takes some 200 bytes,
 /// even if it has two on the wire.
@@ -85,21 +76,13 @@ impl ActionResults {
         };
         self.store_inline(caller, outputs).await?;
         let mut record = self.finder.new_record(caller, action, tool);
-        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
-        if result.len() + RECORD_OVERHEAD_BYTES <= MAX_RECORD_BYTES {
-            record.result = result;
-        } else {
-            let blob = put_blob(&*self.finder.store, Verified::of_within(result, space)).await?;
-            record.result_blob = digest::pack(&[blob]).into();
-        }
-        let key = ActionKey::of(caller.instance(), action);
-        let record = self.finder.encode(&record);
+        record.result = result;
         // An update first reads the record that it replaces.
         let _record_memory = match memory {
             Some(_) => None,
             None => Some(self.reads.reserve(caller, RECORD_BYTES).await?),
         };
-        self.finder.cache.put(space, key, record).await?;
+        self.finder.put(action, record, manifest).await?;
         Ok((answer, memory))
     }
 
