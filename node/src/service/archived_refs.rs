@@ -49,7 +49,7 @@ impl ArchivedRefs {
             let restore = async move {
                 let (transfers, archive, found) = &*parts;
                 let closure = closure(transfers, archive, found).await?;
-                transfers.copy_from(archive, &closure).await
+                Ok(transfers.copy_from(archive, &closure).await?)
             };
             restore.boxed()
         };

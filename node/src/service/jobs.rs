@@ -10,7 +10,7 @@ use tokio::{sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 use weir_cluster::task::spawn;
 
-use super::{flights::Flights, sources::SourceError};
+use super::{flights::Flights, copy_error::CopyError};
 use crate::config::ApiConfig;
 
 /// Jobs of one queue that run at once.
@@ -49,7 +49,7 @@ pub(super) struct Job<V> {
     /// Completes when the job may start.
     pub(super) delay: BoxFuture<'static, ()>,
     /// Makes one attempt.
-    pub(super) attempt: Box<dyn Fn() -> BoxFuture<'static, Result<(), SourceError>> + Send + Sync>,
+    pub(super) attempt: Box<dyn Fn() -> BoxFuture<'static, Result<(), CopyError>> + Send + Sync>,
 }
 
 impl<K, V> Jobs<K, V>
@@ -106,8 +106,8 @@ where
                 let turn = running.acquire().await;
                 let Err(error) = attempt().await else { return };
                 drop(turn);
-                match backoff.next() {
-                    Some(pause) if !error.is_final() => sleep(pause).await,
+                match (&error, backoff.next()) {
+                    (CopyError::Transient(_), Some(pause)) => sleep(pause).await,
                     _ => {
                         let error = error.to_string();
                         return tracing::warn!(subject, error, "a background copy failed");

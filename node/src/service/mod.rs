@@ -55,6 +55,7 @@ pub(crate) mod closure_builder;
 mod completeness;
 mod compressed_reads;
 pub(crate) mod compression;
+mod copy_error;
 mod directories;
 pub(crate) mod downloads;
 pub(crate) mod error;

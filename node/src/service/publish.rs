@@ -27,7 +27,7 @@ use super::{
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
     refs::RefNames,
     settings::ClusterSettings,
-    sources::SourceError,
+    copy_error::CopyError,
 };
 use crate::{
     access::{Denied, Permission, Permit},
@@ -175,7 +175,7 @@ impl Publisher {
         target: Target,
         roots: &Roots,
         upstream: &str,
-    ) -> Result<(), SourceError> {
+    ) -> Result<(), CopyError> {
         let keys = vec![key.clone()];
         let basis = self.basis(&keys);
         let closures = self.closures.strict();

@@ -12,7 +12,6 @@ use weir_cluster::{
 };
 use weir_proto::reapi::ActionResult;
 
-use super::closure_builder::ClosureError;
 use crate::listen::caller::Caller;
 
 /// Most bytes in one [`BlobSource::read_batch`].
@@ -26,42 +25,18 @@ pub(crate) enum SourceError {
     /// The cause is for logs and operators.
     #[error("{0}")]
     Failed(String),
-    /// A record or closure is malformed, or exceeds a limit. Sources do not return this.
-    #[error("{0}")]
-    Invalid(String),
 }
 
 impl SourceError {
     pub(super) fn failed(cause: impl ToString) -> Self {
         Self::Failed(cause.to_string())
     }
-
-    /// `true` if another attempt cannot help.
-    pub(super) fn is_final(&self) -> bool {
-        !matches!(self, Self::Failed(_))
-    }
 }
 
-/// A failure of the cluster during a copy.
+/// A failure of the cluster during a transfer.
 impl From<Error> for SourceError {
     fn from(error: Error) -> Self {
-        match error {
-            Error::Invalid(_) | Error::Mismatch { .. } => Self::Invalid(error.to_string()),
-            _ => Self::failed(error),
-        }
-    }
-}
-
-impl From<ClosureError> for SourceError {
-    fn from(error: ClosureError) -> Self {
-        match error {
-            ClosureError::TargetAbsent(blob) => Self::Failed(format!("blob {blob} was lost")),
-            ClosureError::Purged(blob) => Self::Invalid(format!("blob {blob} is purged")),
-            ClosureError::NotADirectory(blob) => {
-                Self::Invalid(format!("blob {blob} is not a directory"))
-            }
-            ClosureError::Store(error) => error.into(),
-        }
+        Self::failed(error)
     }
 }
 

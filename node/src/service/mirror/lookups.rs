@@ -16,7 +16,7 @@ use weir_cluster::task::spawn;
 use super::Remote;
 use crate::service::{
     flights::{Flights, wait_for},
-    sources::SourceError,
+    copy_error::CopyError,
 };
 
 /// Time for which a miss is remembered.
@@ -29,7 +29,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
 /// The lookup at one upstream.
-pub(super) type Lookup<V> = BoxFuture<'static, Result<Option<V>, SourceError>>;
+pub(super) type Lookup<V> = BoxFuture<'static, Result<Option<V>, CopyError>>;
 
 /// A request, and the names of the upstreams that are asked.
 type Key<K> = (K, Vec<String>);
@@ -74,12 +74,12 @@ where
             spawn(async move {
                 let mut is_certain = true;
                 while let Some(outcome) = lookups.next().await {
-                    match outcome.unwrap_or_else(|elapsed| Err(SourceError::failed(elapsed))) {
+                    match outcome.unwrap_or_else(|elapsed| Err(CopyError::Transient(elapsed.to_string()))) {
                         Ok(Some(hit)) => return leader.send_modify(|it| *it = Some(Some(hit))),
                         Ok(None) => {}
                         Err(error) => {
                             tracing::debug!(?error, "a lookup at an upstream counts as a miss");
-                            is_certain &= error.is_final();
+                            is_certain &= matches!(error, CopyError::Permanent(_));
                         }
                     }
                 }

@@ -17,6 +17,7 @@ use weir_cluster::Digest;
 pub(super) use self::{refs::RefMirror, results::ResultMirror};
 use super::{
     closure_builder::{ClosureBuilder, ClosureError, Roots},
+    copy_error::CopyError,
     read_through::{ReadThrough, Source, Sources, Transfers},
     sources::{SourceError, UpstreamCache},
 };
@@ -73,13 +74,13 @@ impl Remote {
     }
 
     /// Copies these blobs, these directories and everything below them.
-    async fn copy(&self, closures: &ClosureBuilder, roots: &Roots) -> Result<(), SourceError> {
+    async fn copy(&self, closures: &ClosureBuilder, roots: &Roots) -> Result<(), CopyError> {
         let store = self.store();
         let closure = closures.resolve(Arc::new(store.clone()), roots).await;
         let closure = closure.map_err(|error| match error {
-            ClosureError::TargetAbsent(blob) => store.explain_miss(blob),
+            ClosureError::TargetAbsent(blob) => CopyError::from(store.explain_miss(blob)),
             error => error.into(),
         })?;
-        self.transfers.copy_from(&self.source, &closure).await
+        Ok(self.transfers.copy_from(&self.source, &closure).await?)
     }
 }

@@ -25,7 +25,7 @@ use crate::{
         publish::Publisher,
         read_through::Sources,
         refs::Hit,
-        sources::SourceError,
+        copy_error::CopyError,
     },
 };
 
@@ -198,7 +198,7 @@ impl RefMirror {
 }
 
 /// Asks one upstream for a ref.
-async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, SourceError> {
+async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
     let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
@@ -214,7 +214,7 @@ async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, SourceEr
 }
 
 /// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
-async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, SourceError> {
+async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
     let Some(found) = ask(remote, request).await? else {
         return Ok(None);
     };
@@ -226,7 +226,7 @@ async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, Sour
 
 impl Found {
     /// Reads the target, or the beginning of a large one, and returns what it names.
-    async fn references(&self) -> Result<References, SourceError> {
+    async fn references(&self) -> Result<References, CopyError> {
         let (remote, target) = (&self.remote, self.digest);
         let Some(format) = Format::of(self.key.kind, &self.key.uri) else {
             if !remote.transfers.absent(&[target]).await?.is_empty() {
@@ -236,7 +236,7 @@ impl Found {
         };
         if target.size > READ_BATCH_BYTES {
             let problem = format!("message {target} exceeds {READ_BATCH_BYTES} bytes");
-            return Err(SourceError::Invalid(problem));
+            return Err(CopyError::Permanent(problem));
         }
         let store = remote.store();
         let bytes = read_whole(&store, target).await?;
@@ -247,7 +247,7 @@ impl Found {
 }
 
 impl Copier {
-    async fn copy(self: Arc<Self>, found: Found) -> Result<(), SourceError> {
+    async fn copy(self: Arc<Self>, found: Found) -> Result<(), CopyError> {
         let remote = &found.remote;
         let references = found.references().await?;
         let mut roots = Roots {
@@ -278,7 +278,7 @@ impl Copier {
         let published = self.publisher.mirror(key, target, &roots, name).await;
         match published {
             // Together, the trees exceed a limit of closures.
-            Err(SourceError::Invalid(_)) if roots.directories.len() > required_directories => {
+            Err(CopyError::Permanent(_)) if roots.directories.len() > required_directories => {
                 roots.directories.truncate(required_directories);
                 self.publisher.mirror(key, target, &roots, name).await
             }
@@ -287,13 +287,13 @@ impl Copier {
     }
 
     /// Copies a tree that the ref can do without; `false` if the upstream does not have all of it.
-    async fn copy_optional(&self, remote: &Remote, tree: Digest) -> Result<bool, SourceError> {
+    async fn copy_optional(&self, remote: &Remote, tree: Digest) -> Result<bool, CopyError> {
         let roots = Roots {
             blobs: Vec::new(),
             directories: vec![tree],
         };
         match remote.copy(&self.closures, &roots).await {
-            Err(error) if error.is_final() => Ok(false),
+            Err(CopyError::Permanent(_)) => Ok(false),
             copied => copied.map(|()| true),
         }
     }

@@ -25,7 +25,7 @@ use crate::{
         record_reads::RECORD_BYTES,
         result_finder::ResultFinder,
         result_outputs::outputs,
-        sources::SourceError,
+        copy_error::CopyError,
     },
 };
 
@@ -143,7 +143,7 @@ async fn look_up(
     action_size: Option<u64>,
     mut record: ActionRecord,
     max_bytes: u64,
-) -> Result<Option<Arc<Found>>, SourceError> {
+) -> Result<Option<Arc<Found>>, CopyError> {
     let digest = action.with_size(action_size.unwrap_or(UNKNOWN_SIZE));
     let Some(result) = remote.upstream.find_result(digest).await? else {
         return Ok(None);
@@ -151,9 +151,9 @@ async fn look_up(
     let result = Bytes::from(result.encode_to_vec());
     if result.len() as u64 > max_bytes {
         let problem = format!("the result exceeds {max_bytes} bytes (api.max_result_bytes)");
-        return Err(SourceError::Invalid(problem));
+        return Err(CopyError::Permanent(problem));
     }
-    check_entries(&result).map_err(|error| SourceError::Invalid(error.to_string()))?;
+    check_entries(&result).map_err(|error| CopyError::Permanent(error.to_string()))?;
     let (roots, _) = split_outputs(&result, action)?;
     let named = [roots.blobs, roots.directories].concat();
     remote.check_present(&named).await?;
@@ -167,7 +167,7 @@ async fn look_up(
 }
 
 /// The outputs that a result names, and those that it contains, verified.
-fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verified>), SourceError> {
+fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verified>), CopyError> {
     let (mut roots, mut inline) = (Roots::default(), Vec::new());
     for output in outputs(result, action.space)? {
         if output.is_directory {
@@ -194,7 +194,7 @@ struct ResultCopy {
 }
 
 impl ResultCopy {
-    async fn run(self: Arc<Self>) -> Result<(), SourceError> {
+    async fn run(self: Arc<Self>) -> Result<(), CopyError> {
         let Found {
             remote,
             action,
@@ -211,7 +211,7 @@ impl ResultCopy {
         };
         let share = remote.transfers.limits.answers.for_the_node();
         let memory = share.acquire(RECORD_BYTES).await;
-        let _memory = memory.map_err(SourceError::failed)?;
+        let _memory = memory.map_err(|error| CopyError::Transient(error.to_string()))?;
         let newest = self.finder.newest(&record.instance, *action).await?;
         let has_appeared = newest.is_some_and(|it| Some(version(it)) != self.replaced);
         if has_appeared || self.finder.is_removed(record) || !remote.is_configured() {

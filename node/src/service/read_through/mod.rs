@@ -101,7 +101,7 @@ impl Sources {
             return Cow::Borrowed(&self.transfers.store);
         }
         let store = ReadThrough::for_client(self.transfers.clone(), sources);
-        Cow::Owned(Arc::new(store))
+        Cow::Owned(Arc::new(store) as Arc<dyn BlobStore>)
     }
 }
 
