@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use weir_cluster::{
-    Digest,
+    Digest, Error,
     state::{RefKind, upstreams::Upstream},
 };
 use weir_proto::reapi::ActionResult;
@@ -25,6 +25,19 @@ pub(crate) enum SourceError {
     /// The cause is for logs and operators.
     #[error("{0}")]
     Failed(String),
+}
+
+impl SourceError {
+    pub(super) fn failed(cause: impl ToString) -> Self {
+        Self::Failed(cause.to_string())
+    }
+}
+
+/// A failure of the cluster during a transfer.
+impl From<Error> for SourceError {
+    fn from(error: Error) -> Self {
+        Self::failed(error)
+    }
 }
 
 /// The bytes of a blob, in non-empty buffers of at most 1 MiB.
