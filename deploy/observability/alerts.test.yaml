@@ -392,3 +392,31 @@ tests:
   - expr: *firing
     eval_time: 2m
     exp_samples: [{labels: '{alertname="WeirLogLinesAreDropped"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_upstream_up{upstream="a"}', values: 0x20}
+  - {series: 'weir_upstream_failures_total{upstream="a"}', values: 0+8x20}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 18m
+    exp_samples: [{labels: '{alertname="WeirUpstreamIsDown"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_archive_failing', values: 1x40}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 31m
+    exp_samples: [{labels: '{alertname="WeirArchiveFallsBehind"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_archive_refs{state="damaged"}', values: 2x5}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples: [{labels: '{alertname="WeirArchiveIsDamaged"}', value: 1}]

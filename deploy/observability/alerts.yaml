@@ -274,3 +274,28 @@ groups:
     annotations:
       summary: "Nodes have run different versions for a day"
       runbook_url: docs/operations/alerts.md#weirversionsdiffer
+
+- name: weir-sources
+  rules:
+  - alert: WeirUpstreamIsDown
+    expr: weir_upstream_up == 0 and rate(weir_upstream_failures_total[15m]) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} cannot use the upstream {{ $labels.upstream }}"
+      runbook_url: docs/operations/alerts.md#weirupstreamisdown
+
+  - alert: WeirArchiveFallsBehind
+    expr: max by (cluster) (weir_archive_failing == 1 or weir_archive_waiting_seconds > 21600)
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: "Archiving fails, or refs have waited for six hours"
+      runbook_url: docs/operations/alerts.md#weirarchivefallsbehind
+
+  - alert: WeirArchiveIsDamaged
+    expr: max by (cluster) (weir_archive_refs{state="damaged"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value }} archived refs have lost blobs"
+      runbook_url: docs/operations/alerts.md#weirarchiveisdamaged

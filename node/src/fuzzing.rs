@@ -236,6 +236,7 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
         is_tls: false,
         access: ACCESS.now(),
         named_instance: None,
+        via: Default::default(),
     });
     let routes = ROUTES.clone();
     RUNTIME.block_on(async {

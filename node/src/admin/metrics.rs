@@ -1,11 +1,12 @@
 //! `/metrics`, in the text format of Prometheus.
 //!
 //! The page has the counters of this node ([`Metrics`]), its report on itself, and the
-//! state of the cluster as any node knows it. Labels are bounded: names of promises and of
-//! states, never of nodes or clients.
+//! state of the cluster as any node knows it. Labels are bounded: names of promises, states,
+//! rules and upstreams, never of nodes or clients.
 
 mod cluster;
 mod deprecated;
+mod sources;
 
 use std::time::Duration;
 
@@ -24,14 +25,15 @@ use weir_cluster::{
     peer::{CertificateReport, Report, VolumeState},
 };
 
+pub(super) use self::sources::upstreams_text;
 use super::member_reports::MemberReports;
-use crate::telemetry::metrics::Metrics;
+use crate::{clock::unix_now, telemetry::metrics::Metrics};
 
 pub(super) use prometheus_text::CONTENT_TYPE;
 
 /// Renders the page: this node as it is now, the cluster as of the latest reports.
 pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &MemberReports) -> String {
-    let mut page = Page(Registry::with_prefix("weir"));
+    let mut page = Page::new();
     metrics.register(&mut page.0);
     page.node(own);
     page.incidents(own);
@@ -43,15 +45,26 @@ pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     page.cluster(me, reports);
     page.data(reports);
     page.retention(&reports.view.state().retention.usage);
-    let mut text = String::new();
-    // Writing to a string does not fail.
-    let _ = prometheus_text::encode(&mut text, &page.0);
-    text
+    if let Some(archive) = &reports.view.state().archive {
+        page.archive(&archive.progress, unix_now());
+    }
+    page.encode()
 }
 
 struct Page(Registry);
 
 impl Page {
+    fn new() -> Self {
+        Self(Registry::with_prefix("weir"))
+    }
+
+    fn encode(&self) -> String {
+        let mut text = String::new();
+        // Writing to a string does not fail.
+        let _ = prometheus_text::encode(&mut text, &self.0);
+        text
+    }
+
     fn node(&mut self, own: &Report) {
         let usage = &own.usage;
         let version = Info::new([("version", own.version.clone())]);

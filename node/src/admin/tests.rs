@@ -44,6 +44,7 @@ mod rights;
 mod savings;
 mod true_status;
 mod upgrade;
+mod upstreams;
 
 /// Nodes n1, n2, … in zones of their own; n1 is the one that is asked.
 pub(crate) struct Cluster {

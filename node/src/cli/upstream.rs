@@ -1,10 +1,252 @@
-//! SKELETON
+//! `weir upstream`: adds, lists and removes the caches that the cluster asks on a miss.
 
-#[derive(clap::Args)]
-pub(super) struct Upstream {}
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::Context;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use weir_cluster::types::units::{parse_duration_ms, parse_rate, parse_seconds};
+use weir_proto::cluster::{
+    self as proto, AddUpstreamRequest, ListUpstreamsRequest, RemoveUpstreamRequest, UpstreamRow,
+};
+
+use super::{NodeArgs, Output, admin_client, block_on};
+use crate::{
+    status::{bytes_text, table},
+    tls::read_certificates,
+    upstream::Address,
+};
+
+/// Add, list or remove upstreams: other caches that are asked on a miss
+///
+/// An artifact or action result that an upstream has is served at once, and copied in
+/// the background. After that, the upstream may evict it or be down.
+///
+/// Examples:
+///   weir upstream add sdk https://cache.example:11001
+///   weir upstream list
+///   weir upstream remove sdk
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Upstream {
+    #[command(subcommand)]
+    command: Option<UpstreamCommand>,
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Subcommand)]
+enum UpstreamCommand {
+    Add(Box<Add>),
+    /// List the upstreams, and check that the node can use them
+    ///
+    /// The counts are those of the node that is asked, since its start.
+    #[command(alias = "ls")]
+    List,
+    /// Remove an upstream; what was copied from it stays
+    #[command(alias = "rm")]
+    Remove {
+        /// Name of the upstream
+        name: String,
+    },
+}
+
+/// Add an upstream
+///
+/// The node that is asked first checks that the upstream responds and accepts the
+/// credentials. Each node reads the token and the client certificate from its own disk,
+/// and again when they change. Clients' credentials are never forwarded.
+///
+/// Examples:
+///   weir upstream add sdk https://cache.example:11001 --rate 50MiB
+///   weir upstream add hq https://hq.example:8980 --upstream-token-file /etc/weir/hq.token
+///   weir upstream add old grpc://index.example:8981 --storage-url grpc://cas.example:8980
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct Add {
+    /// A name for it; if several upstreams have a ref, the first name in order wins
+    name: String,
+    /// Its address: https:// or grpcs://, or without TLS http:// or grpc://
+    url: String,
+    /// Ask it only for this instance and those below it; for all by default
+    #[arg(long, value_name = "PREFIX")]
+    instance: Option<String>,
+    /// The name that replaces that prefix in requests to the upstream
+    #[arg(long, value_name = "NAME")]
+    upstream_instance: Option<String>,
+    /// Address of its blobs, if another server has them
+    #[arg(long, value_name = "URL")]
+    storage_url: Option<String>,
+    /// CA of its certificate, instead of the system's; read now, on this machine
+    #[arg(long, value_name = "FILE")]
+    upstream_ca: Option<PathBuf>,
+    /// Absolute path of a file with a bearer token, on each node
+    #[arg(long, value_name = "PATH")]
+    upstream_token_file: Option<String>,
+    /// Absolute path of a client certificate, on each node
+    #[arg(long, value_name = "PATH")]
+    upstream_cert: Option<String>,
+    /// Absolute path of its private key, if that has a file of its own
+    #[arg(long, value_name = "PATH", requires = "upstream_cert")]
+    upstream_key: Option<String>,
+    /// Also copy the build trees, build roots and sources of artifacts
+    #[arg(long)]
+    build_trees: bool,
+    /// Age at which a copied ref is compared with the upstream's again
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_seconds)]
+    refresh: u32,
+    /// Time after which a lookup counts as a miss
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration_ms)]
+    lookup_timeout: u64,
+    /// Most bytes per second that each node reads from it, e.g. 100MiB; no limit by default
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate: Option<u64>,
+    /// Replace the upstream of this name; omitted options return to their defaults
+    #[arg(long)]
+    replace: bool,
+    /// Add it without checking that it responds
+    #[arg(long)]
+    no_check: bool,
+}
 
 impl Upstream {
-    pub(super) fn run(self) -> anyhow::Result<std::process::ExitCode> {
-        anyhow::bail!("SKELETON")
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let Self {
+            command,
+            node,
+            output,
+        } = self;
+        block_on(async {
+            let connect = admin_client::connect(&node);
+            let changed = match command.unwrap_or(UpstreamCommand::List) {
+                UpstreamCommand::Add(add) => {
+                    let request = add.request()?;
+                    connect.await?.add_upstream(request).await
+                }
+                UpstreamCommand::Remove { name } => {
+                    let request = RemoveUpstreamRequest { name };
+                    connect.await?.remove_upstream(request).await
+                }
+                UpstreamCommand::List => return list(connect.await?, output).await,
+            };
+            let changed = changed.map_err(admin_client::explain)?;
+            output.confirm(&changed.into_inner().message);
+            Ok(ExitCode::SUCCESS)
+        })?
     }
+}
+
+impl Add {
+    fn request(self) -> anyhow::Result<AddUpstreamRequest> {
+        let instance = |name: String| name.trim().trim_matches('/').to_owned();
+        let storage_url = self.storage_url.as_deref().map(checked_url).transpose();
+        let upstream = proto::Upstream {
+            name: self.name,
+            url: checked_url(&self.url)?,
+            storage_url: storage_url.context("--storage-url")?,
+            instance: self.instance.map(instance).unwrap_or_default(),
+            upstream_instance: self.upstream_instance.map(instance),
+            ca: self.upstream_ca.as_deref().map(read_ca).transpose()?,
+            token_file: self.upstream_token_file,
+            cert_file: self.upstream_cert,
+            key_file: self.upstream_key,
+            build_trees: self.build_trees,
+            refresh_seconds: self.refresh,
+            timeout_ms: self.lookup_timeout.try_into().unwrap_or(u32::MAX),
+            bytes_per_second: self.rate.unwrap_or(0),
+        };
+        Ok(AddUpstreamRequest {
+            upstream: Some(upstream),
+            replace: self.replace,
+            skip_check: self.no_check,
+        })
+    }
+}
+
+/// The node validates it too, but a password in it must not leave this machine.
+fn checked_url(url: &str) -> anyhow::Result<String> {
+    url.parse::<Address>()?;
+    Ok(url.trim().trim_end_matches('/').into())
+}
+
+/// The certificates of a file in PEM, and nothing else of it: it may also contain a private key.
+fn read_ca(path: &Path) -> anyhow::Result<String> {
+    let mut pem = String::new();
+    for certificate in read_certificates(path)? {
+        let lines = certificate
+            .chunks(48)
+            .map(|it| BASE64_STANDARD.encode(it) + "\n");
+        let lines: String = lines.collect();
+        pem += &format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n");
+    }
+    Ok(pem)
+}
+
+async fn list(mut admin: admin_client::Client, output: Output) -> anyhow::Result<ExitCode> {
+    let listed = admin
+        .list_upstreams(ListUpstreamsRequest { check: true })
+        .await;
+    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
+    let documents: Vec<_> = rows.iter().map(document).collect();
+    output.report(text(&rows).trim_end(), &documents);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn text(rows: &[UpstreamRow]) -> String {
+    if rows.is_empty() {
+        return "the cluster has no upstreams; see `weir upstream add --help`".into();
+    }
+    let (mut cells, mut errors) = (Vec::new(), String::new());
+    for row in rows {
+        let upstream = row.upstream.clone().unwrap_or_default();
+        if let Some(error) = &row.error {
+            errors += &format!("\n{}: {error}", upstream.name);
+        }
+        let instance = Some(upstream.instance).filter(|it| !it.is_empty());
+        cells.push([
+            upstream.name,
+            upstream.url,
+            instance.unwrap_or_else(|| "(all)".into()),
+            if row.error.is_some() { "failing" } else { "up" }.into(),
+            row.hits.to_string(),
+            row.misses.to_string(),
+            row.failures.to_string(),
+            bytes_text(row.bytes),
+        ]);
+    }
+    let head = [
+        "NAME", "URL", "INSTANCE", "STATE", "HITS", "MISSES", "FAILURES", "READ",
+    ];
+    table(head.map(str::to_owned), cells) + &errors
+}
+
+fn document(row: &UpstreamRow) -> serde_json::Value {
+    let upstream = row.upstream.clone().unwrap_or_default();
+    json!({
+        "name": upstream.name,
+        "url": upstream.url,
+        "storage_url": upstream.storage_url,
+        "instance": upstream.instance,
+        "upstream_instance": upstream.upstream_instance,
+        "ca": upstream.ca,
+        "token_file": upstream.token_file,
+        "cert_file": upstream.cert_file,
+        "key_file": upstream.key_file,
+        "build_trees": upstream.build_trees,
+        "refresh_seconds": upstream.refresh_seconds,
+        "timeout_ms": upstream.timeout_ms,
+        "bytes_per_second": upstream.bytes_per_second,
+        "error": row.error,
+        "hits": row.hits,
+        "misses": row.misses,
+        "failures": row.failures,
+        "blob_requests": row.blob_requests,
+        "bytes": row.bytes,
+    })
 }

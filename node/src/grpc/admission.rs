@@ -225,6 +225,7 @@ mod tests {
             is_tls: false,
             access: None,
             named_instance: None,
+            via: Default::default(),
         });
         request
     }

@@ -1,6 +1,6 @@
 //! Capabilities service (`build.bazel.remote.execution.v2.Capabilities`).
 
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, metadata::MetadataValue};
 use weir_cluster::{DigestFunction, chunking::AVERAGE_CHUNK_BYTES};
 use weir_proto::{
     reapi::{
@@ -15,7 +15,8 @@ use super::arguments::caller;
 use crate::{
     access::Permission,
     config::{ANNOUNCED_BATCH_BYTES, ApiConfig},
-    service::split::Splitter,
+    listen::via::LOOP_KEY,
+    service::{settings::ClusterSettings, split::Splitter},
 };
 
 /// Headers of the answer: who the caller is taken for, and what it may do in the instance
@@ -29,11 +30,13 @@ pub(crate) struct Capabilities {
     /// Some clients compress as soon as they read of it here.
     compressors: Vec<i32>,
     splitter: Splitter,
+    settings: ClusterSettings,
 }
 
 impl Capabilities {
-    pub(crate) fn new(config: &ApiConfig, splitter: Splitter) -> Self {
+    pub(crate) fn new(config: &ApiConfig, splitter: Splitter, settings: ClusterSettings) -> Self {
         Self {
+            settings,
             splitter,
             max_blob_bytes: i64::try_from(config.max_blob_bytes).unwrap_or(i64::MAX),
             compressors: match config.compression {
@@ -99,6 +102,12 @@ impl capabilities_server::Capabilities for Capabilities {
             if let Ok(value) = value.parse() {
                 response.metadata_mut().insert(key, value);
             }
+        }
+        // Only the id reveals that a URL leads back here, as through a load balancer.
+        let cluster = self.settings.cluster();
+        if cluster.is_some_and(|cluster| caller.via().contains(cluster)) {
+            let yes = MetadataValue::from_static("1");
+            response.metadata_mut().insert(LOOP_KEY, yes);
         }
         Ok(response)
     }

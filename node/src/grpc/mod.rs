@@ -39,7 +39,7 @@ use self::{
 use crate::{
     config::ApiConfig,
     listen::admission::Limits,
-    service::{Services, split::Splitter},
+    service::{Services, settings::ClusterSettings, split::Splitter},
 };
 
 mod action_cache;
@@ -84,12 +84,13 @@ pub(crate) async fn routes(
         values: _,
     } = services;
     let results = ActionCacheService(results);
+    let settings = ClusterSettings::of(&blobs);
     let splitter = Splitter::new(blobs.clone(), config);
     let cas = Cas::new(blobs.clone(), limits.clone(), config);
     let cas_message_bytes = cas.message_bytes();
     let cas = CasService(Arc::new(cas));
     let bytestream = ByteStreamService(Arc::new(ByteStream::new(blobs, limits.clone(), config)));
-    let capabilities = CapabilitiesServer::new(Capabilities::new(config, splitter));
+    let capabilities = CapabilitiesServer::new(Capabilities::new(config, splitter, settings));
     let fetch = FetchServer::new(Fetch::new(finder.clone()));
     let push = PushServer::new(Push::new(publisher.clone()));
     let references = ReferenceStorageServer::new(ReferenceStorage::new(finder, publisher));

@@ -13,6 +13,7 @@ use weir_cluster::{DigestFunction, Keyspace};
 use super::{
     instance::{InstanceError, InstanceScope},
     port::Port,
+    via::Via,
 };
 use crate::access::{AppliedAccess, Denied, Identity, Permission, Permit, Verdict};
 
@@ -35,6 +36,8 @@ pub(crate) struct Connection {
     pub(crate) access: Option<AppliedAccess>,
     /// Receives the instance that the request names, while somebody runs `weir tail`.
     pub(crate) named_instance: Option<Arc<OnceLock<String>>>,
+    /// The clusters that have passed this request on, if it comes from a mirror.
+    pub(crate) via: Via,
 }
 
 /// The sender of a call, within the instance that the call names. The functions of
@@ -125,6 +128,10 @@ impl Caller {
 
     pub(super) fn connection(&self) -> &Connection {
         &self.connection
+    }
+
+    pub(crate) fn via(&self) -> &Via {
+        &self.connection.via
     }
 
     /// Checks that the caller may read in its instance.
@@ -227,6 +234,7 @@ mod tests {
             is_tls: false,
             access: None,
             named_instance: None,
+            via: Default::default(),
         }
     }
 

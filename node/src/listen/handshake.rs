@@ -180,6 +180,7 @@ impl Handshake {
             is_tls: false,
             access: None,
             named_instance: None,
+            via: Default::default(),
         }
     }
 

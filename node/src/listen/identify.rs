@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Either};
 use http::{Request, header::ORIGIN};
 use tower::{Service, ServiceExt};
 
-use super::{GzipOffered, caller::Connection};
+use super::{GzipOffered, caller::Connection, via::Via};
 use crate::access::{AccessSource, AppliedAccess, Identity};
 
 /// The services of a port, whose callers are identified.
@@ -89,7 +89,9 @@ fn identify<B>(
     {
         return Some((key, access));
     }
+    let via = Via::of(headers);
     let connection = request.extensions_mut().get_mut::<Connection>()?;
+    connection.via = via;
     connection.identity = identity;
     connection.access = Some(access);
     None

@@ -32,6 +32,7 @@ mod quota;
 mod server;
 #[cfg(test)]
 mod tls_tests;
+pub(crate) mod via;
 mod wrong_protocol;
 
 pub use connections::ConnectionCounts;

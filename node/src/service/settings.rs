@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weir_cluster::{
+    ClusterId,
     blob::Lease,
     raft::Consensus,
     results::inlines_purged,
@@ -11,6 +12,8 @@ use weir_cluster::{
     state::{BlobPurges, ClusterState, ReadMode, Ref, RefKey, purges::WrittenResult},
 };
 use weir_proto::cluster::ActionRecord;
+
+use super::blobs::Blobs;
 
 /// Reads the latest cluster settings that this node has applied. Cheap to clone.
 #[derive(Clone)]
@@ -20,10 +23,20 @@ pub(crate) struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// The settings that the blob service reads.
+    pub(crate) fn of(blobs: &Blobs) -> Self {
+        blobs.settings.clone()
+    }
+
     pub(crate) fn new(consensus: &dyn Consensus) -> Self {
         let state = consensus.state();
         let rules = RulesSource::new(state.clone());
         Self { state, rules }
+    }
+
+    /// The id of the cluster; none until this node knows it.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.state.borrow().cluster
     }
 
     /// The lease that reads, uploads and FindMissingBlobs grant.

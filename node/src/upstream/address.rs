@@ -92,7 +92,11 @@ mod tests {
     fn urls_are_read_as_people_type_them() {
         for (typed, expected, is_loopback) in [
             ("https://a.example", "https://a.example:443", false),
-            (" GRPCS://A.Example:11001/\n", "https://a.example:11001", false),
+            (
+                " GRPCS://A.Example:11001/\n",
+                "https://a.example:11001",
+                false,
+            ),
             ("grpc://10.0.0.1", "http://10.0.0.1:80", false),
             ("http://localhost:8980//", "http://localhost:8980", true),
             ("http://[::1]:8980", "http://[::1]:8980", true),

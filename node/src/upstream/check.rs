@@ -36,7 +36,10 @@ pub(crate) async fn check(
     config: &Upstream,
     cluster: ClusterId,
 ) -> Result<(), CheckError> {
-    let (client, via) = (Client::new(name, config, Arc::default()), Via::last_hop(cluster));
+    let (client, via) = (
+        Client::new(name, config, Arc::default()),
+        Via::last_hop(cluster),
+    );
     let remote = RemoteInstance::new(client, &config.instance, Keyspace::SHARED, via);
     let blobs = [Digest::of(PROBE.as_bytes())];
     let read_index = async {

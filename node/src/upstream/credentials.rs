@@ -113,7 +113,13 @@ mod tests {
         for text in ["s3cret", " s3cret\r\n\r\n", "Bearer s3cret\n", "\"s3cret\""] {
             assert_eq!(parse_token(text).unwrap(), "s3cret");
         }
-        for text in ["\n", "s3cret\nb", "s3cret b", "s3creté", &"s3cret".repeat(2_000)] {
+        for text in [
+            "\n",
+            "s3cret\nb",
+            "s3cret b",
+            "s3creté",
+            &"s3cret".repeat(2_000),
+        ] {
             let error = parse_token(text).unwrap_err().to_string();
             assert!(!error.contains("s3cret"), "{error}");
         }

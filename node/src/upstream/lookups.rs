@@ -54,7 +54,10 @@ impl UpstreamCache for RemoteInstance {
     ) -> Result<Option<UpstreamRef>, SourceError> {
         match kind {
             RefKind::BuildStream1 => self.lookup(self.get_reference(uris)).await,
-            _ => self.lookup(self.fetch(kind, uris, qualifiers, oldest)).await,
+            _ => {
+                self.lookup(self.fetch(kind, uris, qualifiers, oldest))
+                    .await
+            }
         }
     }
 

@@ -164,7 +164,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_responses_complete_but_stalled_and_trickling_ones_fail() {
-        for (bytes, seconds, completes) in [(20_000, 1, true), (100, 1, false), (1 << 20, 16, false)]
+        for (bytes, seconds, completes) in
+            [(20_000, 1, true), (100, 1, false), (1 << 20, 16, false)]
         {
             let frames = stream::iter(0..30).then(move |_| async move {
                 sleep(Duration::from_secs(seconds)).await;

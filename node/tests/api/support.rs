@@ -22,13 +22,14 @@ use tonic::{
 use tonic_health::ServingStatus;
 use tower::BoxError;
 use weir_cluster::{
-    BlobHash, Digest, Error, NodeId,
+    BlobHash, ClusterId, Digest, Error, NodeId,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, Upload, Verified,
         put_bytes,
     },
-    state::Settings,
-    testing::{MemoryConsensus, MemoryStore, action_cache},
+    raft::Consensus,
+    state::{Command, Settings},
+    testing::{MemoryConsensus, MemoryStore, action_cache, init_cluster},
     types::error::QuorumError,
 };
 use weir_node::{
@@ -49,7 +50,7 @@ pub(crate) struct Server {
     pub(crate) consensus: Arc<MemoryConsensus>,
     /// `true` while some node of the cluster refuses uploads.
     pub(crate) is_refusing: Arc<AtomicBool>,
-    endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
 }
 
 impl Server {
@@ -63,8 +64,7 @@ impl Server {
 
     /// With access rules.
     pub(crate) async fn with_rules(config: ApiConfig, settings: Settings, rules: &str) -> Self {
-        let consensus = MemoryConsensus::founded(settings, vec![(NodeId(1), member(1))]);
-        let consensus = Arc::new(consensus.expect("one member is a cluster"));
+        let consensus = Arc::new(new_cluster(settings).await);
         let store = ProbedStore::default();
         let is_refusing = Arc::new(AtomicBool::new(false));
         let asked = is_refusing.clone();
@@ -121,6 +121,25 @@ impl Server {
             .await
             .expect("memory has room")
     }
+}
+
+/// A cluster of one node with an id of its own: a cluster does not mirror one with the same id.
+async fn new_cluster(settings: Settings) -> MemoryConsensus {
+    static CLUSTERS: AtomicUsize = AtomicUsize::new(1);
+    let cluster = ClusterId(CLUSTERS.fetch_add(1, Ordering::Relaxed) as u128);
+    let (id, member) = (NodeId(1), member(1));
+    let consensus = MemoryConsensus::empty(id);
+    for command in [
+        init_cluster(cluster, settings),
+        Command::AddMember { id, member },
+        Command::Activate { nodes: [id].into() },
+    ] {
+        consensus
+            .propose(command)
+            .await
+            .expect("one member is a cluster");
+    }
+    consensus
 }
 
 /// Sends a request of HTTP/1.1, and reads the whole answer.

@@ -1,1 +1,258 @@
-//! SKELETON
+//! Protects: an upstream sees none of a client's credentials, one that misbehaves is a miss, and
+//! requests do not circulate between clusters.
+
+use std::sync::Arc;
+
+use axum::{Router, body::Body, extract::Request, response::Response};
+use bytes::Bytes;
+use futures::stream;
+use http::HeaderMap;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::net::TcpListener;
+use tonic::{Code, Status};
+use weir_cluster::{
+    Digest,
+    raft::Consensus,
+    state::{Command, upstreams::Upstream},
+};
+use weir_proto::{
+    asset::{FetchBlobRequest, FetchBlobResponse, Qualifier, fetch_client::FetchClient},
+    bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient},
+    reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
+};
+
+use crate::support::{Server, code, wire};
+
+/// The messages and the status of a response; none to hang.
+type Reply = Option<(Vec<Vec<u8>>, Code)>;
+
+/// A gRPC server that records requests, and replies as a script says.
+struct Scripted {
+    url: String,
+    requests: Arc<Mutex<Vec<(HeaderMap, Bytes)>>>,
+}
+
+impl Scripted {
+    /// The script gets the name of the method and the request message.
+    async fn start(script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static) -> Self {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&requests);
+        let respond = move |request: Request| async move {
+            let (head, body) = request.into_parts();
+            let message = body.collect().await.unwrap().to_bytes().slice(5..);
+            recorded.lock().push((head.headers, message.clone()));
+            match script(head.uri.path().rsplit('/').next().unwrap(), message) {
+                Some((messages, code)) => response(messages, code),
+                None => std::future::pending().await,
+            }
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("grpc://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, Router::new().fallback(respond)).into_future());
+        Self { url, requests }
+    }
+
+    async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
+        let (server, mut upstream) = (Server::start().await, Upstream::new(&self.url));
+        edit(&mut upstream);
+        set_upstream(&server, upstream).await;
+        server
+    }
+}
+
+fn response(messages: Vec<Vec<u8>>, code: Code) -> Response {
+    let frame = |message: Vec<u8>| {
+        let length = (message.len() as u32).to_be_bytes();
+        Frame::data(Bytes::from([&[0][..], &length, &message].concat()))
+    };
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", (code as i32).into());
+    let frames = messages
+        .into_iter()
+        .map(frame)
+        .chain([Frame::trailers(trailers)]);
+    let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Status>)));
+    let response = Response::builder().header("content-type", "application/grpc");
+    response.body(Body::new(body)).unwrap()
+}
+
+async fn set_upstream(server: &Server, upstream: Upstream) {
+    let (name, upstream) = ("a".into(), Some(Box::new(upstream)));
+    server
+        .consensus
+        .propose(Command::SetUpstream { name, upstream })
+        .await
+        .unwrap();
+}
+
+fn fetch_request(uri: &str) -> FetchBlobRequest {
+    FetchBlobRequest {
+        uris: vec![uri.into()],
+        ..Default::default()
+    }
+}
+
+async fn expect_miss(server: &Server, request: impl tonic::IntoRequest<FetchBlobRequest>) {
+    let mut client = FetchClient::new(server.channel.clone());
+    assert_eq!(code(client.fetch_blob(request).await), Code::NotFound);
+}
+
+async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Status> {
+    let request = ReadRequest {
+        resource_name: format!("blobs/{}/{}", blob.hash_hex(), blob.size),
+        ..Default::default()
+    };
+    let mut client = ByteStreamClient::new(server.channel.clone());
+    let (mut messages, mut bytes) = (client.read(request).await?.into_inner(), Vec::new());
+    while let Some(message) = messages.message().await? {
+        bytes.extend(message.data);
+    }
+    Ok(bytes)
+}
+
+fn data(bytes: &[u8]) -> Vec<u8> {
+    let data = Bytes::copy_from_slice(bytes);
+    ReadResponse { data }.encode_to_vec()
+}
+
+#[tokio::test]
+async fn an_upstream_gets_its_own_token_and_nothing_of_the_client() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token, "\u{feff}own-token\r\n").unwrap();
+    let upstream = Scripted::start(|_, _| Some((vec![], Code::NotFound))).await;
+    let path = token.path().to_str().map(String::from);
+    let server = upstream.mirror(|it| it.token_file = path).await;
+    let mut message = fetch_request("urn:a");
+    message.uris.push("https://user:s3cret@a.invalid/b".into());
+    for name in ["http_header:Authorization", "bazel.auth_headers"] {
+        let (name, value) = (name.into(), "s3cret".into());
+        message.qualifiers.push(Qualifier { name, value });
+    }
+    let mut request = tonic::Request::new(message);
+    request
+        .metadata_mut()
+        .insert("x-api-key", "s3cret".parse().unwrap());
+    expect_miss(&server, request).await;
+    let requests = upstream.requests.lock();
+    assert_eq!(requests[0].0["authorization"], "Bearer own-token");
+    assert!(!format!("{requests:?}").contains("s3cret"), "{requests:?}");
+}
+
+#[tokio::test]
+async fn a_hanging_or_lying_upstream_is_a_miss_and_is_soon_skipped() {
+    const LOOKUPS: usize = 30;
+    let hit = |uri: &str, blob_digest| {
+        let response = FetchBlobResponse {
+            uri: uri.into(),
+            blob_digest,
+            ..Default::default()
+        };
+        Some((vec![response.encode_to_vec()], Code::Ok))
+    };
+    for reply in [
+        None,
+        hit("urn:other", Some(wire(Digest::EMPTY))),
+        hit("urn:a", None),
+    ] {
+        let upstream = Scripted::start(move |_, _| reply.clone()).await;
+        let server = upstream.mirror(|it| it.timeout_ms = 100).await;
+        for _ in 0..LOOKUPS {
+            expect_miss(&server, fetch_request("urn:a")).await;
+        }
+        assert!(upstream.requests.lock().len() < LOOKUPS / 2);
+    }
+}
+
+#[tokio::test]
+async fn a_missing_service_or_instance_does_not_open_the_breaker() {
+    for code in [
+        Code::Unimplemented,
+        Code::InvalidArgument,
+        Code::PermissionDenied,
+    ] {
+        let upstream = Scripted::start(move |_, _| Some((vec![], code))).await;
+        let server = upstream.mirror(|_| {}).await;
+        for number in 0..10 {
+            expect_miss(&server, fetch_request(&format!("urn:{number}"))).await;
+        }
+        assert_eq!(upstream.requests.lock().len(), 10, "{code:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_read_resumes_at_its_offset() {
+    let bytes: Bytes = (0..3 << 20).map(|at: u32| (at % 251) as u8).collect();
+    let served = bytes.clone();
+    let upstream = Scripted::start(move |method, request| {
+        if method != "Read" {
+            return Some((vec![], Code::Unimplemented));
+        }
+        let offset = ReadRequest::decode(request).unwrap().read_offset as usize;
+        let end = offset + (1 << 20);
+        let code = if end < served.len() {
+            Code::Unavailable
+        } else {
+            Code::Ok
+        };
+        Some((vec![data(&served[offset..end])], code))
+    });
+    let server = upstream.await.mirror(|_| {}).await;
+    assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
+}
+
+#[tokio::test]
+async fn a_stream_of_the_wrong_length_is_never_served() {
+    let bytes = vec![7; 2 << 20];
+    for messages in [
+        vec![data(&bytes), data(b"more")],
+        vec![data(&bytes[1..])],
+        vec![data(b""); 1_000],
+    ] {
+        let upstream = Scripted::start(move |_, _| Some((messages.clone(), Code::Ok))).await;
+        let server = upstream.mirror(|_| {}).await;
+        assert!(read(&server, Digest::of(&bytes)).await.is_err());
+        assert!(!upstream.requests.lock().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn two_clusters_that_name_each_other_pass_a_miss_on_once() {
+    let upstream = Scripted::start(|_, _| Some((vec![], Code::NotFound))).await;
+    let (first, second) = (Server::start().await, upstream.mirror(|_| {}).await);
+    set_upstream(&first, Upstream::new(second.endpoint.uri().to_string())).await;
+    let back = Some(Box::new(Upstream::new(first.endpoint.uri().to_string())));
+    let command = Command::SetUpstream {
+        name: "back".into(),
+        upstream: back,
+    };
+    second.consensus.propose(command).await.unwrap();
+    expect_miss(&first, fetch_request("urn:a")).await;
+    let requests = upstream.requests.lock();
+    assert_eq!(requests.len(), 1);
+    assert_eq!(
+        requests[0].0["weir-via"],
+        format!("{},{}", id(&first), id(&second))
+    );
+}
+
+#[tokio::test]
+async fn capabilities_tell_a_cluster_that_it_has_called_itself() {
+    let (server, other) = (Server::start().await, Server::start().await);
+    for (sender, is_loop) in [(&server, true), (&other, false)] {
+        let mut request = tonic::Request::new(GetCapabilitiesRequest::default());
+        request
+            .metadata_mut()
+            .insert("weir-via", id(sender).parse().unwrap());
+        let mut client = CapabilitiesClient::new(server.channel.clone());
+        let response = client.get_capabilities(request).await.unwrap();
+        assert_eq!(response.metadata().contains_key("weir-loop"), is_loop);
+    }
+}
+
+fn id(server: &Server) -> String {
+    let cluster = server.consensus.state().borrow().cluster;
+    cluster.unwrap().to_string()
+}

@@ -60,6 +60,7 @@ impl Caller {
             is_tls: is_secure,
             access: AccessSource::fixed(rules()).now(),
             named_instance: None,
+            via: Default::default(),
         };
         let routes = Routes::new(cluster.admin.pins_service()).prepare();
         let service = routes.map_request(move |mut request: Request<Body>| {

@@ -4,7 +4,13 @@
 use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
-use weir_cluster::peer::{CertificateReport, StoreUsage};
+use weir_cluster::{
+    peer::{CertificateReport, StoreUsage},
+    state::{
+        archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
+        upstreams::Upstream,
+    },
+};
 
 use super::*;
 use crate::{
@@ -19,6 +25,7 @@ use crate::{
 pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
     let reports = MemberReports::collect(&cluster.admin.parts).await;
     metrics::text(NodeId(1), &cluster.admin.parts.metrics, own, &reports)
+        + &metrics::upstreams_text(&cluster.admin.parts.upstreams)
 }
 
 #[tokio::test]
@@ -75,6 +82,41 @@ async fn metrics_are_numbers_with_bounded_labels() {
     }
 }
 
+/// A cluster with an upstream and an archive, neither of which is ever contacted.
+async fn with_sources() -> Cluster {
+    let cluster = Cluster::of(3, 3, 2);
+    let (name, upstream) = (
+        "a".into(),
+        Some(Box::new(Upstream::new("http://a.invalid"))),
+    );
+    let bucket = BucketConfig {
+        url: "s3://a/b".into(),
+        endpoint: Some("http://b.invalid".into()),
+        region: "a".into(),
+        ca: None,
+        credentials: CredentialSource::Environment,
+    };
+    let config = Box::new(ArchiveConfig {
+        id: ArchiveId(1),
+        bucket,
+        grace_seconds: 60,
+        backup_seconds: 60,
+    });
+    let step = ArchiveStep::Configure { config };
+    for command in [
+        Command::SetUpstream { name, upstream },
+        Command::ChangeArchive { step },
+    ] {
+        cluster.admin.propose(command).await.unwrap();
+    }
+    // The reports take the state from the view, which a task updates.
+    let mut view = cluster.admin.parts.view.clone();
+    view.wait_for(|view| view.state().archive.is_some())
+        .await
+        .unwrap();
+    cluster
+}
+
 #[tokio::test]
 async fn every_metric_is_documented() {
     let own = Report {
@@ -86,7 +128,7 @@ async fn every_metric_is_documented() {
         certificate: Some(CertificateReport::default()),
         ..Report::default()
     };
-    let page = page(&Cluster::of(3, 3, 2), &own).await;
+    let page = page(&with_sources().await, &own).await;
     let values = page.lines().filter(|line| !line.starts_with('#'));
     let exported: BTreeSet<_> = values
         .filter_map(|line| line.split(['{', ' ']).next())

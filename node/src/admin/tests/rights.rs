@@ -56,6 +56,14 @@ const NEEDED: &[(&str, &str)] = &[
     ("Finalize", "admin"),
     ("Tail", "admin"),
     ("Diagnostics", "admin"),
+    ("AddUpstream", "admin"),
+    ("RemoveUpstream", "admin"),
+    ("ListUpstreams", "admin"),
+    ("GetArchive", "admin"),
+    ("SetArchive", "admin"),
+    ("RemoveArchive", "admin"),
+    ("SyncArchive", "admin"),
+    ("VerifyArchive", "admin"),
     ("/", "pull"),
     ("/search?q=a", "pull"),
     ("/status", "pull"),
@@ -95,6 +103,7 @@ fn anybody(address: &str, rules: Access) -> Connection {
         is_tls: false,
         access: AccessSource::fixed(rules).now(),
         named_instance: None,
+        via: Default::default(),
     }
 }
 
@@ -143,6 +152,7 @@ async fn every_method_and_page_needs_its_right() {
                     is_tls: is_secure,
                     access: access.now(),
                     named_instance: None,
+                    via: Default::default(),
                 };
                 let is_local = address.starts_with("127.");
                 let may = rank(right) >= rank(needed) && (is_secure || needed != "admin");
@@ -213,6 +223,7 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
             is_tls: true,
             access: access.now(),
             named_instance: None,
+            via: Default::default(),
         };
         for what in ["ListRefs", "/search?q=urn"] {
             let answer = cluster
