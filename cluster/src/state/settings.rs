@@ -1,5 +1,6 @@
 //! Cluster settings: the same on all nodes, and kept in Raft, not in `weir.toml`.
 
+pub mod allow_list;
 pub mod downloads;
 mod text;
 
@@ -157,7 +158,7 @@ impl Settings {
                 "ref_patience_ms is {patience}, expected at most {MAX_REF_PATIENCE_MS}"
             ));
         }
-        Ok(())
+        self.downloads.check()
     }
 }
 

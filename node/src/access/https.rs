@@ -2,25 +2,20 @@
 //!
 //! Only the configured address is called: redirects are not followed, and no proxy is used.
 
-use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, time::Duration};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http::{
     Request, StatusCode, Uri,
     header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT},
 };
-use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
-use hyper_util::rt::TokioIo;
-use rustls::{
-    ClientConfig, RootCertStore,
-    crypto::aws_lc_rs,
-    pki_types::{CertificateDer, ServerName},
-};
-use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use rustls::pki_types::CertificateDer;
+use tokio::{net::lookup_host, time::timeout};
 use weir_cluster::task::spawn_blocking;
+
+use crate::outbound;
 
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,54 +80,40 @@ impl SecureUrl {
             .uri
             .port_u16()
             .unwrap_or(if self.is_tls { 443 } else { 80 });
-        let stream = TcpStream::connect((self.host.as_str(), port)).await?;
-        let stream = if self.is_tls {
+        let addresses: Vec<_> = lookup_host((self.host.as_str(), port)).await?.collect();
+        let connector = if self.is_tls {
             let cas = cas.to_vec();
-            let connector = spawn_blocking(|| connector(cas)).await??;
-            let name = ServerName::try_from(self.host.clone())?;
-            Either::Left(connector.connect(name, stream).await?)
+            Some(spawn_blocking(|| outbound::connector_trusting(cas)).await??)
         } else {
-            Either::Right(stream)
+            None
         };
+        let tls = connector.as_ref().map(|it| (it, self.host.as_str()));
+        let socket = outbound::connect(&addresses, tls).await?;
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::get(path)
             .header(HOST, self.uri.authority().map_or("", |host| host.as_str()))
             .header(ACCEPT, "application/json")
-            .header(USER_AGENT, concat!("weir/", env!("CARGO_PKG_VERSION")));
+            .header(USER_AGENT, outbound::USER_AGENT);
         if let Some(token) = bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        let request = request.body(Empty::<Bytes>::new())?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let exchange = async {
-            let response = sender.send_request(request).await?;
-            let status = response.status();
-            ensure!(
-                !status.is_redirection(),
-                "the response is {status}; use the URL that it leads to"
-            );
-            ensure!(status == StatusCode::OK, "the response is {status}");
-            match Limited::new(response.into_body(), MAX_BYTES)
-                .collect()
-                .await
-            {
-                Ok(body) => Ok(body.to_bytes()),
-                Err(error) if error.is::<LengthLimitError>() => Err(anyhow!(
-                    "the response is larger than {} KiB",
-                    MAX_BYTES >> 10
-                )),
-                Err(error) => Err(anyhow::Error::from_boxed(error)),
-            }
-        };
-        // Not spawned, so that a timeout closes the connection. Its errors reach the exchange.
-        let drive = async {
-            drop(connection.await);
-            std::future::pending().await
-        };
-        tokio::select! {
-            body = exchange => body,
-            never = drive => never,
+        let (response, _connection) = outbound::send(socket, request.body(())?).await?;
+        let status = response.status();
+        ensure!(
+            !status.is_redirection(),
+            "the response is {status}; use the URL that it leads to"
+        );
+        ensure!(status == StatusCode::OK, "the response is {status}");
+        match Limited::new(response.into_body(), MAX_BYTES)
+            .collect()
+            .await
+        {
+            Ok(body) => Ok(body.to_bytes()),
+            Err(error) if error.is::<LengthLimitError>() => Err(anyhow!(
+                "the response is larger than {} KiB",
+                MAX_BYTES >> 10
+            )),
+            Err(error) => Err(anyhow::Error::from_boxed(error)),
         }
     }
 }
@@ -143,22 +124,4 @@ impl fmt::Display for SecureUrl {
         let whole = self.with_query();
         f.write_str(whole.split('?').next().unwrap_or_default())
     }
-}
-
-fn connector(mut cas: Vec<CertificateDer<'static>>) -> anyhow::Result<TlsConnector> {
-    if cas.is_empty() {
-        cas = rustls_native_certs::load_native_certs().certs;
-    }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(cas);
-    ensure!(
-        !roots.is_empty(),
-        "this machine trusts no CA; install ca-certificates, or name a bundle in SSL_CERT_FILE"
-    );
-    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .context("cannot configure TLS")?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
 }

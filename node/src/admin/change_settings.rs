@@ -3,7 +3,7 @@
 use tonic::Status;
 use weir_cluster::{
     retention,
-    state::{ClusterState, ClusterVersion, Command, Document, Settings},
+    state::{ClusterState, ClusterVersion, Command, Document, Settings, settings::SettingError},
 };
 use weir_proto::cluster::Rules;
 
@@ -124,7 +124,11 @@ pub(super) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings
             .ok_or_else(|| Status::invalid_argument(format!("{pair}: expected name=value")))?;
         settings
             .set(name.trim(), value.trim())
-            .map_err(|error| Status::invalid_argument(format!("{pair}: {error}")))?;
+            .map_err(|error| match error {
+                // A URL in the value may have a password.
+                SettingError::AllowList(_) => Status::invalid_argument(format!("{name}: {error}")),
+                _ => Status::invalid_argument(format!("{pair}: {error}")),
+            })?;
     }
     settings.check().map_err(Status::invalid_argument)?;
     Ok(settings)

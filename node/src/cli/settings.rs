@@ -43,6 +43,7 @@ enum SettingsCommand {
 /// Examples:
 ///   weir settings set repair.rate=100MiB
 ///   weir settings set auto_remove_after=24h scrub.every=7d
+///   weir settings set downloads.allow='https://github.com,https://*.githubusercontent.com'
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Set {

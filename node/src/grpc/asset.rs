@@ -2,12 +2,13 @@
 //! pushes.
 
 use tonic::{Response, Status, metadata::MetadataValue};
-use weir_cluster::state::RefKind;
+use weir_cluster::{Digest, state::RefKind};
 use weir_proto::asset::Qualifier;
 
 use crate::{
     listen::instance::{InstanceScope, is_unprintable},
     service::{
+        downloads::{CANONICAL_ID, is_header},
         publish::Published,
         refs::{Hit, RefLookup, RefNames},
     },
@@ -28,13 +29,19 @@ const QUALIFIERS: usize = 32;
 /// Longest name or value of a qualifier.
 const QUALIFIER_BYTES: usize = 1_024;
 
+/// Limit of header qualifiers in one call: Bazel repeats them for each URI.
+const HEADERS: usize = 4 * URIS;
+
+/// Limit of their names and values together. One token may have several KiB.
+const HEADER_BYTES: usize = 128 << 10;
+
 /// Response metadata key with the reason why a push was not kept.
 const NOT_KEPT: &str = "weir-not-kept";
 
 /// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
 const UNCONFIRMED: &str = "weir-unconfirmed";
 
-/// Checks the arguments of a call that name refs.
+/// Checks the arguments of a call that name refs. Header qualifiers are no part of the names.
 ///
 /// BuildStream probes for this service with a call without URIs, and expects
 /// INVALID_ARGUMENT.
@@ -99,6 +106,17 @@ pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
 }
 
 fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, Status> {
+    let (headers, qualifiers): (Vec<_>, Vec<_>) =
+        qualifiers.iter().partition(|it| is_header(&it.name));
+    let header_bytes: usize = headers
+        .iter()
+        .map(|it| it.name.len() + it.value.len())
+        .sum();
+    if headers.len() > HEADERS || header_bytes > HEADER_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "more than {HEADERS} header qualifiers, or more than {HEADER_BYTES} bytes in them"
+        )));
+    }
     if qualifiers.len() > QUALIFIERS {
         return Err(Status::invalid_argument(format!(
             "more than {QUALIFIERS} qualifiers"
@@ -106,6 +124,11 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
     }
     let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
     for Qualifier { name, value } in qualifiers {
+        // Bazel's id lists every mirror of a file.
+        let value = match name == CANONICAL_ID && value.len() > QUALIFIER_BYTES {
+            true => &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex()),
+            false => value,
+        };
         // Backups and exports write `name=value`, and split it at the first '='.
         let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');
         if name.is_empty() || !is_plain || name.len().max(value.len()) > QUALIFIER_BYTES {
@@ -151,6 +174,7 @@ mod tests {
     #[test]
     fn arguments_are_bounded_and_printable() {
         let (good, long) = (qualifier("a", "b"), "x".repeat(URI_BYTES + 1));
+        let header = qualifier("http_header_url:0:Authorization", &long);
         for (instance, uris, qualifiers, expected) in [
             ("", vec!["urn:x"], vec![good.clone()], true),
             ("a/b", vec!["urn:x", "urn:y"], vec![], true),
@@ -166,6 +190,20 @@ mod tests {
             ("", vec!["urn:x"], vec![qualifier("a=b", "c")], false),
             ("", vec!["urn:x"], vec![qualifier("a", "b=c")], true),
             ("", vec!["urn:x"], vec![qualifier("a", &long)], false),
+            (
+                "",
+                vec!["urn:x"],
+                vec![qualifier(CANONICAL_ID, &long)],
+                true,
+            ),
+            ("", vec!["urn:x"], vec![header.clone(); 8], true),
+            ("", vec!["urn:x"], vec![header.clone(); 32], false),
+            (
+                "",
+                vec!["urn:x"],
+                vec![qualifier("http_header:A", ""); HEADERS + 1],
+                false,
+            ),
         ] {
             let uris: Vec<_> = uris.into_iter().map(String::from).collect();
             let names = ref_names(RefKind::Blob, instance.into(), &uris, &qualifiers);

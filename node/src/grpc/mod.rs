@@ -7,8 +7,8 @@
 //! FindMissing, batches, GetTree   cas, get_tree ───────┐
 //! ByteStream                      bytestream ──────────┼─► service::blobs
 //! GetActionResult and update      action_cache ────────── ► service::action_results
-//! FetchBlob, FetchDirectory       asset::fetch ────────┬─► service::refs
-//! GetReference, UpdateReference   reference_storage ───┤
+//! FetchBlob, FetchDirectory       asset::fetch ────────── ► service::downloads
+//! GetReference, UpdateReference   reference_storage ───┬─► service::refs
 //! PushBlob, PushDirectory         asset::push ─────────┴─► service::publish
 //! ```
 //!
@@ -77,7 +77,7 @@ pub(crate) async fn routes(
         blobs,
         finder,
         publisher,
-        downloads: _,
+        downloads,
         transfers: _,
         results,
         // No gRPC service has them.
@@ -90,7 +90,7 @@ pub(crate) async fn routes(
     let cas = CasService(Arc::new(cas));
     let bytestream = ByteStreamService(Arc::new(ByteStream::new(blobs, limits.clone(), config)));
     let capabilities = CapabilitiesServer::new(Capabilities::new(config, splitter));
-    let fetch = FetchServer::new(Fetch::new(finder.clone()));
+    let fetch = FetchServer::new(Fetch::new(downloads));
     let push = PushServer::new(Push::new(publisher.clone()));
     let references = ReferenceStorageServer::new(ReferenceStorage::new(finder, publisher));
     let (health, health_server) = tonic_health::server::health_reporter();

@@ -14,11 +14,12 @@ use weir_proto::rpc;
 use super::resource_name::NameError;
 use crate::{
     access::Denied,
+    download::{Failure, Failures},
     listen::{
         admission::{calls::TooManyCalls, memory_budget::Overloaded, request::RequestError},
         instance::InstanceError,
     },
-    service::{self, error::explain},
+    service::{self, downloads::Busy, error::explain},
 };
 
 /// A push whose target is absent is NOT_FOUND: clients know this code for an absent blob,
@@ -103,6 +104,34 @@ pub(crate) fn of_blob(outcome: &Result<(), Status>) -> rpc::Status {
     }
 }
 
+/// Converts the failure of a download, as the Remote Asset API prescribes.
+pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
+    use Failure::*;
+    let code = failures
+        .main()
+        .map_or(Code::NotFound, |(_, failure)| match failure {
+            NotAllowed | RedirectNotAllowed(_) | Downgrade | NotPublic(_) | Purged => {
+                Code::PermissionDenied
+            }
+            Status(status) => match status.as_u16() {
+                404 | 410 => Code::NotFound,
+                401 | 403 | 407 | 451 => Code::PermissionDenied,
+                429 => Code::ResourceExhausted,
+                408 | 500.. => Code::Unavailable,
+                _ => Code::Aborted,
+            },
+            Mismatch | NoLength | TooManyRedirects | InvalidRedirect => Code::Aborted,
+            Unreachable { .. } | Truncated(_) => Code::Unavailable,
+            Stalled | TimedOut(_) => Code::DeadlineExceeded,
+            TooLarge(_) | Spool(_) => Code::ResourceExhausted,
+        });
+    rpc::Status {
+        code: code as i32,
+        message: format!("cannot download {failures}"),
+        details: Vec::new(),
+    }
+}
+
 /// Limit of full error messages in one batch.
 const EXPLAINED: usize = 100;
 
@@ -146,6 +175,12 @@ impl From<Overloaded> for Status {
 
 impl From<TooManyCalls> for Status {
     fn from(error: TooManyCalls) -> Self {
+        retry_later(error.to_string())
+    }
+}
+
+impl From<Busy> for Status {
+    fn from(error: Busy) -> Self {
         retry_later(error.to_string())
     }
 }

@@ -6,7 +6,7 @@ use super::publish::index_setting;
 use crate::{access::Denied, listen::admission::memory_budget::Overloaded};
 
 /// The error of a call, before any protocol has put it into words.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// From the store or from Raft. [`weir_cluster::Error::Invalid`] is also that of
     /// invalid arguments.

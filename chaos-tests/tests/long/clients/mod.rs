@@ -2,6 +2,7 @@
 
 mod bazel;
 mod bazel_chunking;
+mod bazel_downloader;
 mod buildstream1;
 mod buildstream2;
 mod buildstream_tls;

@@ -2,12 +2,13 @@
 
 use super::{
     ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS, MAX_REPLICAS,
-    MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings,
+    MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings, downloads,
 };
 use crate::{
     state::ClusterVersion,
     types::units::{
-        ValueError, duration_text, exact_bytes, parse_duration_ms, parse_rate, parse_seconds,
+        ValueError, duration_text, exact_bytes, parse_bytes, parse_duration_ms, parse_rate,
+        parse_seconds,
     },
 };
 
@@ -27,13 +28,16 @@ pub enum SettingError {
         value: String,
         expected: &'static str,
     },
+    /// Of `downloads.allow`. It quotes no entry that could hold a secret.
+    #[error("{0}")]
+    AllowList(String),
     #[error(transparent)]
     Unit(#[from] ValueError),
 }
 
 impl Settings {
     /// Names that [`Self::set`] accepts.
-    pub const NAMES: [&str; 11] = [
+    pub const NAMES: [&str; 14] = [
         "replicas",
         "write_quorum",
         "lease",
@@ -44,6 +48,9 @@ impl Settings {
         "repair.rate",
         "scrub.every",
         "compress_between_zones",
+        "downloads.allow",
+        "downloads.max_size",
+        "downloads.timeout",
         "refs.index_only",
     ];
 
@@ -102,6 +109,17 @@ impl Settings {
                     _ => return Err(refuse("on or off")),
                 }
             }
+            "downloads.allow" => self.downloads.set_allow(value)?,
+            "downloads.max_size" => match parse_bytes(value)? {
+                bytes if downloads::MAX_BYTES.contains(&bytes) => self.downloads.max_bytes = bytes,
+                _ => return Err(refuse("a size from 1B to 8GiB, e.g. 2GiB")),
+            },
+            "downloads.timeout" => match parse_seconds(value)? {
+                seconds if downloads::TIMEOUT_SECONDS.contains(&seconds) => {
+                    self.downloads.timeout_seconds = seconds;
+                }
+                _ => return Err(refuse("a duration from 1s to 6h, e.g. 10min")),
+            },
             "refs.index_only" => match (value, prefixes(value)) {
                 ("off", _) => self.index_only = Vec::new(),
                 (_, Some(prefixes)) => self.index_only = prefixes,
@@ -125,6 +143,9 @@ impl Settings {
         if version < ClusterVersion::COMPRESSION {
             list.retain(|(name, _)| *name != "compress_between_zones");
         }
+        if version < ClusterVersion::OUTSIDE_SOURCES {
+            list.retain(|(name, _)| !name.starts_with("downloads."));
+        }
         list
     }
 
@@ -132,6 +153,7 @@ impl Settings {
     #[must_use]
     pub fn list(&self) -> Vec<(&'static str, String)> {
         let off = |text: String, is_off: bool| if is_off { "off".into() } else { text };
+        let downloads = &self.downloads;
         vec![
             ("replicas", self.replicas.to_string()),
             ("write_quorum", self.write_quorum.to_string()),
@@ -157,6 +179,15 @@ impl Settings {
             (
                 "compress_between_zones",
                 off("on".into(), !self.compress_between_zones),
+            ),
+            (
+                "downloads.allow",
+                off(downloads.allow.join(","), downloads.allow.is_empty()),
+            ),
+            ("downloads.max_size", exact_bytes(downloads.max_bytes)),
+            (
+                "downloads.timeout",
+                duration_text(downloads.timeout_seconds),
             ),
             (
                 "refs.index_only",
@@ -197,6 +228,9 @@ mod tests {
             ("repair.rate", "100MiB"),
             ("scrub.every", "7d"),
             ("compress_between_zones", "on"),
+            ("downloads.allow", "https://github.com, 10.0.0.0/8,\r\n"),
+            ("downloads.max_size", "1GiB"),
+            ("downloads.timeout", "2min"),
             ("refs.index_only", "index,team/a"),
         ] {
             settings.set(name, value).unwrap();
@@ -213,7 +247,11 @@ mod tests {
             scrub_seconds: 604_800,
             compress_between_zones: true,
             index_only: vec!["index".into(), "team/a".into()],
-            downloads: Settings::default().downloads,
+            downloads: downloads::Downloads {
+                allow: vec!["https://github.com".into(), "10.0.0.0/8".into()],
+                max_bytes: 1 << 30,
+                timeout_seconds: 120,
+            },
         };
         assert_eq!(settings, expected);
         for (name, value) in [
@@ -231,6 +269,16 @@ mod tests {
             ("repair.rate", "1KiB"),
             ("scrub.every", "5m"),
             ("compress_between_zones", "zstd"),
+            ("downloads.allow", ""),
+            ("downloads.allow", "on"),
+            ("downloads.allow", "10.0.0.0/8"),
+            ("downloads.allow", "https://a.org,b.org"),
+            ("downloads.allow", "https://me:secret@a.org"),
+            ("downloads.allow", &["https://a.org"; 129].join(",")),
+            ("downloads.max_size", "0"),
+            ("downloads.max_size", "9GiB"),
+            ("downloads.timeout", "500ms"),
+            ("downloads.timeout", "7h"),
             ("refs.index_only", ""),
             ("refs.index_only", "a,,b"),
             ("refs.index_only", "a/"),
@@ -241,6 +289,7 @@ mod tests {
         ] {
             let error = settings.set(name, value).unwrap_err().to_string();
             assert!(error.contains("expected"), "{error}");
+            assert!(!error.contains("secret"), "{error}");
         }
         assert_eq!(settings, expected);
     }
@@ -291,10 +340,22 @@ mod tests {
     }
 
     #[test]
+    fn download_settings_are_listed_from_cluster_version_8() {
+        for (version, expected) in [(7, 0), (8, 3)] {
+            let mut list = Settings::default().list_at(ClusterVersion(version));
+            list.retain(|(name, _)| name.starts_with("downloads."));
+            assert_eq!(list.len(), expected);
+        }
+    }
+
+    #[test]
     fn what_is_listed_can_be_set() {
         let mut settings = Settings::default();
         settings.set("refs.index_only", "b,a/c").unwrap();
         settings.set("repair.rate", "3MiB").unwrap();
+        settings
+            .set("downloads.allow", "https://*.a.org/b fd00::/8")
+            .unwrap();
         settings.set("auto_remove_after", "90m").unwrap();
         let mut copy = Settings::default();
         for (name, value) in settings.list() {
