@@ -8,6 +8,7 @@ pub mod admin;
 mod archive;
 pub mod assemble;
 mod background;
+mod backup;
 pub mod cli;
 mod clock;
 pub mod config;

@@ -17,8 +17,8 @@ use super::{
     safe_to_stop,
 };
 use crate::status::{
-    ClusterStatus, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus, RepairStatus, ScrubStatus,
-    Setting, ZoneLoss, guarantees_text,
+    ArchiveStatus, ClusterStatus, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus,
+    RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss, guarantees_text,
 };
 
 pub(super) fn document(
@@ -48,6 +48,11 @@ pub(super) fn document(
         format!("{} ({promises})", entry.what)
     });
     let authority = &view.state().authority;
+    let upstreams = view.state().upstreams.iter();
+    let upstreams = upstreams.map(|(name, upstream)| UpstreamStatus {
+        name: name.clone(),
+        url: upstream.url.clone(),
+    });
     ClusterStatus {
         cluster: parts.cluster.to_string(),
         seen_by: reports.name(parts.me),
@@ -77,6 +82,8 @@ pub(super) fn document(
         safe_to_stop: safe_to_stop::names(reports),
         ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),
         former_client_ca: authority.has_former_client_ca,
+        archive: ArchiveStatus::of(view.state(), now),
+        upstreams: upstreams.collect(),
     }
 }
 

@@ -1,10 +1,239 @@
-//! SKELETON
+//! `weir archive`: the archive in object storage.
 
-#[derive(clap::Args)]
-pub(super) struct Archive {}
+mod bucket_args;
+mod verify;
+
+use std::{process::ExitCode, time::Duration};
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use tonic::{Code, Response, Streaming};
+use weir_cluster::{
+    state::archive::{ArchiveConfig, ArchiveId},
+    types::{printable::printable, units::parse_seconds},
+};
+use weir_proto::cluster::{
+    ArchiveUpdate, GetArchiveRequest, RemoveArchiveRequest, SetArchiveRequest, SyncArchiveRequest,
+};
+
+pub(super) use self::bucket_args::BucketArgs;
+use super::{
+    NodeArgs, Output,
+    admin_client::{self, Client},
+    block_on,
+    terminal::ProgressLine,
+};
+use crate::{
+    admin::archive::{from_message, to_message},
+    archive::bucket::Location,
+    status::{ArchiveStatus, bytes_text, duration_text, time_text},
+};
+
+const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;
+const DEFAULT_BACKUP_SECONDS: u32 = 6 * 3_600;
+
+/// Longest wait for the next message of a stream. A node sends one at least every 10 s.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Keep pinned and retained refs, and backups, in an S3-compatible bucket
+///
+/// Refs that are kept by a pin, or by a retention rule with `archive = true`, are copied to
+/// the bucket with all their blobs. The nodes may then evict those blobs, and read them
+/// back on demand. `weir init --restore s3://…` rebuilds a cluster from the bucket alone.
+///
+/// Examples:
+///   weir archive set s3://backups/weir --credentials /etc/weir/bucket.ini
+///   weir archive status
+///   weir archive sync
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Archive {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    output: Output,
+    #[command(subcommand)]
+    command: ArchiveCommand,
+}
+
+#[derive(Subcommand)]
+enum ArchiveCommand {
+    Set(Box<Set>),
+    /// Show the archive's options, what it holds, and any problems
+    #[command(alias = "show")]
+    Status,
+    /// Archive all waiting refs, write a backup and collect garbage now
+    ///
+    /// Waits until that is done. Exits with 1 if it fails, or if refs are left waiting or damaged.
+    Sync,
+    Verify(verify::Verify),
+    /// Copy evicted blobs back to the nodes, and stop using the archive
+    ///
+    /// Nothing in the bucket is deleted.
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Copy nothing back. Refs whose blobs are only in the bucket are lost
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// Start using an archive, or change its options
+///
+/// With the URL of the current archive, options that are not given keep their values.
+///
+/// Examples:
+///   weir archive set s3://backups/weir --region eu-west-1 --credentials instance-metadata
+///   weir archive set s3://weir --endpoint https://minio.example:9000 --credentials /etc/weir/s3
+///   weir archive set s3://backups/weir --take-over
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct Set {
+    /// The bucket and a prefix that nothing else uses, as s3://BUCKET/PREFIX
+    url: String,
+    /// How long unused packs and older backups stay in the bucket. By default, 7d
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| at_least(1, text))]
+    grace: Option<u32>,
+    /// Longest time between two backups, at least 1min. By default, 6h
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| at_least(60, text))]
+    backup_every: Option<u32>,
+    /// Write to an archive that belongs to another cluster. Only if that cluster is gone for good
+    #[arg(long)]
+    take_over: bool,
+    /// If the archive belongs to another cluster, read from it without writing
+    #[arg(long, conflicts_with = "take_over")]
+    read_only: bool,
+    #[command(flatten)]
+    bucket: BucketArgs,
+}
 
 impl Archive {
-    pub(super) fn run(self) -> anyhow::Result<std::process::ExitCode> {
-        anyhow::bail!("SKELETON")
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        block_on(self.call())?
     }
+
+    async fn call(self) -> anyhow::Result<ExitCode> {
+        let (admin, output) = (admin_client::connect(&self.node), self.output);
+        match self.command {
+            ArchiveCommand::Set(set) => output.confirm(&set.run(admin.await?).await?),
+            ArchiveCommand::Status => {
+                let archive = admin_client::status(&self.node).await?.1.archive;
+                let none = || "The cluster has no archive. See `weir archive set --help`.".into();
+                output.report(archive.as_ref().map_or_else(none, status_text), &archive);
+            }
+            ArchiveCommand::Sync => {
+                let updates = admin.await?.sync_archive(SyncArchiveRequest {}).await;
+                output.confirm(&follow(updates).await?);
+            }
+            ArchiveCommand::Verify(verify) => return verify.run(admin.await?, output).await,
+            ArchiveCommand::Remove { force } => {
+                let request = RemoveArchiveRequest { force };
+                let updates = admin.await?.remove_archive(request).await;
+                output.confirm(&follow(updates).await?);
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl Set {
+    async fn run(self, mut admin: Client) -> anyhow::Result<String> {
+        let location = Location::parse(&self.url)?;
+        let is_same = |url: &str| Location::parse(url).is_ok_and(|it| it == location);
+        let current = current_config(&mut admin).await?;
+        let current = current.as_ref().filter(|it| is_same(&it.bucket.url));
+        let grace = self.grace.or(current.map(|it| it.grace_seconds));
+        let interval = self.backup_every.or(current.map(|it| it.backup_seconds));
+        let config = ArchiveConfig {
+            // The node reads it from the bucket.
+            id: ArchiveId(0),
+            bucket: self
+                .bucket
+                .config(&self.url, current.map(|it| &it.bucket))?,
+            grace_seconds: grace.unwrap_or(DEFAULT_GRACE_SECONDS),
+            backup_seconds: interval.unwrap_or(DEFAULT_BACKUP_SECONDS),
+        };
+        let set = admin.set_archive(SetArchiveRequest {
+            config: Some(to_message(config)),
+            take_over: self.take_over,
+            read_only: self.read_only,
+        });
+        let set = set.await.map_err(admin_client::explain)?;
+        Ok(set.into_inner().message)
+    }
+}
+
+/// The configuration of the cluster's archive; none if it, or the node's version, has none.
+pub(super) async fn current_config(admin: &mut Client) -> anyhow::Result<Option<ArchiveConfig>> {
+    let response = match admin.get_archive(GetArchiveRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
+        response => response.map_err(admin_client::explain)?,
+    };
+    Ok(response.into_inner().config.map(from_message))
+}
+
+fn at_least(least: u32, text: &str) -> Result<u32, String> {
+    match parse_seconds(text).map_err(|error| error.to_string())? {
+        seconds if seconds >= least => Ok(seconds),
+        _ => Err(format!("expected at least {}", duration_text(least.into()))),
+    }
+}
+
+/// Shows the progress of a call, and returns its last message, which is the result.
+async fn follow(call: tonic::Result<Response<Streaming<ArchiveUpdate>>>) -> anyhow::Result<String> {
+    let mut updates = call.map_err(admin_client::explain)?.into_inner();
+    let (mut progress, mut last) = (ProgressLine::default(), None);
+    while let Some(update) = next(&mut updates).await? {
+        if let Some(earlier) = last.replace(update.message) {
+            progress.show(&earlier);
+        }
+    }
+    last.context("the node sent no result")
+}
+
+/// The next message of a call that may run for hours.
+async fn next<T>(stream: &mut Streaming<T>) -> anyhow::Result<Option<T>> {
+    let message = tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await;
+    let message = message.ok().context("the node has stopped responding")?;
+    message.map_err(admin_client::explain)
+}
+
+fn status_text(archive: &ArchiveStatus) -> String {
+    let time = |at| match at {
+        0 => "never".to_owned(),
+        at => time_text(at),
+    };
+    let endpoint = archive.endpoint.as_deref().unwrap_or("Amazon S3");
+    let mut credentials = archive.credentials.clone();
+    if let Some(profile) = &archive.profile {
+        credentials += &format!(", profile {profile}");
+    }
+    let (archived, waiting) = (archive.archived_refs, archive.waiting_refs);
+    let mut refs = format!("{archived} archived, {waiting} waiting");
+    if waiting > 0 {
+        refs += &format!(" for {}", duration_text(archive.waiting_seconds));
+    }
+    let (packs, bytes) = (archive.packs, bytes_text(archive.pack_bytes));
+    let (retired, grace) = (archive.retired_packs, duration_text(archive.grace_seconds));
+    let interval = duration_text(archive.backup_seconds);
+    let fields = [
+        ("endpoint", format!("{endpoint}, region {}", archive.region)),
+        ("credentials", credentials),
+        ("refs", refs),
+        ("packs", format!("{packs} ({bytes}), {retired} retired")),
+        (
+            "backup",
+            format!("{}, every {interval}", time(archive.backup_at)),
+        ),
+        (
+            "collected",
+            format!("{}, grace period {grace}", time(archive.collected_at)),
+        ),
+    ];
+    let mut text = printable(&archive.url).into_owned();
+    for (name, value) in fields {
+        text += &format!("\n  {name:<12} {}", printable(&value));
+    }
+    text.extend(archive.troubles().iter().map(|line| format!("\n- {line}")));
+    text
 }

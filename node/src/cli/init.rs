@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use weir_cluster::{
     ClusterId, NodeId,
@@ -10,8 +10,13 @@ use weir_cluster::{
 };
 
 use super::{
-    ConfigArgs, Output, backup::Restorable, create::FirstRules, create_files_for_owner_alone,
-    duration, join::read_secret, terminal::note,
+    ConfigArgs, Output,
+    archive::BucketArgs,
+    backup::{Restorable, Source},
+    create::FirstRules,
+    create_files_for_owner_alone, duration,
+    join::read_secret,
+    terminal::note,
 };
 use crate::{
     config::Config,
@@ -26,9 +31,10 @@ use crate::{
 /// Run it once per cluster; all other nodes use `weir join`. It only creates the
 /// data directory: start the node with `weir serve`.
 ///
-/// Example:
+/// Examples:
 ///   weir init --config /etc/weir/weir.toml --secure
 ///   weir serve --config /etc/weir/weir.toml
+///   weir init --restore s3://backups/weir --credentials /etc/weir/bucket.ini
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Init {
@@ -61,10 +67,13 @@ pub(super) struct Init {
     #[arg(long)]
     keep_blobs: bool,
 
-    /// Start with the refs, settings and rules from a `weir backup` file; - is standard input
+    /// Start with the refs, settings and rules from a `weir backup` file (- is standard input), or
+    /// from the archive at s3://BUCKET/PREFIX
     ///
-    /// Its access rules apply from the first request.
-    #[arg(long, value_name = "FILE")]
+    /// Its access rules apply from the first request. From an archive, the newest backup is
+    /// used unless the URL names one, and the node serves archived refs at once. If other
+    /// nodes still have their volumes, add --setting initial_nodes=NUMBER to wait for them.
+    #[arg(long, value_name = "FILE|URL")]
     restore: Option<PathBuf>,
 
     /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
@@ -74,6 +83,9 @@ pub(super) struct Init {
 
     #[command(flatten)]
     output: Output,
+
+    #[command(flatten)]
+    bucket: BucketArgs,
 }
 
 /// Arguments for a secret with which the other nodes of a new cluster join.
@@ -121,7 +133,7 @@ impl Init {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
-        let backup = self.restore.as_deref().map(Restorable::open).transpose()?;
+        let backup = self.backup()?;
         let mut settings = match &backup {
             Some(backup) => backup.settings(self.keep_blobs)?,
             None => Settings::default(),
@@ -147,6 +159,7 @@ impl Init {
         };
         let node = id_for(&config, self.keep_blobs)?;
         let summary = backup.as_ref().map(Restorable::summary);
+        let archive_hints = backup.as_ref().map(Restorable::archive_hints);
         let cluster = match backup {
             Some(backup) => backup.create(&config, founding, node, &ca)?,
             None => init(&config, founding, node, &ca)?,
@@ -175,11 +188,27 @@ impl Init {
             }
         }
         lines.push(format!("Start it: weir serve --config {file}"));
+        if let Some(hints) = archive_hints.filter(|hints| !hints.is_empty()) {
+            lines.push("Add nodes: weir token create, then weir join on each".into());
+            lines.extend(hints);
+        }
         let document = serde_json::json!({
             "cluster": cluster.to_string(), "node": node.to_string(), "data": data.to_string(),
         });
         self.output.report(lines.join("\n"), &document);
         Ok(ExitCode::SUCCESS)
+    }
+
+    fn backup(&self) -> anyhow::Result<Option<Restorable>> {
+        let Some(argument) = &self.restore else {
+            ensure!(
+                self.bucket.is_empty(),
+                "the options of a bucket need --restore; to add an archive to a new cluster, run \
+                 `weir archive set` once it has started"
+            );
+            return Ok(None);
+        };
+        Restorable::open(&Source::parse(argument, &self.bucket)?).map(Some)
     }
 }
 

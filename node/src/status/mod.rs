@@ -3,6 +3,7 @@
 //! Keys are only ever added, and one that is absent reads as its default, so that
 //! nodes and commands of two versions understand each other.
 
+mod archive;
 mod data_sizes;
 mod guarantees;
 mod plan;
@@ -17,6 +18,7 @@ use weir_cluster::{
     state::retention::Usage as RetentionUsage,
 };
 
+pub use archive::ArchiveStatus;
 pub use data_sizes::DataSizes;
 pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
@@ -102,6 +104,17 @@ pub struct ClusterStatus {
     /// Logical and stored bytes, and what compression and deduplication save.
     #[serde(default)]
     pub data: DataSizes,
+    #[serde(default)]
+    pub archive: Option<ArchiveStatus>,
+    #[serde(default)]
+    pub upstreams: Vec<UpstreamStatus>,
+}
+
+/// A cache that is asked on a miss.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpstreamStatus {
+    pub name: String,
+    pub url: String,
 }
 
 /// Slots (of 16,384) by the copies of their blobs.

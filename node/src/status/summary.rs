@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
+    ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
     guarantees::guarantees_text,
     share_text,
     text::{costs, losses_text},
@@ -20,7 +20,7 @@ const EXPIRY_NOTICE: u64 = 30 * 86_400;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     Healthy,
-    /// A promise is weaker than configured.
+    /// A promise is weaker than configured, or the archive has a problem.
     Degraded,
     /// Some blobs cannot be read, or nothing can be pushed.
     Unavailable,
@@ -38,7 +38,8 @@ impl Health {
 }
 
 impl ClusterStatus {
-    /// Four lines for a healthy cluster of three nodes. Savings, and each trouble, have a line more.
+    /// Four lines for a healthy cluster of three nodes. Savings, the archive, each upstream and
+    /// each trouble have a line more.
     #[must_use]
     pub fn to_text(&self) -> String {
         let (health, facts) = (self.health().name(), self.facts().join(" · "));
@@ -46,6 +47,9 @@ impl ClusterStatus {
         lines.extend(self.troubles().iter().map(|trouble| format!("- {trouble}")));
         lines.push(self.use_text());
         lines.extend(self.data.line());
+        lines.extend(self.archive.iter().map(ArchiveStatus::line));
+        let upstreams = self.upstreams.iter();
+        lines.extend(upstreams.map(|it| format!("upstream {} {}", it.name, it.url)));
         lines.extend(self.node_lines());
         lines.push(self.versions_text());
         lines.join("\n") + "\n"
@@ -73,7 +77,7 @@ impl ClusterStatus {
     pub fn health(&self) -> Health {
         if self.leader.is_none() || self.copies.none > 0 || !self.takes_uploads() {
             Health::Unavailable
-        } else if !self.weaker.is_empty() {
+        } else if !self.weaker.is_empty() || !self.archive_troubles().is_empty() {
             Health::Degraded
         } else {
             Health::Healthy
@@ -148,6 +152,7 @@ impl ClusterStatus {
         lines.extend(expiries.filter(is_new));
         lines.extend(self.nodes.iter().flat_map(incidents));
         lines.extend(self.ca_text());
+        lines.extend(self.archive_troubles());
         // The only node is all there is to lose.
         if self.nodes.len() > 1 {
             let is_costly = |zone: &&ZoneLoss| !costs(&zone.loss).is_empty();
@@ -156,6 +161,11 @@ impl ClusterStatus {
             lines.extend(losses);
         }
         lines
+    }
+
+    fn archive_troubles(&self) -> Vec<String> {
+        let archive = self.archive.as_ref();
+        archive.map(ArchiveStatus::troubles).unwrap_or_default()
     }
 
     /// What is left to do of a rotation of the cluster CA.
@@ -292,7 +302,7 @@ fn node_text(node: &NodeStatus) -> String {
     text
 }
 
-fn count_text(count: usize, noun: &str) -> String {
+pub(super) fn count_text(count: usize, noun: &str) -> String {
     match (count, noun.strip_suffix('y')) {
         (1, _) => format!("1 {noun}"),
         (_, Some(stem)) => format!("{count} {stem}ies"),

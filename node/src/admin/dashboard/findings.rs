@@ -75,6 +75,7 @@ fn present_ref(row: &RefRow) -> Markup {
                 @else { "Kept by " (row.kept_by.join(", ")) }
                 @if !row.without.is_empty() { ", without its " (row.without.join(", ")) }
             }
+            @if row.archive > 0 { p { "Archived: its blobs are in the bucket" } }
             @for pin in &pins_of_row(row) {
                 p {
                     "Pinned "

@@ -28,6 +28,7 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
         (space(status))
         (savings(&status.data))
         (retention(status, retention_rules))
+        (outside(status))
         footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
     }
 }
@@ -178,6 +179,27 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
                 p { "There are no rules: unpinned data is evicted least recently used first." }
             } @else {
                 details { summary { "Show the rules" } pre { (rules) } }
+            }
+        }
+    }
+}
+
+/// The archive and the upstreams, if there are any.
+fn outside(status: &ClusterStatus) -> Markup {
+    html! {
+        @if let Some(archive) = &status.archive {
+            article.degraded[!archive.troubles().is_empty()] {
+                h3 { "Archive" }
+                code { (archive.url) }
+                p { (archive.facts().join(" · ")) }
+            }
+        }
+        @if !status.upstreams.is_empty() {
+            article {
+                h3 { "Upstreams" }
+                @for upstream in &status.upstreams {
+                    p { b { (upstream.name) } " " code { (upstream.url) } }
+                }
             }
         }
     }

@@ -1,6 +1,6 @@
 //! `weir init --restore`: a backup as the state with which a new cluster begins.
 
-use std::{collections::BTreeMap, io, path::Path};
+use std::{collections::BTreeMap, io};
 
 use anyhow::{Context, anyhow};
 use weir_cluster::{
@@ -8,14 +8,17 @@ use weir_cluster::{
     raft::recovery::{self, RefCounts},
     state::{
         BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
-        Settings, settings::MAX_INITIAL_NODES,
+        Settings,
+        archive::{Archive, CredentialSource},
+        settings::MAX_INITIAL_NODES,
     },
 };
 
-use super::{ONLY_AT_FIRST, file::Verified};
+use super::{ONLY_AT_FIRST, Source};
 use crate::{
     access::Access,
     admin::ref_of_row,
+    backup::Verified,
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
     status::time_text,
@@ -28,6 +31,7 @@ const REVISION: u64 = 1;
 /// A backup of which everything has been checked, so that nothing can be refused later.
 pub(in crate::cli) struct Restorable {
     backup: Verified,
+    is_from_bucket: bool,
     counts: RefCounts,
     purges: BlobPurges,
     /// Refs that the file has out of order. A snapshot needs them sorted.
@@ -35,8 +39,8 @@ pub(in crate::cli) struct Restorable {
 }
 
 impl Restorable {
-    pub(in crate::cli) fn open(path: &Path) -> anyhow::Result<Self> {
-        let backup = Verified::open(path)?;
+    pub(in crate::cli) fn open(source: &Source) -> anyhow::Result<Self> {
+        let backup = source.open()?;
         Access::parse(&backup.head.access).context("the access rules of the backup")?;
         let mut purges = BlobPurges::default();
         for purge in &backup.head.purges {
@@ -55,6 +59,7 @@ impl Restorable {
         }
         Ok(Self {
             backup,
+            is_from_bucket: matches!(source, Source::Bucket { .. }),
             counts,
             purges,
             misplaced,
@@ -63,6 +68,9 @@ impl Restorable {
 
     /// The settings of the backup. Unless this node has a copy of every blob, the cluster waits
     /// for as many nodes as it had: it would otherwise withdraw refs whose blobs are on the others.
+    ///
+    /// A restore from the bucket onto an empty volume assumes that the others are lost too, and
+    /// serves at once.
     pub(in crate::cli) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
         let (head, mut settings) = (&self.backup.head, Settings::default());
         for (name, value) in head.settings.iter().filter(|it| it.0 != ONLY_AT_FIRST) {
@@ -70,7 +78,11 @@ impl Restorable {
             set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;
         }
         let nodes = u32::try_from(head.nodes.len())?;
-        if !keeps_blobs || nodes > settings.replicas {
+        let waits = match keeps_blobs {
+            true => nodes > settings.replicas,
+            false => !self.is_from_bucket,
+        };
+        if waits {
             settings.initial_nodes = nodes.clamp(1, MAX_INITIAL_NODES);
         }
         Ok(settings)
@@ -88,6 +100,28 @@ impl Restorable {
             at => format!(" of {}", time_text(at)),
         };
         format!("It starts from the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
+    }
+
+    /// What the operator has to know about the archive, if the backup has one.
+    pub(in crate::cli) fn archive_hints(&self) -> Vec<String> {
+        let Some(archive) = &self.backup.head.archive else {
+            return Vec::new();
+        };
+        let credentials = match &archive.bucket.credentials {
+            CredentialSource::File { path, .. } => path,
+            CredentialSource::Environment => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            CredentialSource::InstanceMetadata => "an instance role",
+        };
+        vec![
+            format!(
+                "Archived refs are read from the bucket, for which every node needs {credentials}."
+            ),
+            format!(
+                "This cluster does not write to the bucket. Once the old cluster is gone for \
+                 certain: weir archive set {} --take-over",
+                archive.bucket.url
+            ),
+        ]
     }
 
     /// Creates the first node. It enters the node table at its first start, as every founder does.
@@ -114,6 +148,8 @@ impl Restorable {
                 changed: REVISION,
                 ..Retention::default()
             },
+            upstreams: head.upstreams.clone(),
+            archive: head.archive.clone().map(Archive::new),
             ..ClusterState::default()
         };
         founding.access.clone_from(&head.access);

@@ -1,12 +1,12 @@
 //! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
 
-mod file;
 mod founding;
 mod restore;
+mod source;
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -15,17 +15,23 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
-use weir_cluster::raft::recovery::RefCounts;
-use weir_proto::cluster::{DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, RefFilter};
-
-use self::file::{BackupNode, BackupPurge, Head, STANDARD, VERSION, Writer};
-pub(super) use self::{file::BackupRef, founding::Restorable, restore::Restore};
-use super::{
-    NodeArgs, admin_client, block_on, say,
-    terminal::{note, say_json},
+use weir_cluster::{raft::recovery::RefCounts, state::upstreams::Upstreams};
+use weir_proto::cluster::{
+    DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, ListUpstreamsRequest, RefFilter,
+    RefRow,
 };
+
+pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
+use super::{
+    NodeArgs, admin_client,
+    archive::current_config,
+    block_on, say,
+    terminal::{ProgressLine, note, say_json},
+};
+pub(super) use crate::backup::BackupRef;
 use crate::{
-    admin::row_of_ref,
+    admin::{row_of_ref, upstreams},
+    backup::{BackupNode, BackupPurge, Head, VERSION, Writer},
     clock::unix_now,
     data_dir::{DataDir, Salvaged},
     status::{duration_text, time_text},
@@ -33,6 +39,12 @@ use crate::{
 
 /// The setting that has no effect after the beginning of a cluster.
 const ONLY_AT_FIRST: &str = "initial_nodes";
+
+/// The name of standard input and standard output.
+const STANDARD: &str = "-";
+
+/// Refs between two lines of progress.
+const STEP: u64 = 1_000;
 
 /// Save refs, settings, rules and node labels to a file
 ///
@@ -140,6 +152,8 @@ impl Backup {
         let rules = admin.diagnostics(DiagnosticsRequest {}).await;
         let rules = rules.map_err(admin_client::explain)?.into_inner();
         let purges = purges(&mut admin).await?;
+        let upstreams = list_upstreams(&mut admin).await?;
+        let archive = current_config(&mut admin).await?;
         let filter = RefFilter {
             stale: is_stale,
             ..RefFilter::default()
@@ -166,14 +180,58 @@ impl Backup {
             retention: rules.retention_rules,
             purges,
             nodes: nodes.collect(),
+            upstreams,
+            archive,
         };
-        let mut writer = Writer::begin(out, &head)?;
+        let mut saving = Saving::begin(out, &head)?;
         while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
-            writer.add(row)?;
+            saving.add(row)?;
         }
-        let counts = writer.finish()?;
+        saving.finish()
+    }
+}
+
+/// A backup that is being written, with its progress.
+struct Saving<'a> {
+    writer: Writer<BufWriter<&'a mut dyn Write>>,
+    progress: ProgressLine,
+    is_stale: bool,
+}
+
+impl<'a> Saving<'a> {
+    fn begin(out: &'a mut dyn Write, head: &Head) -> anyhow::Result<Self> {
+        Ok(Self {
+            writer: Writer::begin(BufWriter::new(out), head)?,
+            progress: ProgressLine::default(),
+            is_stale: head.stale,
+        })
+    }
+
+    fn add(&mut self, row: RefRow) -> anyhow::Result<()> {
+        self.writer.add(row)?;
+        let refs = self.writer.counts().refs;
+        if refs.is_multiple_of(STEP) {
+            self.progress.show(&format!("{refs} refs"));
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> anyhow::Result<Saved> {
+        let (counts, is_stale) = (self.writer.counts(), self.is_stale);
+        self.writer.finish()?;
         Ok(Saved { counts, is_stale })
     }
+}
+
+/// The upstreams; none if the node's version has none.
+async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upstreams> {
+    let request = ListUpstreamsRequest { check: false };
+    let rows = match admin.list_upstreams(request).await {
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        listed => listed.map_err(admin_client::explain)?.into_inner().rows,
+    };
+    let messages = rows.into_iter().filter_map(|row| row.upstream);
+    Ok(messages.map(upstreams::from_message).collect())
 }
 
 /// The purges that are in force; none if the node's version has no purges.
@@ -198,40 +256,16 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
     for damage in &salvage.damages {
         note(&format!("Damaged: {damage}"));
     }
-    let state = &salvage.state;
-    let settings = state.settings.list_at(state.version).into_iter();
-    let nodes = state.members.iter().map(|(id, row)| BackupNode {
-        name: row.name.clone(),
-        id: id.to_string(),
-        zone: row.zone.clone(),
-        host: row.host.clone(),
-        weight: row.weight,
-    });
-    let purges = state.blob_purges.list().into_iter();
-    let purges = purges.map(|(purge, hashes)| BackupPurge {
-        hashes: hashes.iter().map(ToString::to_string).collect(),
-        at: purge.at,
-    });
     let head = Head {
-        weir_backup: VERSION,
-        cluster: data.identity().cluster.to_string(),
-        taken_at: unix_now(),
         stale: true,
-        settings: settings.map(|(name, value)| (name.into(), value)).collect(),
-        access: state.access.text.clone(),
-        retention: state.retention.rules.text.clone(),
-        purges: purges.collect(),
-        nodes: nodes.collect(),
+        ..Head::of(data.identity().cluster, &salvage.state, unix_now())
     };
-    let mut writer = Writer::begin(out, &head)?;
+    let mut saving = Saving::begin(out, &head)?;
     for found in salvage.into_refs()? {
         let (key, row) = found?;
-        writer.add(row_of_ref(key, row))?;
+        saving.add(row_of_ref(key, row))?;
     }
-    Ok(Saved {
-        counts: writer.finish()?,
-        is_stale: true,
-    })
+    saving.finish()
 }
 
 /// What a state that no majority has confirmed may lack. It is no older than its newest push.

@@ -2,24 +2,26 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
+use anyhow::ensure;
 use clap::Args;
 use futures::stream;
 use serde_json::json;
-use weir_cluster::{ring::WEIGHT_LIMIT, types::printable::printable};
+use weir_cluster::{
+    ring::WEIGHT_LIMIT, state::archive::ArchiveConfig, types::printable::printable,
+};
 use weir_proto::cluster::{
-    GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse, Rules,
-    SettleRequest,
+    AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse,
+    Rules, SetArchiveRequest, SettleRequest,
 };
 
-use super::{
-    ONLY_AT_FIRST,
-    file::{BackupNode, Verified},
-    purges,
-};
+use super::{ONLY_AT_FIRST, Source, purges};
 use crate::{
+    admin::{archive, upstreams},
+    backup::{BackupNode, Head, Verified},
     cli::{
         NodeArgs,
         admin_client::{self, Client},
+        archive::{BucketArgs, current_config},
         block_on, say,
         terminal::{ProgressLine, note, say_json},
     },
@@ -35,6 +37,7 @@ const PINNED_WEIGHT: usize = 25;
 /// Restore a backup into a running cluster
 ///
 /// Replaces the settings, and the access and retention rules if the backup has any.
+/// Adds its upstreams, and its archive if the cluster has none.
 /// Existing refs remain, unless the backup has a pin for them. Pins that cannot be
 /// restored are listed, and the exit code is then 1.
 ///
@@ -44,6 +47,7 @@ const PINNED_WEIGHT: usize = 25;
 /// Examples:
 ///   weir restore weir-backup.json
 ///   zstdcat weir-backup.json.zst | weir restore -
+///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(in crate::cli) struct Restore {
@@ -52,13 +56,16 @@ pub(in crate::cli) struct Restore {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
-    /// File written by `weir backup`, or - for standard input
+    /// File written by `weir backup`, - for standard input, or an archive as s3://BUCKET/PREFIX
+    #[arg(value_name = "FILE|URL")]
     file: PathBuf,
+    #[command(flatten)]
+    bucket: BucketArgs,
 }
 
 impl Restore {
     pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
-        let backup = Verified::open(&self.file)?;
+        let backup = Source::parse(&self.file, &self.bucket)?.open()?;
         block_on(self.restore(&backup))?
     }
 
@@ -82,6 +89,8 @@ impl Restore {
         if !self.json {
             node_warnings.iter().for_each(say);
         }
+        // Before the refs, whose blobs may be in the archive alone.
+        restore_sources(&mut admin, head).await;
         let done = restore_refs(&mut admin, backup).await?;
         if !head.retention.is_empty() {
             let now = admin.get_retention(GetRetentionRequest {}).await;
@@ -176,6 +185,50 @@ impl Restore {
         }
         Ok(warnings)
     }
+}
+
+/// Restores the upstreams and the archive. Failures are warnings, since refs are useful without
+/// them.
+async fn restore_sources(admin: &mut Client, head: &Head) {
+    for (name, upstream) in &head.upstreams {
+        let added = admin.add_upstream(AddUpstreamRequest {
+            upstream: Some(upstreams::to_message(name.clone(), upstream.clone())),
+            replace: true,
+            skip_check: true,
+        });
+        if let Err(error) = added.await.map_err(admin_client::explain) {
+            note(&format!(
+                "warning: the upstream {name} was not restored: {error:#}"
+            ));
+        }
+    }
+    if let Some(config) = &head.archive
+        && let Err(error) = restore_archive(admin, config).await
+    {
+        let url = &config.bucket.url;
+        note(&format!(
+            "warning: the archive {url} was not restored: {error:#}"
+        ));
+    }
+}
+
+async fn restore_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Result<()> {
+    if let Some(current) = current_config(admin).await? {
+        let url = current.bucket.url;
+        ensure!(
+            current.id == config.id,
+            "the cluster has another one, {url}"
+        );
+        return Ok(());
+    }
+    let set = admin.set_archive(SetArchiveRequest {
+        config: Some(archive::to_message(config.clone())),
+        take_over: false,
+        read_only: true,
+    });
+    let set = set.await.map_err(admin_client::explain)?;
+    note(&set.into_inner().message);
+    Ok(())
 }
 
 /// Restores all refs in many short calls, each of which can be repeated.

@@ -112,6 +112,9 @@ pub(super) fn details(row: &RefRow) -> String {
         [] => fields.push(("pinned", "no".into())),
         pins => fields.extend(pins.iter().map(|pin| ("pinned", pin_text(pin)))),
     }
+    if row.archive > 0 {
+        fields.push(("archived", "yes".into()));
+    }
     if !row.without.is_empty() {
         fields.push(("without", row.without.join(", ")));
     }
@@ -171,6 +174,7 @@ pub(super) fn row_document(row: &RefRow) -> Value {
         "pins": pins_of_row(row).iter().map(pin_document).collect::<Vec<_>>(),
         "without": row.without,
         "kept_by": row.kept_by,
+        "archived": row.archive > 0,
     })
 }
 

@@ -200,3 +200,14 @@ fn a_cluster_with_too_few_volumes_for_an_upload_is_unavailable() {
     status.epochs[0].owners = 1;
     assert_eq!(status.health(), Health::Degraded);
 }
+
+#[test]
+fn a_failing_archive_degrades_the_cluster_and_no_more() {
+    let mut status = healthy();
+    status.archive = Some(ArchiveStatus::default());
+    assert_eq!(status.health(), Health::Healthy);
+    status.archive.as_mut().unwrap().error = Some("access is denied".into());
+    assert_eq!(status.health(), Health::Degraded);
+    let text = status.to_text();
+    assert!(text.contains("\n- archive: access is denied\n"), "{text}");
+}

@@ -1,0 +1,55 @@
+//! Error responses of S3 as short texts.
+//!
+//! Only the error code and the region are taken from a response. The rest may repeat the access
+//! key, the session token and the signature.
+
+use http::{HeaderMap, StatusCode};
+
+use super::location::is_name;
+
+/// `true` if a response says that the bucket exists and the object does not. The status alone does
+/// not: a missing bucket, or a proxy without a route, must not look like lost packs.
+pub(super) fn is_missing_object(status: StatusCode, body: &str) -> bool {
+    status == StatusCode::NOT_FOUND && element(body, "Code") == Some("NoSuchKey")
+}
+
+/// `true` if the same request may succeed a moment later.
+pub(super) fn is_transient(status: StatusCode, body: &str) -> bool {
+    let is_busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status);
+    is_busy || status.is_server_error() || element(body, "Code") == Some("RequestTimeout")
+}
+
+pub(super) fn explain(status: StatusCode, headers: &HeaderMap, body: &str) -> String {
+    let code = element(body, "Code");
+    let region = headers.get("x-amz-bucket-region");
+    let region = region.and_then(|it| it.to_str().ok().filter(|it| is_name(it, 63)));
+    let is_misdirected = status.is_redirection() || code == Some("AuthorizationHeaderMalformed");
+    let cause = match (code, region.or_else(|| element(body, "Region"))) {
+        (_, Some(region)) if is_misdirected => &format!("wrong region; use --region {region}"),
+        _ if is_misdirected => "wrong region or endpoint",
+        (Some("NoSuchBucket"), _) => "the bucket does not exist",
+        (Some("InvalidAccessKeyId"), _) => "the access key is unknown",
+        (Some("SignatureDoesNotMatch"), _) => "the secret key is wrong",
+        (Some("ExpiredToken" | "InvalidToken"), _) => "the session token is invalid or has expired",
+        (Some("RequestTimeTooSkewed"), _) => "this machine's clock differs from the bucket's",
+        (Some("InvalidObjectState"), _) => "the object is in a cold storage class",
+        (Some("InvalidRange"), _) => "the object is shorter than expected",
+        _ if matches!(status.as_u16(), 401 | 403) => {
+            "access is denied; check the credentials and their permissions"
+        }
+        _ if is_transient(status, body) => "the service is failing or overloaded",
+        (Some(_), _) => "the request was rejected",
+        (None, _) => "the endpoint does not respond like an S3 service",
+    };
+    match code {
+        Some(code) => format!("{cause} (HTTP {} {code})", status.as_u16()),
+        None => format!("{cause} (HTTP {})", status.as_u16()),
+    }
+}
+
+/// The text of an XML element, if it is one word.
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once('<')?;
+    Some(text.trim()).filter(|text| is_name(text, 63))
+}

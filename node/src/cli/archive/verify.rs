@@ -1,0 +1,104 @@
+//! `weir archive verify`: finds damage in the bucket.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use serde_json::{Value, json};
+use weir_cluster::types::printable::printable;
+use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
+
+use super::next;
+use crate::{
+    cli::{
+        Output,
+        admin_client::{self, Client},
+        terminal::ProgressLine,
+    },
+    status::bytes_text,
+};
+
+/// Check the packs in the bucket, and that every archived ref has all its blobs there
+///
+/// Downloads the whole archive to one node, unless --quick is given. Exits with 1 if it
+/// finds a problem.
+///
+/// Examples:
+///   weir archive verify --quick
+///   weir archive verify --repair
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Verify {
+    /// Read only the table of each pack, not its blobs
+    #[arg(long)]
+    quick: bool,
+    /// Replace damaged packs, as far as their blobs still exist
+    #[arg(long)]
+    repair: bool,
+}
+
+impl Verify {
+    pub(super) async fn run(self, mut admin: Client, output: Output) -> anyhow::Result<ExitCode> {
+        let Self { quick, repair } = self;
+        let call = admin.verify_archive(VerifyArchiveRequest { quick, repair });
+        let mut updates = call.await.map_err(admin_client::explain)?.into_inner();
+        let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
+        while let Some(mut update) = next(&mut updates).await? {
+            let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
+            progress.show(&format!("{packs} of {total} packs, {refs} refs"));
+            sum.damaged.append(&mut update.damaged);
+            sum.incomplete.append(&mut update.incomplete);
+            (sum.packs, sum.bytes, sum.refs) = (packs, update.bytes, refs);
+        }
+        progress.end();
+        output.report(text(&sum, repair), &document(&sum));
+        Ok(match is_intact(&sum) {
+            true => ExitCode::SUCCESS,
+            false => ExitCode::FAILURE,
+        })
+    }
+}
+
+fn is_intact(sum: &VerifyArchiveResponse) -> bool {
+    sum.damaged.is_empty() && sum.incomplete.is_empty()
+}
+
+fn text(sum: &VerifyArchiveResponse, is_repaired: bool) -> String {
+    let damaged = sum.damaged.iter();
+    let damaged = damaged.map(|it| format!("damaged: {}: {}", it.name, it.problem));
+    let incomplete = sum.incomplete.iter().map(|it| {
+        let place = match &*it.instance {
+            "" => String::new(),
+            instance => format!(" in {instance}"),
+        };
+        let (uri, missing) = (&it.uri, it.missing_blobs);
+        format!("incomplete: {uri}{place}: {missing} blobs are missing")
+    });
+    let findings = damaged.chain(incomplete);
+    let mut text: String = findings.map(|it| format!("{}\n", printable(&it))).collect();
+    let (packs, bytes, refs) = (sum.packs, bytes_text(sum.bytes), sum.refs);
+    text += &format!("{packs} packs ({bytes}) and {refs} refs were verified: ");
+    if is_intact(sum) {
+        return text + "the archive is intact";
+    }
+    let next_step = match is_repaired {
+        true => "Run `weir archive sync`, then verify again",
+        false => "To repair what can be repaired: weir archive verify --repair",
+    };
+    let (damaged, incomplete) = (sum.damaged.len(), sum.incomplete.len());
+    text + &format!("{damaged} damaged objects, {incomplete} incomplete refs\n{next_step}")
+}
+
+fn document(sum: &VerifyArchiveResponse) -> Value {
+    let damaged = sum.damaged.iter();
+    let damaged = damaged.map(|it| json!({ "name": it.name, "problem": it.problem }));
+    let incomplete = sum.incomplete.iter().map(
+        |it| json!({ "instance": it.instance, "uri": it.uri, "missing_blobs": it.missing_blobs }),
+    );
+    json!({
+        "packs": sum.packs,
+        "bytes": sum.bytes,
+        "refs": sum.refs,
+        "damaged": Vec::from_iter(damaged),
+        "incomplete": Vec::from_iter(incomplete),
+    })
+}
