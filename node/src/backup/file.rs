@@ -168,3 +168,26 @@ fn hex(sum: Sha256) -> String {
     let sum: [u8; 32] = sum.finalize().into();
     sum.map(|byte| format!("{byte:02x}")).concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use weir_cluster::{ClusterId, state::ClusterState};
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_without_upstreams_or_an_archive_saves_no_fields_for_them() {
+        let head = Head::of(ClusterId(1), &ClusterState::default(), 1);
+        let mut writer = Writer::begin(Vec::new(), &head).unwrap();
+        let of_removed_archive = RefRow {
+            archive: 7,
+            ..RefRow::default()
+        };
+        writer.add(of_removed_archive).unwrap();
+        let text = String::from_utf8(writer.finish().unwrap()).unwrap();
+        assert_eq!(verify(text.as_bytes()).unwrap().1, 1);
+        for field in ["\"upstreams\"", "\"archive\""] {
+            assert!(!text.contains(field), "{field} in {text}");
+        }
+    }
+}

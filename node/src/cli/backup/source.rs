@@ -58,7 +58,10 @@ impl<'a> Source<'a> {
                 seekable(path).and_then(Verified::read).context(name)
             }
             Self::Bucket { config, object } => {
-                let found = block_on(newest_intact(config, object.as_deref()))?;
+                let found = block_on(async {
+                    let bucket = Bucket::open(config).await?;
+                    newest_intact(&bucket, object.as_deref()).await
+                })?;
                 let mut backup = found.with_context(|| config.url.clone())?;
                 // The bucket may be a copy, and the old credentials may be gone with the cluster.
                 if let Some(archive) = &mut backup.head.archive {
@@ -71,11 +74,10 @@ impl<'a> Source<'a> {
 }
 
 /// Skips damaged backups, but none that it cannot download: an older one would lose changes.
-async fn newest_intact(config: &BucketConfig, only: Option<&str>) -> anyhow::Result<Verified> {
-    let bucket = Bucket::open(config).await?;
+async fn newest_intact(bucket: &Bucket, only: Option<&str>) -> anyhow::Result<Verified> {
     let names = match only {
         Some(name) => vec![name.to_owned()],
-        None => backups::newest_first(&bucket).await?,
+        None => backups::newest_first(bucket).await?,
     };
     ensure!(
         !names.is_empty(),
@@ -89,7 +91,7 @@ async fn newest_intact(config: &BucketConfig, only: Option<&str>) -> anyhow::Res
         }
         match Verified::read(file) {
             Ok(backup) => {
-                note(&format!("Using {}/{name}", config.url));
+                note(&format!("Using {name}"));
                 return Ok(backup);
             }
             Err(error) => note(&format!("warning: skipping {name}: {error:#}")),
@@ -114,4 +116,34 @@ fn seekable(path: &Path) -> anyhow::Result<File> {
         Ok(copy)
     });
     copying.context(NO_TEMPORARY_FILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+    use weir_cluster::{ClusterId, state::ClusterState};
+
+    use super::*;
+    use crate::backup::{Head, Writer};
+
+    #[tokio::test]
+    async fn a_damaged_backup_is_skipped_unless_it_was_named() {
+        let bucket = Bucket::of(Arc::new(InMemory::new()));
+        let name = |second| format!("backups/19700101T00000{second}Z-1.json.zst");
+        for second in 1..=3 {
+            let head = Head::of(ClusterId(1), &ClusterState::default(), second);
+            let text = Writer::begin(Vec::new(), &head).unwrap().finish().unwrap();
+            let mut bytes = zstd::encode_all(&*text, 0).unwrap();
+            if second == 3 {
+                bytes.truncate(bytes.len() / 2);
+            }
+            bucket.put(&name(second), vec![bytes.into()]).await.unwrap();
+        }
+        for (named, expected) in [(None, Some(2)), (Some(1), Some(1)), (Some(3), None)] {
+            let found = newest_intact(&bucket, named.map(name).as_deref()).await;
+            assert_eq!(found.ok().map(|it| it.head.taken_at), expected, "{named:?}");
+        }
+    }
 }
