@@ -1,0 +1,149 @@
+//! The backup that a restore reads: a file, standard input, or an object in an archive's bucket.
+
+use std::{
+    fs::File,
+    io::{self, Read, Write},
+    path::Path,
+};
+
+use anyhow::{Context, bail, ensure};
+use futures::TryStreamExt;
+use weir_cluster::state::archive::BucketConfig;
+
+use super::STANDARD;
+use crate::{
+    archive::{
+        backups,
+        bucket::{Bucket, Location},
+    },
+    backup::Verified,
+    cli::{archive::BucketArgs, block_on, terminal::note},
+};
+
+const NO_TEMPORARY_FILE: &str = "cannot copy it to a temporary file (TMPDIR)";
+
+pub(in crate::cli) enum Source<'a> {
+    /// `-` is standard input.
+    File(&'a Path),
+    Bucket {
+        config: BucketConfig,
+        /// The backup to use instead of the newest.
+        object: Option<String>,
+    },
+}
+
+impl<'a> Source<'a> {
+    pub(in crate::cli) fn parse(argument: &'a Path, options: &BucketArgs) -> anyhow::Result<Self> {
+        let Some(url) = argument.to_str().filter(|text| Location::is_meant(text)) else {
+            ensure!(
+                options.is_empty(),
+                "the options of a bucket need s3://BUCKET/PREFIX as the backup"
+            );
+            return Ok(Self::File(argument));
+        };
+        let (url, object) = backups::split_url(url.trim());
+        Ok(Self::Bucket {
+            config: options.config(url, None)?,
+            object: object.map(str::to_owned),
+        })
+    }
+
+    pub(super) fn open(&self) -> anyhow::Result<Verified> {
+        match self {
+            Self::File(path) => {
+                let name = match *path == Path::new(STANDARD) {
+                    true => "standard input".to_owned(),
+                    false => path.display().to_string(),
+                };
+                seekable(path).and_then(Verified::read).context(name)
+            }
+            Self::Bucket { config, object } => {
+                let found = block_on(async {
+                    let bucket = Bucket::open(config).await?;
+                    newest_intact(&bucket, object.as_deref()).await
+                })?;
+                let mut backup = found.with_context(|| config.url.clone())?;
+                // The bucket may be a copy, and the old credentials may be gone with the cluster.
+                if let Some(archive) = &mut backup.head.archive {
+                    archive.bucket = config.clone();
+                }
+                Ok(backup)
+            }
+        }
+    }
+}
+
+/// Skips damaged backups, but none that it cannot download: an older one would lose changes.
+async fn newest_intact(bucket: &Bucket, only: Option<&str>) -> anyhow::Result<Verified> {
+    let names = match only {
+        Some(name) => vec![name.to_owned()],
+        None => backups::newest_first(bucket).await?,
+    };
+    ensure!(
+        !names.is_empty(),
+        "there is no backup; use the URL that `weir archive set` was given"
+    );
+    for name in names {
+        let mut file = tempfile::tempfile().context(NO_TEMPORARY_FILE)?;
+        let mut object = bucket.get(&name, None).await?;
+        while let Some(bytes) = object.try_next().await? {
+            file.write_all(&bytes).context(NO_TEMPORARY_FILE)?;
+        }
+        match Verified::read(file) {
+            Ok(backup) => {
+                note(&format!("Using {name}"));
+                return Ok(backup);
+            }
+            Err(error) => note(&format!("warning: skipping {name}: {error:#}")),
+        }
+    }
+    bail!("there is no intact backup")
+}
+
+/// Opens a file, or copies a pipe to a temporary one: it is read more than once.
+fn seekable(path: &Path) -> anyhow::Result<File> {
+    let mut pipe: Box<dyn Read> = if path == STANDARD {
+        Box::new(io::stdin())
+    } else {
+        let file = File::open(path)?;
+        if file.metadata()?.is_file() {
+            return Ok(file);
+        }
+        Box::new(file)
+    };
+    let copying = tempfile::tempfile().and_then(|mut copy| {
+        io::copy(&mut pipe, &mut copy)?;
+        Ok(copy)
+    });
+    copying.context(NO_TEMPORARY_FILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+    use weir_cluster::{ClusterId, state::ClusterState};
+
+    use super::*;
+    use crate::backup::{Head, Writer};
+
+    #[tokio::test]
+    async fn a_damaged_backup_is_skipped_unless_it_was_named() {
+        let bucket = Bucket::of(Arc::new(InMemory::new()));
+        let name = |second| format!("backups/19700101T00000{second}Z-1.json.zst");
+        for second in 1..=3 {
+            let head = Head::of(ClusterId(1), &ClusterState::default(), second);
+            let text = Writer::begin(Vec::new(), &head).unwrap().finish().unwrap();
+            let mut bytes = zstd::encode_all(&*text, 0).unwrap();
+            if second == 3 {
+                bytes.truncate(bytes.len() / 2);
+            }
+            bucket.put(&name(second), vec![bytes.into()]).await.unwrap();
+        }
+        for (named, expected) in [(None, Some(2)), (Some(1), Some(1)), (Some(3), None)] {
+            let found = newest_intact(&bucket, named.map(name).as_deref()).await;
+            assert_eq!(found.ok().map(|it| it.head.taken_at), expected, "{named:?}");
+        }
+    }
+}
