@@ -5,7 +5,7 @@
 //!    ├── slots ── the limit on concurrent trials
 //!    ├── fleet ── a cluster of nodes, on loopback or in a testbed of the fault rig
 //!    ├── dev ── the cluster that `weir dev` starts
-//!    ├── docker, balancer, oidc_issuer ── other servers, each started for one test
+//!    ├── docker, balancer, oidc_issuer, object_storage, casd ── other servers, one for each test
 //!    ├── program, last_release, next_version, sources ── builds of `weir`
 //!    ├── installed, pypi, conda ── clients from npm, PyPI and conda-forge
 //!    ├── tools, skip ── missing programs, and the tests that are skipped without them
@@ -15,6 +15,7 @@
 
 pub mod archives;
 pub mod balancer;
+pub mod casd;
 pub mod chaos_program;
 pub mod conda;
 pub mod dev;
@@ -23,6 +24,7 @@ pub mod fleet;
 pub mod installed;
 pub mod last_release;
 pub mod next_version;
+pub mod object_storage;
 pub mod oidc_issuer;
 pub mod ports;
 pub mod process;

@@ -1,0 +1,257 @@
+//! An S3 server for one test: SeaweedFS from conda-forge, on loopback, with one bucket.
+//!
+//! The test reaches objects with `curl`, so that it shares no code with the S3 client of Weir.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::{
+    Trial,
+    harness::{conda, ports, process::Process, tools::require, wait::until},
+};
+
+/// The secret key that the server accepts. Distinctive, so that tests can search for leaks.
+pub const SECRET_KEY: &str = "wJalr-secret-of-the-test-bucket-7MDENG";
+
+const ACCESS_KEY: &str = "weir-test";
+const BUCKET: &str = "weir";
+
+/// Objects of [`ObjectStorage::url`] are below this.
+const PREFIX: &str = "archive";
+
+/// The servers in the one process. Each has an HTTP port and a gRPC port.
+const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
+
+/// SeaweedFS delays writes for the first 15 s after each start.
+const START_LIMIT: Duration = Duration::from_secs(120);
+
+/// A running server. Dropping it kills the process.
+///
+/// Names of objects are relative to [`url`](Self::url), like `archive.json` and `packs/…`.
+pub struct ObjectStorage {
+    trial: Trial,
+    weed: PathBuf,
+    curl: PathBuf,
+    dir: PathBuf,
+    /// HTTP and gRPC for each of [`SERVERS`].
+    ports: [SocketAddr; 8],
+    process: Option<Process>,
+}
+
+impl ObjectStorage {
+    /// Starts a server with an empty bucket, and waits until it accepts writes.
+    pub fn start(trial: &Trial) -> Result<Self> {
+        let mut storage = Self::spawn(trial)?;
+        storage.wait_ready()?;
+        Ok(storage)
+    }
+
+    /// Like [`start`](Self::start), for a test that has other things to do during the 15 s until
+    /// it can [`wait_ready`](Self::wait_ready).
+    pub fn spawn(trial: &Trial) -> Result<Self> {
+        let curl = require("curl", "curl")?;
+        let prefix = conda::environment(trial, "seaweedfs-4.18", &["seaweedfs=4.18"], |_| Ok(()))?;
+        let ports = ports::free::<8>()?;
+        let dir = trial.dir().join(format!("s3-{}", ports[0].port()));
+        fs::create_dir_all(dir.join("data"))?;
+        let identities = json!({"identities": [{
+            "name": "test",
+            "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
+            "actions": ["Admin", "Read", "Write", "List"],
+        }]});
+        fs::write(dir.join("s3.json"), identities.to_string())?;
+        let mut storage = Self {
+            trial: trial.clone(),
+            weed: prefix.join("bin/weed"),
+            curl,
+            dir,
+            ports,
+            process: None,
+        };
+        write_credentials(&storage.credentials_file(), SECRET_KEY)?;
+        storage.launch()?;
+        Ok(storage)
+    }
+
+    /// Waits until the server accepts writes.
+    pub fn wait_ready(&mut self) -> Result<()> {
+        // The very first write is exempt from the delay after a start, so it proves nothing.
+        for _ in 0..2 {
+            until("SeaweedFS to accept writes", START_LIMIT, || {
+                self.running()?.still_runs()?;
+                // Fails if the bucket exists; any other cause also fails the write.
+                let _ = self.request("", &["--request", "PUT"]);
+                let write = ["--request", "PUT", "--data", "ready"];
+                Ok(self.request("/ready", &write).ok())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// `kill -9`: connections are refused until [`restart`](Self::restart).
+    pub fn kill(&mut self) {
+        self.process = None;
+        // No option moves these sockets, and a killed server leaves them behind.
+        for (server, ports) in SERVERS.iter().zip(self.ports.chunks(2)) {
+            let port = ports[1].port();
+            let _ = fs::remove_file(format!("/tmp/seaweedfs-{server}-grpc-{port}.sock"));
+        }
+    }
+
+    /// Starts the server again with its objects and ports, and waits until it accepts writes.
+    pub fn restart(&mut self) -> Result<()> {
+        self.kill();
+        self.launch()?;
+        self.wait_ready()
+    }
+
+    /// SIGSTOP: connections are accepted and get no response until [`thaw`](Self::thaw).
+    pub fn freeze(&mut self) -> Result<()> {
+        self.running()?.signal(Signal::STOP)
+    }
+
+    pub fn thaw(&mut self) -> Result<()> {
+        self.running()?.signal(Signal::CONT)
+    }
+
+    /// The `s3://` URL for an archive.
+    pub fn url(&self) -> String {
+        format!("s3://{BUCKET}/{PREFIX}")
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.ports[0])
+    }
+
+    /// A file in AWS's format with the keys that the server accepts.
+    pub fn credentials_file(&self) -> PathBuf {
+        self.dir.join("credentials")
+    }
+
+    /// The bucket flags that follow [`url`](Self::url) in a command of `weir`.
+    pub fn args(&self) -> Vec<String> {
+        self.args_with(&self.credentials_file())
+    }
+
+    /// Like [`args`](Self::args), with another file from [`write_credentials`].
+    pub fn args_with(&self, credentials: &Path) -> Vec<String> {
+        vec![
+            "--endpoint".into(),
+            self.endpoint(),
+            "--credentials".into(),
+            credentials.display().to_string(),
+        ]
+    }
+
+    /// Names and sizes of the objects whose names start with `start`, sorted by name.
+    pub fn list(&self, start: &str) -> Result<Vec<(String, u64)>> {
+        // Older versions of curl sign the query as it is written, so it is in canonical form.
+        let start = start.replace('/', "%2F");
+        let query = format!("?list-type=2&prefix={PREFIX}%2F{start}");
+        let xml = String::from_utf8(self.request(&query, &[])?)?;
+        ensure!(element(&xml, "IsTruncated")? == "false", "too many objects");
+        let objects = xml.split("<Contents>").skip(1).map(|object| {
+            let name = &element(object, "Key")?[PREFIX.len() + 1..];
+            Ok((name.to_owned(), element(object, "Size")?.parse()?))
+        });
+        let mut objects = objects.collect::<Result<Vec<_>>>()?;
+        objects.sort();
+        Ok(objects)
+    }
+
+    pub fn read(&self, name: &str) -> Result<Vec<u8>> {
+        self.request(&format!("/{PREFIX}/{name}"), &[])
+    }
+
+    /// Creates or overwrites an object.
+    pub fn write(&self, name: &str, data: &[u8]) -> Result<()> {
+        let file = tempfile::NamedTempFile::new_in(&self.dir)?;
+        fs::write(&file, data)?;
+        let upload = ["--upload-file", &file.path().display().to_string()];
+        self.request(&format!("/{PREFIX}/{name}"), &upload)?;
+        Ok(())
+    }
+
+    pub fn delete(&self, name: &str) -> Result<()> {
+        self.request(&format!("/{PREFIX}/{name}"), &["--request", "DELETE"])?;
+        Ok(())
+    }
+
+    fn launch(&mut self) -> Result<()> {
+        let mut command = Command::new(&self.weed);
+        // Relative paths, since the path of a Unix socket has at most 107 bytes.
+        command.current_dir(&self.dir).args([
+            "server",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-master.telemetry=false",
+            "-master.peers=none",
+            "-master.volumeSizeLimitMB=256",
+            "-volume.max=32",
+            "-volume.minFreeSpace=0",
+            "-volume.preStopSeconds=0",
+            "-filer.localSocket=filer.sock",
+            "-s3",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+            "-s3.config=s3.json",
+        ]);
+        command.arg(format!("-dir={}", self.dir.join("data").display()));
+        for (server, ports) in SERVERS.iter().zip(self.ports.chunks(2)) {
+            command.arg(format!("-{server}.port={}", ports[0].port()));
+            command.arg(format!("-{server}.port.grpc={}", ports[1].port()));
+        }
+        let log = self.dir.join("seaweedfs.log");
+        self.process = Some(Process::spawn(&self.trial, "SeaweedFS", command, &log)?);
+        Ok(())
+    }
+
+    fn running(&mut self) -> Result<&mut Process> {
+        self.process.as_mut().context("SeaweedFS was killed")
+    }
+
+    /// Sends a signed request for a path in the bucket, and returns the body of the response.
+    fn request(&self, path: &str, options: &[&str]) -> Result<Vec<u8>> {
+        let url = format!("{}/{BUCKET}{path}", self.endpoint());
+        let output = Command::new(&self.curl)
+            .args(["--disable", "--silent", "--show-error", "--fail"])
+            .args(["--max-time", "60", "--noproxy", "*"])
+            .args(["--aws-sigv4", "aws:amz:us-east-1:s3"])
+            .args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}")])
+            .args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
+            .args(options)
+            .arg(&url)
+            .output()?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{url}: {error}");
+        Ok(output.stdout)
+    }
+}
+
+impl Drop for ObjectStorage {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Writes a credentials file with the server's access key and any secret key.
+pub fn write_credentials(file: &Path, secret_key: &str) -> Result<()> {
+    let keys = format!("aws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {secret_key}");
+    Ok(fs::write(file, format!("[default]\n{keys}\n"))?)
+}
+
+/// The text of the first XML element with this name.
+fn element<'a>(xml: &'a str, name: &str) -> Result<&'a str> {
+    let rest = xml.split_once(&format!("<{name}>"));
+    let text = rest.and_then(|(_, rest)| rest.split('<').next());
+    text.with_context(|| format!("no {name} in {xml}"))
+}
