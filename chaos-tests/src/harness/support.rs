@@ -2,9 +2,10 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, ErrorKind, Write},
     net::TcpStream,
     path::Path,
+    process::ExitStatus,
     time::Duration,
 };
 
@@ -60,6 +61,20 @@ pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
     let printed = ask(fleet, 0, &[words, &["--json"]].concat())?;
     let lines = printed.lines().filter(|line| line.starts_with('{'));
     Ok(lines.map(serde_json::from_str).collect::<Result<_, _>>()?)
+}
+
+/// The exit status and the JSON document of a report, which may span lines and follow notes.
+pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus, Value)> {
+    let words = [words, &["--json", "--node", &fleet.node(node).admin]].concat();
+    let (status, printed) = fleet.begin_weir(node, &words)?.end(COMMAND_LIMIT)?;
+    let lines = printed.lines();
+    let json: String = lines
+        .skip_while(|line| !line.starts_with(['{', '[']))
+        .collect();
+    let document = serde_json::Deserializer::from_str(&json).into_iter().next();
+    let document = document.and_then(Result::ok);
+    let problem = || format!("weir {}: {status}: no JSON in: {printed}", words.join(" "));
+    Ok((status, document.with_context(problem)?))
 }
 
 /// Gives the cluster these access rules beside its tokens.
@@ -149,6 +164,29 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// `true` if a file below a directory contains these bytes.
+pub fn is_on_disk(directory: &Path, secret: &[u8]) -> Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let is_found = match fs::read(&path) {
+            _ if path.is_dir() => is_on_disk(&path, secret)?,
+            Ok(bytes) => contains(&bytes, secret),
+            // A running node replaces files.
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => return Err(error.into()),
+        };
+        if is_found {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// `true` if `secret`, which is not empty, occurs in `bytes`.
+pub fn contains(bytes: &[u8], secret: &[u8]) -> bool {
+    (0..bytes.len()).any(|at| bytes[at] == secret[0] && bytes[at..].starts_with(secret))
 }
 
 /// Fails unless `text` contains `what`.

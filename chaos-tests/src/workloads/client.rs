@@ -87,11 +87,22 @@ impl BlockingClient {
         names.iter().try_for_each(|name| self.read(*name).map(drop))
     }
 
+    /// Those of the blobs that the node reports missing.
+    pub fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
+        self.runtime.block_on(self.node.find_missing(names))
+    }
+
     /// Points a ref at a blob.
     pub fn push(&self, uri: &str, name: Digest) -> Answer<()> {
+        self.push_with_trees(uri, name, &[])
+    }
+
+    /// Points a ref at a blob that depends on directory trees.
+    pub fn push_with_trees(&self, uri: &str, name: Digest, roots: &[Digest]) -> Answer<()> {
         let request = PushBlobRequest {
             uris: vec![uri.to_owned()],
             blob_digest: Some(name.to_wire()),
+            references_directories: roots.iter().map(Digest::to_wire).collect(),
             ..Default::default()
         };
         self.runtime.block_on(self.node.push_blob(request))

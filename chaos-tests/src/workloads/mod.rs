@@ -7,6 +7,7 @@
 //!  action ── a command runner with an action cache, like recc
 //!  builds ── a loop of BuildStream builds; node_gate keeps it off nodes that will stop
 //!  pinned_release ── a pinned BuildStream artifact that must survive what a test does
+//!  synthetic_artifact ── a ref with a tree of chosen files, without a build tool
 //!  busy_cluster ── a fleet under builds and load, whose membership a test changes
 //! ```
 
@@ -20,3 +21,4 @@ pub mod load;
 pub mod node_gate;
 pub mod pinned_release;
 pub mod printed_config;
+pub mod synthetic_artifact;

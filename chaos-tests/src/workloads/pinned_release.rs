@@ -23,12 +23,21 @@ pub struct PinnedRelease {
 impl PinnedRelease {
     /// Builds three elements, and pushes and pins them through the first node.
     pub fn push(fleet: &Fleet) -> Result<Self> {
+        Self::push_from(fleet, SourceKind::Local)
+    }
+
+    /// Like [`push`](Self::push). A reader has local sources in its cache already, so only
+    /// [`SourceKind::Archive`] makes it download their files.
+    pub fn push_from(fleet: &Fleet, sources: SourceKind) -> Result<Self> {
         let trial = fleet.trial();
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
-        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 4_300)?;
+        let project = Project::write(trial, &dir, Release::Two, sources, 4_300)?;
         let remotes = Remotes::artifacts(&fleet.node(0).client);
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
+        if sources == SourceKind::Archive {
+            builder.source_track(&project, "src.bst")?;
+        }
         builder.build(&project, ELEMENT)?.insist("Push", 3, 0)?;
         let keys = trial.dir().join("keys");
         fs::write(&keys, builder.keys(&project, ELEMENT)?.join("\n"))?;

@@ -6,6 +6,7 @@
 
 mod access;
 mod actions;
+mod archive;
 mod backup;
 mod buildstream2;
 mod ca_rotation;
@@ -32,5 +33,6 @@ mod rot;
 mod status;
 mod tls;
 mod traces;
+mod upstream;
 mod volumes;
 mod wire_bytes;

@@ -3,7 +3,7 @@
 //! Protects: the chunks that only a purged blob uses are on no disk afterwards, also of a node that
 //! was down; other blobs stay whole; a corrected blob is cached during the erasure and after it.
 
-use std::{fs, io::ErrorKind, path::Path, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         runtime::single_threaded,
-        support::{ask, documents, sample, says},
+        support::{ask, documents, is_on_disk, sample, says},
         wait::until,
     },
     workloads::load::{
@@ -23,28 +23,6 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
-
-/// `true` if a file below a directory contains these bytes.
-fn is_on_disk(directory: &Path, secret: &[u8]) -> Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        let is_found = match fs::read(&path) {
-            _ if path.is_dir() => is_on_disk(&path, secret)?,
-            Ok(bytes) => contains(&bytes, secret),
-            // A running node replaces files.
-            Err(error) if error.kind() == ErrorKind::NotFound => false,
-            Err(error) => return Err(error.into()),
-        };
-        if is_found {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-fn contains(bytes: &[u8], secret: &[u8]) -> bool {
-    (0..bytes.len()).any(|at| bytes[at] == secret[0] && bytes[at..].starts_with(secret))
-}
 
 fn upload(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<()> {
     single_threaded()?.block_on(async {

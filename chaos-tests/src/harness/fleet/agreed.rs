@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use weir_proto::{
     asset::{PushBlobRequest, push_client::PushClient},
     cluster::{
-        GetAccessRequest, GetRetentionRequest, Pin, PinRefsRequest, RefFilter, Rules,
+        GetAccessRequest, GetRetentionRequest, Pin, PinRefsRequest, RefFilter, RefRow, Rules,
         SettleRequest, admin_client::AdminClient,
     },
 };
@@ -41,6 +41,14 @@ impl Fleet {
         let settings = status["settings"].as_array().context("no settings")?;
         state.extend(settings.iter().map(|one| format!("setting: {one}")));
         Ok(state)
+    }
+
+    /// All refs, once a node has caught up with the leader.
+    pub fn refs(&self, number: usize) -> Result<Vec<RefRow>> {
+        self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+            let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
+            Ok(rows.try_collect().await?)
+        })
     }
 
     /// Pushes and pins a new ref, changes a setting and replaces the access rules, all through

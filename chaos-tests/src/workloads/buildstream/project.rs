@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::install::Release;
 use crate::{
@@ -170,6 +170,24 @@ impl Project {
         })
     }
 
+    /// Writes a project for BuildStream 2 into the parent of this project's directory. Its junction
+    /// `sdk.bst` is this project, and its element `product.bst` is built from `sdk.bst:app.bst`.
+    pub fn write_parent(&self) -> Result<Project> {
+        let dir = self.dir.parent().context("the project has no parent")?;
+        let path = self.dir.strip_prefix(dir)?.display();
+        let junction = format!("kind: junction\nsources:\n- kind: local\n  path: {path}\n");
+        fs::write(
+            dir.join("project.conf"),
+            "name: product\nmin-version: 2.0\n",
+        )?;
+        fs::write(dir.join("sdk.bst"), junction)?;
+        fs::write(dir.join("product.bst"), PRODUCT)?;
+        Ok(Project {
+            dir: dir.to_owned(),
+            ..*self
+        })
+    }
+
     /// Gives `src.bst` and `app.bst` new contents and with them new keys;
     /// most small files and the large one stay as they are.
     pub fn change(&self) -> Result<()> {
@@ -265,4 +283,15 @@ config:
   - mkdir -p "%{install-root}/out"
   - cp -r /src/. "%{install-root}/out/"
   - find /src -type f -exec sha256sum {} + | sort > "%{install-root}/out/sums"
+"#;
+
+const PRODUCT: &str = r#"kind: manual
+build-depends:
+- sdk.bst:base.bst
+- sdk.bst:app.bst
+variables:
+  strip-binaries: ""
+config:
+  install-commands:
+  - sha256sum /out/large /out/sums > "%{install-root}/sums"
 "#;

@@ -1,0 +1,84 @@
+//! The archive in object storage, with SeaweedFS as the bucket.
+//!
+//! Each test has several steps, because a bucket takes 15 s to start.
+
+mod disaster;
+mod eviction;
+mod maintenance;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weir_chaos_tests::{
+    harness::{
+        fleet::Fleet,
+        object_storage::ObjectStorage,
+        support::{ask, report},
+        wait::eventually,
+    },
+    workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(900);
+const STEP_LIMIT: Duration = Duration::from_secs(120);
+
+/// Runs `weir archive set` for the bucket.
+fn set_archive(fleet: &Fleet, bucket: &ObjectStorage, flags: &[&str]) -> Result<()> {
+    let (url, args) = (bucket.url(), bucket.args());
+    let mut words = vec!["archive", "set", &url];
+    words.extend(args.iter().map(String::as_str));
+    words.extend(flags);
+    ask(fleet, 0, &words).map(drop)
+}
+
+fn sync(fleet: &Fleet) -> Result<()> {
+    ask(fleet, 0, &["archive", "sync"]).map(drop)
+}
+
+fn push_and_pin(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
+    artifact.push(&BlockingClient::of(fleet.node(0))?)?;
+    ask(fleet, 0, &["ref", "pin", &artifact.uri]).map(drop)
+}
+
+/// Fails if the ref does not exist.
+fn is_archived(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<bool> {
+    let mut rows = fleet.refs(0)?;
+    rows.retain(|row| row.uri == artifact.uri);
+    ensure!(rows.len() == 1, "{} has {} refs", artifact.uri, rows.len());
+    Ok(rows[0].archive != 0)
+}
+
+/// Waits until the cluster archives a ref by itself, without `weir archive sync`.
+fn wait_archived(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
+    eventually(
+        format!("{} to be archived", artifact.uri),
+        STEP_LIMIT,
+        || {
+            ensure!(is_archived(fleet, artifact)?, "{}", status(fleet)?);
+            Ok(())
+        },
+    )
+}
+
+fn status(fleet: &Fleet) -> Result<Value> {
+    Ok(report(fleet, 0, &["archive", "status"])?.1)
+}
+
+/// Waits until `weir archive status` satisfies a condition.
+fn wait_status(fleet: &Fleet, what: &str, is_met: impl Fn(&Value) -> bool) -> Result<()> {
+    eventually(what, STEP_LIMIT, || {
+        let status = status(fleet)?;
+        ensure!(is_met(&status), "{status}");
+        Ok(())
+    })
+}
+
+/// Fails unless `weir archive verify` checks some packs and finds nothing.
+fn ensure_intact(fleet: &Fleet) -> Result<()> {
+    let (exit, found) = report(fleet, 0, &["archive", "verify"])?;
+    let has_packs = found["packs"].as_u64() > Some(0);
+    ensure!(exit.success() && has_packs, "{exit}: {found}");
+    Ok(())
+}

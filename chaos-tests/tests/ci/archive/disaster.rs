@@ -1,0 +1,87 @@
+//! Protects: a pinned release survives the loss of every volume, and a restored cluster cannot harm
+//! the archive before an operator hands it over.
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::ObjectStorage,
+        support::{sample, says},
+    },
+    workloads::{
+        buildstream::SourceKind, pinned_release::PinnedRelease,
+        synthetic_artifact::SyntheticArtifact,
+    },
+};
+
+use super::{
+    LIMIT, ensure_intact, is_archived, push_and_pin, set_archive, status, sync, wait_archived,
+    wait_status,
+};
+
+#[test]
+fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
+    Trial::run("archive-disaster", LIMIT, |trial| {
+        let mut bucket = ObjectStorage::spawn(trial)?;
+        let mut lost = Fleet::on_loopback(trial, Options::plain())?;
+        let release = PinnedRelease::push_from(&lost, SourceKind::Archive)?;
+        bucket.wait_ready()?;
+        set_archive(&lost, &bucket, &[])?;
+        // No `sync`: what status calls archived must be restorable without a further backup.
+        wait_status(&lost, "the release to be archived", |status| {
+            status["archived_refs"].as_u64() >= Some(3) && status["waiting_refs"] == 0
+        })?;
+
+        trial.step("every volume is deleted");
+        lost.kill_all(&[0, 1, 2])?;
+        (0..3).try_for_each(|node| lost.erase(node))?;
+        let objects = bucket.list("")?;
+        let fleet = restore(trial, &bucket)?;
+        release.pull(&fleet, 2)?;
+        ensure_intact(&fleet)?;
+
+        trial.step("the restored cluster only reads");
+        let next = SyntheticArtifact::new("urn:release:next", [sample(1, 10_000)]);
+        push_and_pin(&fleet, &next)?;
+        ensure!(sync(&fleet).is_err(), "a foreign archive was synced");
+        says(&status(&fleet)?["error"].to_string(), "--take-over")?;
+        ensure!(
+            set_archive(&fleet, &bucket, &[]).is_err(),
+            "it was taken over without the flag"
+        );
+        ensure!(!is_archived(&fleet, &next)?, "a ref is archived");
+        let now = bucket.list("")?;
+        ensure!(
+            now == objects,
+            "the bucket had {objects:?}, and has {now:?}"
+        );
+
+        trial.step("it takes the archive over");
+        set_archive(&fleet, &bucket, &["--take-over"])?;
+        wait_archived(&fleet, &next)?;
+        sync(&fleet)?;
+        ensure_intact(&fleet)
+    });
+}
+
+/// Starts a new cluster of three nodes from nothing but the bucket.
+fn restore(trial: &Trial, bucket: &ObjectStorage) -> Result<Fleet> {
+    let options = Options {
+        nodes: 0,
+        folder: "restored",
+        ..Options::plain()
+    };
+    let mut fleet = Fleet::on_loopback(trial, options)?;
+    let first = fleet.make()?;
+    let (url, args) = (bucket.url(), bucket.args());
+    let mut words = vec!["--restore", &url];
+    words.extend(args.iter().map(String::as_str));
+    fleet.init_with(first, &words)?;
+    fleet.start_all(&[first])?;
+    for zone in ["b", "c"] {
+        fleet.add(zone)?;
+    }
+    fleet.wait_members()?;
+    Ok(fleet)
+}

@@ -1,0 +1,213 @@
+//! Protects: garbage leaves the bucket after the grace period and purged blobs at once; damage is
+//! found and healed; the secret key is written nowhere.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::{ObjectStorage, SECRET_KEY, write_credentials},
+        support::{ask, contains, is_on_disk, one_node, refused, report, sample, says},
+        wait::until,
+    },
+    workloads::{load::content::Digest, synthetic_artifact::SyntheticArtifact},
+};
+
+use super::{
+    LIMIT, STEP_LIMIT, ensure_intact, is_archived, push_and_pin, set_archive, status, sync,
+    wait_archived, wait_status,
+};
+
+/// The directory of the cluster, with its logs, its data and the output of every command.
+const DIRECTORY: &str = "cluster";
+
+#[test]
+fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
+    Trial::run("archive-maintenance", LIMIT, |trial| {
+        let mut bucket = ObjectStorage::spawn(trial)?;
+        let mut options = Options {
+            folder: DIRECTORY,
+            ..one_node(false)
+        };
+        let settings = ["log.filter=debug", "store.segment_bytes=1048576"];
+        options.settings.extend(settings.map(String::from));
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        bucket.wait_ready()?;
+
+        reject_wrong_credentials(&fleet, &bucket)?;
+        set_archive(&fleet, &bucket, &["--grace", "1h"])?;
+        erase_a_purged_blob(&fleet, &bucket)?;
+        collect_an_unpinned_release(&fleet, &bucket)?;
+        heal_damaged_packs(&fleet, &bucket)?;
+        search_for_the_secret_key(&mut fleet, &bucket)
+    });
+}
+
+fn reject_wrong_credentials(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
+    fleet.trial().step("wrong credentials are rejected");
+    let file = fleet.trial().dir().join("wrong-credentials");
+    // It contains the right key, so the search for leaks covers it too.
+    write_credentials(&file, &format!("{SECRET_KEY}-with-a-typo"))?;
+    let (url, args) = (bucket.url(), bucket.args_with(&file));
+    let mut words = vec!["archive", "set", &url];
+    words.extend(args.iter().map(String::as_str));
+    refused(fleet, 0, &words, "credentials")?;
+    ensure!(fleet.status(0)?["archive"].is_null(), "the archive is set");
+    Ok(())
+}
+
+fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
+    fleet
+        .trial()
+        .step("a purged blob leaves the bucket within the grace period");
+    let (secret, shared) = (sample(1, 500), sample(2, 50_000));
+    let leaky = SyntheticArtifact::new("urn:leaky", [shared.clone(), secret.clone()]);
+    archive(fleet, &leaky)?;
+    // It relies on the pack with the secret, which therefore has to be rewritten.
+    let innocent = SyntheticArtifact::new("urn:innocent", [shared.clone()]);
+    archive(fleet, &innocent)?;
+    ensure!(pack_with(bucket, &secret)?.is_some(), "the search is blind");
+
+    let (hash, admin) = (Digest::of(&secret).hex(), &fleet.node(0).admin);
+    let purge = [
+        "blob",
+        "purge",
+        &hash,
+        "--yes",
+        "--include-pinned",
+        "--node",
+        admin,
+    ];
+    let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
+    // 3 means that the erasure is pending.
+    ensure!(matches!(exit.code(), Some(0 | 3)), "{exit}: {printed}");
+    wait_status(fleet, "the erasure in the bucket", |status| {
+        status["erased_purge"].as_u64() > Some(0)
+    })?;
+    let pack = pack_with(bucket, &secret)?;
+    ensure!(pack.is_none(), "the purged blob is in {pack:?}");
+    ensure!(
+        pack_with(bucket, &shared)?.is_some(),
+        "its neighbour is gone"
+    );
+    ensure!(is_archived(fleet, &innocent)?, "another ref was released");
+    ensure_intact(fleet)
+}
+
+fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
+    fleet
+        .trial()
+        .step("an unpinned release leaves the bucket after the grace period");
+    let (old, current) = (release("urn:old", 3), release("urn:current", 4));
+    archive(fleet, &old)?;
+    archive(fleet, &current)?;
+    ask(fleet, 0, &["ref", "unpin", &old.uri])?;
+    // The first retires the pack, and the second could delete it.
+    sync(fleet)?;
+    sync(fleet)?;
+    ensure!(!is_archived(fleet, &old)?, "it was not released");
+    let progress = status(fleet)?;
+    ensure!(progress["retired_packs"].as_u64() > Some(0), "{progress}");
+    let pack = pack_with(bucket, &old.files[0])?;
+    ensure!(pack.is_some(), "it was deleted within the grace period");
+
+    set_archive(fleet, bucket, &["--grace", "1s"])?;
+    until("the pack to be deleted", STEP_LIMIT, || {
+        sync(fleet)?;
+        Ok(pack_with(bucket, &old.files[0])?.is_none().then_some(()))
+    })?;
+    let pack = pack_with(bucket, &current.files[0])?;
+    ensure!(pack.is_some(), "a pinned release was deleted");
+    ensure_intact(fleet)
+}
+
+fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
+    let archive_in_own_pack = |release: &SyntheticArtifact| {
+        archive(fleet, release)?;
+        pack_with(bucket, &release.files[0])?.context("no pack has the release")
+    };
+    let findings = || -> Result<Value> {
+        let (exit, found) = report(fleet, 0, &["archive", "verify"])?;
+        ensure!(exit.code() == Some(1), "{exit}: {found}");
+        Ok(found)
+    };
+
+    fleet
+        .trial()
+        .step("a deleted pack is found, and written again by a sync");
+    let deleted = release("urn:deleted", 5);
+    bucket.delete(&archive_in_own_pack(&deleted)?)?;
+    says(&findings()?["incomplete"].to_string(), &deleted.uri)?;
+    sync(fleet)?;
+    ensure!(
+        pack_with(bucket, &deleted.files[0])?.is_some(),
+        "it is still missing"
+    );
+    ensure_intact(fleet)?;
+
+    fleet.trial().step("a flipped bit is found, and repaired");
+    let flipped = release("urn:flipped", 6);
+    let name = archive_in_own_pack(&flipped)?;
+    let mut pack = bucket.read(&name)?;
+    // Nearly all of the pack is the one file.
+    let middle = pack.len() / 2;
+    pack[middle] ^= 1;
+    bucket.write(&name, &pack)?;
+    says(&findings()?["damaged"].to_string(), &name)?;
+    report(fleet, 0, &["archive", "verify", "--repair"])?;
+    sync(fleet)?;
+    ensure!(
+        pack_with(bucket, &flipped.files[0])?.is_some(),
+        "it is still damaged"
+    );
+    ensure_intact(fleet)
+}
+
+fn search_for_the_secret_key(fleet: &mut Fleet, bucket: &ObjectStorage) -> Result<()> {
+    fleet.trial().step("the secret key is written nowhere");
+    let secret = SECRET_KEY.as_bytes();
+    // Their output is kept in the cluster's directory.
+    for command in [&["backup", "-"][..], &["status"], &["archive", "status"]] {
+        ask(fleet, 0, command)?;
+    }
+    fleet.stop(0)?;
+    let directory = fleet.trial().dir().join(DIRECTORY);
+    ensure!(
+        is_on_disk(&directory, bucket.url().as_bytes())?,
+        "the search is blind"
+    );
+    ensure!(
+        !is_on_disk(&directory, secret)?,
+        "it is in a log or a data file"
+    );
+    for (name, _) in bucket.list("")? {
+        let object = bucket.read(&name)?;
+        let object = zstd::decode_all(&*object).unwrap_or(object);
+        ensure!(!contains(&object, secret), "it is in {name}");
+    }
+    Ok(())
+}
+
+/// An artifact of one file that is small enough to be stored in one piece.
+fn release(uri: &str, seed: u64) -> SyntheticArtifact {
+    SyntheticArtifact::new(uri, [sample(seed, 50_000)])
+}
+
+fn archive(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
+    push_and_pin(fleet, artifact)?;
+    wait_archived(fleet, artifact)
+}
+
+/// The name of a pack that contains a file. Compression leaves random bytes as they are.
+fn pack_with(bucket: &ObjectStorage, file: &[u8]) -> Result<Option<String>> {
+    for (name, _) in bucket.list("packs/")? {
+        match bucket.read(&name) {
+            Ok(pack) if contains(&pack, file) => return Ok(Some(name)),
+            // A round may have deleted the pack since it was listed.
+            Err(error) if !bucket.list(&name)?.is_empty() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(None)
+}

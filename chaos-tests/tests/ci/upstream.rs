@@ -1,0 +1,302 @@
+//! Mirrors of upstream caches.
+//!
+//! Protects: what a client has pulled through a mirror outlives the upstream and costs it no further
+//! blob request; a mirror uses its own credentials; an upstream that hangs fails no build.
+
+use std::{fs, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    checkers::tree::{self, Tree},
+    harness::{
+        casd::Casd,
+        fleet::{Fleet, Options},
+        random,
+        support::{ask, one_node, report, sample, set_rules, tls_remotes, write_file},
+        wait::{eventually, until},
+    },
+    workloads::{
+        buildstream::{
+            BuildStream, Credentials, Deps, Machine, Part, Project, Release, Remotes, SourceKind,
+        },
+        client::BlockingClient,
+        load::content::Digest,
+        synthetic_artifact::SyntheticArtifact,
+    },
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// The name of the upstream in every test.
+const NAME: &str = "origin";
+
+/// The only element of [`image_project`].
+const IMAGE: &str = "image.bst";
+
+#[test]
+fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
+    Trial::run("upstream-junction", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let mut origin = single_node(trial, "origin", false)?;
+        let sdk = Sdk::publish(trial, &bst, &origin.node(0).client)?;
+        let project = sdk.project.write_parent()?;
+        let mirror = Fleet::on_loopback(trial, Options::plain())?;
+        add_upstream(&mirror, &origin.node(0).client, &[])?;
+
+        let builder = puller(&mirror, 0, &bst, "builder")?;
+        let queues = builder.bst(&project, &["build", "--deps", "all", "product.bst"])?;
+        queues.insist("Pull", 3, 1)?;
+        queues.insist("Build", 1, 3)?;
+        wait_mirrored(&mirror, &sdk.keys)?;
+        builder.point_at(&Remotes::artifacts(&mirror.node(0).client))?;
+        builder.push(&project, "product.bst", Deps::None)?;
+        let product = builder.checkout(&project, "product.bst")?;
+        let pushed = origin.refs(0)?;
+        let is_forwarded = pushed.iter().any(|row| row.uri.contains("product"));
+        ensure!(!is_forwarded, "a push has reached the upstream");
+
+        let pull_everything = |node, name| {
+            let reader = puller(&mirror, node, &bst, name)?;
+            let pull = ["artifact", "pull", "--deps", "all", "product.bst"];
+            reader.bst(&project, &pull)?.insist("Pull", 4, 0)?;
+            anyhow::Ok(reader)
+        };
+        let requests = total(&mirror, "blob_requests")?;
+        ensure!(requests > 0, "blob requests are not counted");
+        pull_everything(1, "later")?;
+        let later = total(&mirror, "blob_requests")? - requests;
+        ensure!(later == 0, "a later pull made {later} blob requests");
+
+        trial.step("the upstream is destroyed");
+        origin.kill(0);
+        origin.erase(0)?;
+        let reader = pull_everything(2, "clean")?;
+        tree::same(&sdk.files, &reader.checkout(&project, "sdk.bst:app.bst")?)?;
+        tree::same(&product, &reader.checkout(&project, "product.bst")?)
+    });
+}
+
+#[test]
+fn artifacts_that_were_pulled_from_buildbox_casd_outlive_it() {
+    Trial::run("upstream-casd", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let casd = Casd::start(trial, &bst)?;
+        let sdk = Sdk::publish(trial, &bst, &casd.url)?;
+        let mirror = single_node(trial, "mirror", false)?;
+        add_upstream(&mirror, &casd.url, &[])?;
+
+        puller(&mirror, 0, &bst, "first")?.pull(&sdk.project, "app.bst", Deps::All)?;
+        wait_mirrored(&mirror, &sdk.keys)?;
+        drop(casd);
+        let reader = puller(&mirror, 0, &bst, "clean")?;
+        reader.pull(&sdk.project, "app.bst", Deps::All)?;
+        tree::same(&sdk.files, &reader.checkout(&sdk.project, "app.bst")?)
+    });
+}
+
+#[test]
+fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token() {
+    const TOKEN: &str = "a-made-up-token-for-the-upstream";
+    Trial::run("upstream-tls", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = image_project(trial, 4_802)?;
+        let index = single_node(trial, "index", true)?;
+        let storage = single_node(trial, "storage", true)?;
+        index.set("refs.index_only=*")?;
+        let token = write_file(trial, "token", TOKEN)?;
+        let rules = format!(
+            "[[token]]\nname = 'ci'\nsha256 = '{}'\n[[rule]]\nwho = 'token:ci'\nmay = 'push'\n",
+            Digest::of(TOKEN.as_bytes()).hex()
+        );
+        let (mut remotes, mut authorities) = (Remotes::none(), String::new());
+        for (fleet, part) in [(&index, Part::Index), (&storage, Part::Storage)] {
+            set_rules(fleet, &rules)?;
+            let own = Credentials::Token(Path::new(&token).into());
+            let mut remote = tls_remotes(fleet, Some(own)).artifacts.remove(0);
+            remote.part = part;
+            remotes.artifacts.push(remote);
+            authorities += &fs::read_to_string(fleet.certificate("ca.pem"))?;
+        }
+        let builder = Machine::new(trial, &bst, "builder", &remotes)?;
+        builder.build(&project, IMAGE)?.insist("Push", 1, 0)?;
+
+        let mirror = single_node(trial, "mirror", false)?;
+        let ca = write_file(trial, "authorities.pem", &authorities)?;
+        let add = |more: &[&str]| {
+            let storage = &storage.node(0).client;
+            let flags = [&["--storage-url", storage, "--upstream-ca", &ca], more].concat();
+            add_upstream(&mirror, &index.node(0).client, &flags)
+        };
+        let reader = puller(&mirror, 0, &bst, "reader")?;
+        add(&["--no-check"])?;
+        let is_pulled = reader.try_pull(&project, IMAGE, Deps::None)?;
+        ensure!(!is_pulled, "the upstream needs no token");
+
+        add(&["--replace", "--upstream-token-file", &token])?;
+        reader.pull(&project, IMAGE, Deps::None)?;
+        let built = builder.checkout(&project, IMAGE)?;
+        tree::same(&built, &reader.checkout(&project, IMAGE)?)?;
+        wait_mirrored(&mirror, &[builder.key(&project, IMAGE)?])?;
+
+        let backup = ask(&mirror, 0, &["backup", "-"])?;
+        ensure!(!backup.contains(TOKEN), "the token is in the backup");
+        mirror.check_logs(TOKEN)
+    });
+}
+
+#[test]
+fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
+    Trial::run("upstream-frozen", LIMIT, |trial| {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let project = image_project(trial, 4_803)?;
+        let mut origin = single_node(trial, "origin", false)?;
+        let artifact = SyntheticArtifact::new("urn:upstream", [sample(1, 1_000)]);
+        artifact.push(&BlockingClient::of(origin.node(0))?)?;
+        let mirror = single_node(trial, "mirror", false)?;
+        let url = &origin.node(0).client;
+        ask(
+            &mirror,
+            0,
+            &["upstream", "add", NAME, url, "--lookup-timeout", "1s"],
+        )?;
+
+        origin.pause(0)?;
+        let client = BlockingClient::of(mirror.node(0))?;
+        let fetched = client.fetch(&artifact.uri);
+        let is_miss = fetched
+            .as_ref()
+            .is_err_and(|it| it.is_absence() || it.is_unconfirmed_miss());
+        ensure!(is_miss, "{fetched:?}");
+        ensure!(
+            total(&mirror, "failures")? > 0,
+            "the timeout is not counted"
+        );
+        let remotes = Remotes::artifacts(&mirror.node(0).client);
+        let queues = Machine::new(trial, &bst, "builder", &remotes)?.build(&project, IMAGE)?;
+        queues.insist("Pull", 0, 1)?;
+        queues.insist("Build", 1, 0)?;
+        queues.insist("Push", 1, 0)?;
+
+        origin.resume(0)?;
+        eventually("the upstream to be used again", 2 * STEP_LIMIT, || {
+            artifact.pull(&client)
+        })
+    });
+}
+
+#[test]
+fn upstreams_are_restored_from_a_backup() {
+    Trial::run("upstream-backup", LIMIT, |trial| {
+        let origin = single_node(trial, "origin", false)?;
+        let artifact = SyntheticArtifact::new("urn:upstream", [sample(1, 1_000)]);
+        artifact.push(&BlockingClient::of(origin.node(0))?)?;
+        let mut mirror = single_node(trial, "mirror", false)?;
+        let options = ["--build-trees", "--refresh", "7m", "--rate", "9MiB"];
+        add_upstream(&mirror, &origin.node(0).client, &options)?;
+        let list = |fleet: &Fleet| anyhow::Ok(report(fleet, 0, &["upstream", "list"])?.1);
+        let before = list(&mirror)?;
+        let file = trial.dir().join("backup.json").display().to_string();
+        ask(&mirror, 0, &["backup", &file])?;
+
+        trial.step("into a running cluster");
+        ask(&mirror, 0, &["upstream", "remove", NAME])?;
+        let fetched = BlockingClient::of(mirror.node(0))?.fetch(&artifact.uri);
+        ensure!(fetched.is_err(), "a removed upstream is still asked");
+        ask(&mirror, 0, &["restore", &file])?;
+        ensure!(list(&mirror)? == before, "{} was {before}", list(&mirror)?);
+
+        trial.step("into a new cluster");
+        mirror.kill(0);
+        mirror.erase(0)?;
+        mirror.init_with(0, &["--restore", &file])?;
+        mirror.start_all(&[0])?;
+        ensure!(list(&mirror)? == before, "{} was {before}", list(&mirror)?);
+        artifact.pull(&BlockingClient::of(mirror.node(0))?)
+    });
+}
+
+/// A project of three elements whose artifacts are in an upstream. Its sources are gone, so a client
+/// can neither build it nor find its files anywhere else.
+struct Sdk {
+    project: Project,
+    keys: Vec<String>,
+    /// The contents of `app.bst`.
+    files: Tree,
+}
+
+impl Sdk {
+    fn publish(trial: &Trial, bst: &BuildStream, url: &str) -> Result<Self> {
+        let dir = trial.dir().join("product/sdk");
+        let project = Project::write(trial, &dir, Release::Two, SourceKind::Archive, 4_801)?;
+        let publisher = Machine::new(trial, bst, "publisher", &Remotes::artifacts(url))?;
+        publisher.source_track(&project, "src.bst")?;
+        publisher.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        project.unpublish()?;
+        fs::remove_dir_all(dir.join("files/src"))?;
+        Ok(Self {
+            keys: publisher.keys(&project, "app.bst")?,
+            files: publisher.checkout(&project, "app.bst")?,
+            project,
+        })
+    }
+}
+
+fn image_project(trial: &Trial, seed: u64) -> Result<Project> {
+    let images = [("image".to_owned(), random::bytes(seed, 100_000))];
+    Project::write_images(&trial.dir().join("project"), &images)
+}
+
+fn single_node(trial: &Trial, folder: &'static str, tls: bool) -> Result<Fleet> {
+    Fleet::on_loopback(
+        trial,
+        Options {
+            folder,
+            ..one_node(tls)
+        },
+    )
+}
+
+/// Adds the upstream with a timeout that a busy machine does not reach.
+fn add_upstream(mirror: &Fleet, url: &str, flags: &[&str]) -> Result<()> {
+    let add = ["upstream", "add", NAME, url, "--lookup-timeout", "15s"];
+    ask(mirror, 0, &[&add, flags].concat())?;
+    // A read makes each node catch up with the leader.
+    mirror
+        .members()
+        .into_iter()
+        .try_for_each(|node| mirror.refs(node).map(drop))
+}
+
+/// A machine that never pushes: one that does would upload what the mirror fails to copy.
+fn puller(mirror: &Fleet, node: usize, bst: &BuildStream, name: &str) -> Result<Machine> {
+    let machine = Machine::new(mirror.trial(), bst, name, &Remotes::none())?;
+    let url = &mirror.node(node).client;
+    machine.paste(&format!("artifacts:\n  servers:\n  - url: {url}\n"))?;
+    Ok(machine)
+}
+
+/// Waits until the mirror has published a ref from the upstream for each cache key.
+fn wait_mirrored(mirror: &Fleet, keys: &[String]) -> Result<()> {
+    let identity = format!("upstream:{NAME}");
+    keys.iter().try_for_each(|key| {
+        until(format!("{key} to be mirrored"), STEP_LIMIT, || {
+            let mut rows = mirror.refs(0)?.into_iter();
+            Ok(rows
+                .find(|row| row.uri.contains(key) && row.pushed_by == identity)
+                .map(drop))
+        })
+    })
+}
+
+/// The sum over all nodes of a counter in `weir upstream list`.
+fn total(mirror: &Fleet, counter: &str) -> Result<u64> {
+    let counts = mirror.members().into_iter().map(|node| {
+        let (_, list) = report(mirror, node, &["upstream", "list"])?;
+        let count = list[0][counter].as_u64();
+        count.with_context(|| format!("no {counter} in {list}"))
+    });
+    counts.sum()
+}
