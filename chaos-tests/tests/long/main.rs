@@ -12,6 +12,7 @@ mod membership;
 mod memory;
 mod nemesis;
 mod oidc;
+mod outside_chaos;
 mod pins;
 mod prometheus;
 mod purge;

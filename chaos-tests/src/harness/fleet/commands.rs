@@ -80,6 +80,10 @@ pub struct Begun {
 }
 
 impl Begun {
+    pub fn has_ended(&mut self) -> Result<bool> {
+        Ok(self.process.status()?.is_some())
+    }
+
     /// Waits for its end, and returns its exit status and what it printed.
     pub fn end(mut self, limit: Duration) -> Result<(ExitStatus, String)> {
         let status = self.process.wait(limit)?;

@@ -9,6 +9,7 @@
 //!    ├── disks      slow and failing disks below the volumes
 //!    ├── members    drain, remove, replace: the commands of an operator
 //!    ├── status     status, leader, metrics; waiting for conditions
+//!    ├── refs       listing refs; a fleet restored from a backup
 //!    ├── storage    compression and chunk lists
 //!    ├── commands   `weir` in the namespace of a node
 //!    ├── certs      certificates, made by `weir certs`
@@ -37,6 +38,7 @@ mod moving;
 mod node;
 mod options;
 mod prepared_refs;
+mod refs;
 mod status;
 mod storage;
 mod volumes;

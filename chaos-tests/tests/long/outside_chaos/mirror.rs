@@ -1,0 +1,276 @@
+//! Clients pull through a mirror while its nodes and its upstream are killed and frozen.
+//!
+//! Protects: a client gets the right bytes or a miss, and any other error only while a node of the
+//! mirror is down; a ref is published only when it is complete; an interrupted copy can be repeated;
+//! published refs outlive the upstream.
+
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use weir_chaos_tests::{
+    Trial,
+    checkers::history::Outcome,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, one_node},
+        wait::eventually,
+    },
+};
+
+use super::{
+    artifact::Artifact,
+    schedule::{Deck, Schedule, TIMEOUT, heal},
+};
+
+/// Copies that are started before each fault. At [`RATE`] they take about two seconds.
+const COPIES_PER_FAULT: u64 = 4;
+const RATE: &str = "1MiB";
+
+const CLIENTS: u64 = 2;
+
+/// Pause of a client between pulls, which leaves CPU time to the nodes.
+const CLIENT_PAUSE: Duration = Duration::from_millis(300);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Victim {
+    Mirror,
+    Upstream,
+}
+
+const FAULTS: &[(Victim, &str)] = &[
+    (Victim::Mirror, "kill"),
+    (Victim::Mirror, "kill-leader"),
+    (Victim::Mirror, "pause"),
+    (Victim::Upstream, "kill"),
+    (Victim::Upstream, "pause"),
+];
+
+#[test]
+fn a_mirror_publishes_only_complete_refs_under_faults() {
+    Schedule::run("mirror-chaos", |trial, schedule| {
+        let clients = Clients::default();
+        let mut scenario = Scenario::start(trial, schedule, &clients)?;
+        let (seed, urls) = (scenario.schedule.seed, scenario.mirror.urls());
+        thread::scope(|scope| {
+            let (clients, urls) = (&clients, &urls);
+            let spawn = |client| scope.spawn(move || clients.run(seed, client, urls));
+            let threads = Vec::from_iter((0..CLIENTS).map(spawn));
+            let injected = scenario.inject_faults();
+            clients.should_stop.store(true, SeqCst);
+            let mut threads = threads.into_iter();
+            threads.try_for_each(|it| it.join().expect("a client does not panic"))?;
+            injected
+        })?;
+        let (pulls, misses) = (clients.pulls.load(SeqCst), clients.misses.load(SeqCst));
+        trial.step(format!("clients had {pulls} pulls and {misses} misses"));
+        ensure!(pulls > 0, "no pull succeeded");
+        scenario.finish_copies()?;
+        scenario.destroy_upstream()
+    });
+}
+
+struct Scenario<'a> {
+    trial: &'a Trial,
+    schedule: Schedule,
+    clients: &'a Clients,
+    mirror: Fleet,
+    upstream: Fleet,
+    /// Artifacts that were found complete when they were published.
+    published: BTreeSet<u64>,
+}
+
+impl<'a> Scenario<'a> {
+    fn start(trial: &'a Trial, schedule: Schedule, clients: &'a Clients) -> Result<Self> {
+        let fleet = |folder, options| Fleet::on_loopback(trial, Options { folder, ..options });
+        let upstream = fleet("upstream", one_node(false))?;
+        let mirror = fleet("mirror", Options::plain())?;
+        let url = &upstream.node(0).client;
+        ask(&mirror, 0, &["upstream", "add", "up", url, "--rate", RATE])?;
+        Ok(Self {
+            trial,
+            schedule,
+            clients,
+            mirror,
+            upstream,
+            published: BTreeSet::new(),
+        })
+    }
+
+    fn inject_faults(&mut self) -> Result<()> {
+        let mut faults = Deck::new(FAULTS);
+        while !faults.is_covered()? | self.schedule.has_time() {
+            ensure!(!self.clients.should_stop.load(SeqCst), "a client failed");
+            let (victim, name) = faults.draw(&mut self.schedule.rng);
+            let started = self.start_copies()?;
+            let delay = self.schedule.rng.random_range(0..1_000);
+            thread::sleep(Duration::from_millis(delay));
+
+            let outage = u64::from(victim == Victim::Mirror);
+            self.clients.outage_edges.fetch_add(outage, SeqCst);
+            let fault = match victim {
+                Victim::Mirror => self.schedule.inject(name, &mut self.mirror),
+                Victim::Upstream => self.schedule.inject(name, &mut self.upstream),
+            }?;
+            let copying = started.difference(&self.listed()?).count();
+            self.trial
+                .step(format!("{victim:?}: {name} during {copying} copies"));
+            if copying > 0 {
+                faults.record_hit((victim, name));
+            }
+            thread::sleep(self.schedule.fault_duration());
+            match victim {
+                Victim::Mirror => heal(fault, &mut self.mirror),
+                Victim::Upstream => heal(fault, &mut self.upstream),
+            }?;
+            self.clients.outage_edges.fetch_add(outage, SeqCst);
+            self.check_published()?;
+        }
+        Ok(())
+    }
+
+    /// Pushes new artifacts to the upstream, and fetches their refs from the mirror.
+    fn start_copies(&mut self) -> Result<BTreeSet<u64>> {
+        let first = self.clients.artifacts.load(SeqCst);
+        let numbers = first..first + COPIES_PER_FAULT;
+        let artifacts = Vec::from_iter(numbers.clone().map(|number| self.artifact(number)));
+        for artifact in &artifacts {
+            artifact.push(self.upstream.node(0))?;
+        }
+        let urls = self.mirror.urls();
+        let first_url = self.schedule.rng.random_range(0..urls.len());
+        for (artifact, url) in artifacts.iter().zip(urls.iter().cycle().skip(first_url)) {
+            // After a fault, a node avoids the upstream for a while.
+            eventually("a hit from the upstream", TIMEOUT, || {
+                Ok(artifact.fetch(url)?)
+            })?;
+        }
+        self.clients.artifacts.store(numbers.end, SeqCst);
+        Ok(numbers.collect())
+    }
+
+    /// Fails if a newly published ref is incomplete. It reads no blob, since that would repair it.
+    fn check_published(&mut self) -> Result<()> {
+        let listed = self.listed()?;
+        for number in listed.difference(&self.published) {
+            let missing = self.artifact(*number).missing_blobs(self.mirror.node(0))?;
+            ensure!(
+                missing.is_empty(),
+                "artifact {number} was published without {missing:?}"
+            );
+        }
+        self.published.extend(listed);
+        Ok(())
+    }
+
+    /// Fetches the refs whose copies were interrupted, until all are published.
+    fn finish_copies(&mut self) -> Result<()> {
+        let all = BTreeSet::from_iter(0..self.clients.artifacts.load(SeqCst));
+        let (published, count) = (self.published.len(), all.len());
+        self.trial
+            .step(format!("{published} of {count} refs are published"));
+        ensure!(published > 0, "no copy ended between the faults");
+        for number in all.difference(&self.published) {
+            let artifact = self.artifact(*number);
+            eventually(format!("the copy of artifact {number}"), TIMEOUT, || {
+                if !self.listed()?.contains(number) {
+                    artifact.fetch(&self.mirror.node(0).client)?;
+                    bail!("it is not published");
+                }
+                Ok(())
+            })?;
+        }
+        self.check_published()
+    }
+
+    /// Destroys the upstream during copies, and pulls every ref that the mirror lists.
+    fn destroy_upstream(&mut self) -> Result<()> {
+        self.start_copies()?;
+        self.upstream.kill(0);
+        self.upstream.erase(0)?;
+        let listed = self.listed()?;
+        let lost = Vec::from_iter(self.published.difference(&listed));
+        ensure!(lost.is_empty(), "the refs of artifacts {lost:?} are gone");
+        for (number, url) in listed.iter().zip(self.mirror.urls().iter().cycle()) {
+            let pulled = self.artifact(*number).pull(url);
+            pulled.with_context(|| format!("artifact {number} without the upstream"))?;
+        }
+        self.trial.step(format!("pulled {} refs", listed.len()));
+        // No node may have crashed.
+        self.mirror.wait_members()
+    }
+
+    /// The artifacts that any running node of the mirror lists.
+    fn listed(&self) -> Result<BTreeSet<u64>> {
+        let mut listed = BTreeSet::new();
+        for node in self.mirror.healthy() {
+            for row in self.mirror.applied_refs(node)? {
+                ensure!(row.pushed_by == "upstream:up", "{row:?}");
+                listed.insert(Artifact::number(&row.uri).context(row.uri)?);
+            }
+        }
+        Ok(listed)
+    }
+
+    fn artifact(&self, number: u64) -> Artifact {
+        Artifact::new(self.schedule.seed, number)
+    }
+}
+
+/// State that the clients share with the scenario.
+#[derive(Default)]
+struct Clients {
+    /// Number of artifacts that the upstream has.
+    artifacts: AtomicU64,
+    /// Counts the starts and ends of faults of the mirror's nodes, so it is odd during one.
+    outage_edges: AtomicU64,
+    should_stop: AtomicBool,
+    pulls: AtomicU64,
+    misses: AtomicU64,
+}
+
+impl Clients {
+    fn run(&self, seed: u64, client: u64, urls: &[String]) -> Result<()> {
+        let mut rng = SmallRng::seed_from_u64(!seed ^ client);
+        while !self.should_stop.load(SeqCst) {
+            thread::sleep(CLIENT_PAUSE);
+            let count = self.artifacts.load(SeqCst);
+            if count == 0 {
+                continue;
+            }
+            let oldest = if rng.random() { count - COPIES_PER_FAULT } else { 0 };
+            let number = rng.random_range(oldest..count);
+            let url = urls.choose(&mut rng).context("the mirror has no node")?;
+            self.request(seed, number, url)
+                .inspect_err(|_| self.should_stop.store(true, SeqCst))?;
+        }
+        Ok(())
+    }
+
+    fn request(&self, seed: u64, number: u64, url: &str) -> Result<()> {
+        let artifact = Artifact::new(seed, number);
+        let edges = self.outage_edges.load(SeqCst);
+        // A read stores its blob, which would hide a copy that skipped it. So clients read the
+        // blobs of only half of the artifacts.
+        let result = match number % 2 {
+            0 => artifact.pull(url).map(|()| self.pulls.fetch_add(1, SeqCst)),
+            _ => artifact.fetch(url).map(|()| 0),
+        };
+        let Err(error) = result else { return Ok(()) };
+        if error.is_absence() || error.is_unconfirmed_miss() {
+            self.misses.fetch_add(1, SeqCst);
+            return Ok(());
+        }
+        let met_outage = edges % 2 == 1 || self.outage_edges.load(SeqCst) != edges;
+        ensure!(
+            met_outage && error.outcome == Outcome::Unknown,
+            "artifact {number} at {url} (node down: {met_outage}): {error}"
+        );
+        Ok(())
+    }
+}
