@@ -10,12 +10,16 @@ mod blobs;
 mod buildstream;
 mod client;
 mod comparison;
+#[path = "../common/imported_tree.rs"]
+mod imported_tree;
 mod lines;
 mod load;
 mod peers;
+#[path = "../common/proxy.rs"]
 mod proxy;
 mod requests;
 mod servers;
+#[path = "../common/table.rs"]
 mod table;
 
 use std::{

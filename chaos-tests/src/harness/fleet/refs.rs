@@ -14,7 +14,13 @@ impl Fleet {
     /// Starts a fleet on loopback whose first node runs `weir init` with these arguments, which
     /// name a backup. Waits until all nodes serve.
     pub fn restored(trial: &Trial, options: Options, arguments: &[&str]) -> Result<Fleet> {
-        let (nodes, empty) = (options.nodes, Options { nodes: 0, ..options });
+        let (nodes, empty) = (
+            options.nodes,
+            Options {
+                nodes: 0,
+                ..options
+            },
+        );
         let mut fleet = Fleet::on_loopback(trial, empty)?;
         fleet.make()?;
         fleet.init_with(0, arguments)?;

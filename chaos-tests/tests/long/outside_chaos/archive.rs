@@ -5,7 +5,10 @@
 //! pinned; archiving and garbage collection resume after a fault; the bucket alone restores every
 //! such ref, whenever the cluster is lost.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use rand::{Rng, seq::IteratorRandom};
@@ -39,7 +42,7 @@ const PERMANENT_EVERY: u64 = 6;
 const KEPT: usize = 2;
 
 /// Time to wait for a stage. Not every round has something to delete.
-const STAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+const STAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -129,11 +132,13 @@ struct Scenario {
 
 impl Scenario {
     fn start(trial: &Trial, schedule: Schedule) -> Result<Self> {
-        let storage = ObjectStorage::start(trial)?;
+        let mut storage = ObjectStorage::spawn(trial)?;
+        let fleet = Fleet::on_loopback(trial, options("original"))?;
+        storage.wait_ready()?;
         let mut this = Self {
             schedule,
-            fleet: Fleet::on_loopback(trial, options("original"))?,
-            proxy: HttpProxy::to(storage.address())?,
+            fleet,
+            proxy: HttpProxy::to(storage.endpoint().trim_start_matches("http://").parse()?)?,
             storage,
             sync: None,
             releases: 0,
@@ -156,7 +161,7 @@ impl Scenario {
 
     fn bucket_arguments(&self) -> [String; 5] {
         [
-            self.storage.url("chaos"),
+            self.storage.url(),
             "--endpoint".into(),
             self.proxy.url(),
             "--credentials".into(),
@@ -211,7 +216,7 @@ impl Scenario {
                 self.storage.kill();
                 None
             }
-            Fault::FreezeBucket => self.storage.pause().map(|()| None)?,
+            Fault::FreezeBucket => self.storage.freeze().map(|()| None)?,
         };
         drop(trap);
         // The running command may be waiting for a frozen node.
@@ -221,7 +226,7 @@ impl Scenario {
         match node_fault {
             Some(fault) => heal(fault, &mut self.fleet),
             None if fault == Fault::KillBucket => self.storage.restart(),
-            None => self.storage.resume(),
+            None => self.storage.thaw(),
         }
     }
 
@@ -328,7 +333,8 @@ impl Scenario {
     }
 
     fn stored_packs(&self) -> Result<BTreeSet<String>> {
-        Ok(self.storage.list("chaos/packs/")?.into_iter().collect())
+        let packs = self.storage.list("packs/")?.into_iter();
+        Ok(packs.map(|(name, _)| name).collect())
     }
 
     /// Runs an idempotent command until it succeeds: an election may follow a fault late.

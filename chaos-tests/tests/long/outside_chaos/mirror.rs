@@ -243,7 +243,11 @@ impl Clients {
             if count == 0 {
                 continue;
             }
-            let oldest = if rng.random() { count - COPIES_PER_FAULT } else { 0 };
+            let oldest = if rng.random() {
+                count - COPIES_PER_FAULT
+            } else {
+                0
+            };
             let number = rng.random_range(oldest..count);
             let url = urls.choose(&mut rng).context("the mirror has no node")?;
             self.request(seed, number, url)

@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::blobs::KIB;
+const KIB: usize = 1 << 10;
 
 /// Tokio rounds each deadline up to a whole millisecond, which makes this 12.5 ms on average.
 const ONE_WAY: Duration = Duration::from_millis(12);

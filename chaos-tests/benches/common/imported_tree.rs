@@ -1,0 +1,82 @@
+//! A directory as one artifact of a real BuildStream, which pushes it and pulls it into an empty
+//! cache.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use anyhow::{Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::process,
+    workloads::buildstream::{BuildStream, Machine, Project, Release, Remotes},
+};
+
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// An artifact in the cache of the machine that built it.
+pub(super) struct ImportedTree {
+    project: Project,
+    name: String,
+    builder: Machine,
+    puller: Machine,
+}
+
+impl ImportedTree {
+    /// `project` must be unique within the trial.
+    pub(super) fn new(trial: &Trial, project: &str, tree: &Path) -> Result<Self> {
+        let bst = BuildStream::install(trial, Release::Two)?;
+        let machine = |role| {
+            let name = format!("{project}-{role}");
+            Machine::new(trial, &bst, &name, &Remotes::none())
+        };
+        let (builder, puller) = (machine("builder")?, machine("puller")?);
+        let dir = trial.dir().join(format!("{project}-project"));
+        fs::create_dir(&dir)?;
+        // Local sources must be inside the project.
+        let mut copy = Command::new("cp");
+        copy.arg("-RP").arg(tree.join(".")).arg(dir.join("files"));
+        process::run(trial, "cp", copy, &dir.join("cp.log"), COPY_TIMEOUT)?;
+        let written = Project::write_import(&dir, project)?;
+        builder.build(&written, "src.bst")?;
+        // Loading the element would import the files into the local cache, and a pull would then
+        // download nothing. So the artifact is addressed by name, and the files are deleted.
+        let name = format!("{project}/src/{}", builder.key(&written, "src.bst")?);
+        fs::remove_dir_all(dir.join("files"))?;
+        Ok(Self {
+            project: written,
+            name,
+            builder,
+            puller,
+        })
+    }
+
+    /// Size of its distinct blobs.
+    pub(super) fn bytes(&self) -> Result<u64> {
+        self.builder.cached_bytes()
+    }
+
+    pub(super) fn push(&self, remotes: &Remotes) -> Result<()> {
+        self.builder.point_at(remotes)?;
+        let words = ["artifact", "push", &self.name];
+        let queues = self.builder.bst(&self.project, &words)?;
+        queues.insist("Push", 1, 0)
+    }
+
+    /// Pulls it, and calls `stop_clock` before it checks and deletes the download.
+    pub(super) fn pull<T>(&self, remotes: &Remotes, stop_clock: impl FnOnce() -> T) -> Result<T> {
+        self.puller.point_at(remotes)?;
+        let words = ["artifact", "pull", &self.name];
+        let pulled = self.puller.bst(&self.project, &words);
+        let measured = stop_clock();
+        let downloaded = self.puller.cached_bytes();
+        // Also after a failure, so that the next pull starts empty.
+        let emptied = self.puller.forget();
+        pulled.and(emptied)?;
+        let (downloaded, built) = (downloaded?, self.bytes()?);
+        // The builder also has a few directory messages that are not part of the artifact.
+        ensure!(
+            downloaded >= built / 10 * 9,
+            "it downloaded {downloaded} of {built} bytes"
+        );
+        Ok(measured)
+    }
+}

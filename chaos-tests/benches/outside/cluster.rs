@@ -1,0 +1,126 @@
+//! The clusters that are measured. Their files are deleted when they are dropped.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use weir_chaos_tests::{
+    Trial,
+    harness::fleet::{Fleet, Options},
+    workloads::buildstream::Remotes,
+};
+use weir_node::config::ApiConfig;
+
+use super::{MIB, figures::Figures, imported_tree::ImportedTree};
+
+/// Timeout of a copy or a round of archiving.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Of the measured cluster; there is one at a time.
+const DIRECTORY: &str = "measured";
+
+/// The configuration of one round.
+#[derive(Clone, Copy)]
+pub(super) struct Setup<'a> {
+    pub(super) trial: &'a Trial,
+    pub(super) nodes: usize,
+    /// `api.memory_bytes`, unless it has its default.
+    pub(super) memory_mib: Option<u64>,
+}
+
+pub(super) struct Cluster {
+    pub(super) fleet: Fleet,
+    /// Resident bytes of each node after its start.
+    idle_bytes: Vec<u64>,
+}
+
+impl Setup<'_> {
+    pub(super) fn start(self) -> Result<Cluster> {
+        Cluster::new(Fleet::on_loopback(self.trial, self.options())?)
+    }
+
+    /// Starts a cluster with these arguments of `weir init`.
+    pub(super) fn restore(self, arguments: &[&str]) -> Result<Cluster> {
+        Cluster::new(Fleet::restored(self.trial, self.options(), arguments)?)
+    }
+
+    /// Adds a row with the value of `api.memory_bytes`.
+    pub(super) fn report_budget(self, figures: &mut Figures) {
+        let default = ApiConfig::default().memory_bytes >> 20;
+        let row = "Budget for peak memory, `api.memory_bytes`, MiB";
+        figures.add(row, self.memory_mib.unwrap_or(default) as f64);
+    }
+
+    fn options(self) -> Options {
+        let mut options = Options {
+            nodes: self.nodes,
+            folder: DIRECTORY,
+            ..Options::plain()
+        };
+        let memory = |mib: u64| format!("api.memory_bytes={}", mib << 20);
+        options.settings.extend(self.memory_mib.map(memory));
+        options
+    }
+}
+
+impl Cluster {
+    fn new(fleet: Fleet) -> Result<Self> {
+        let idle_bytes = resident_bytes(&fleet)?;
+        Ok(Self { fleet, idle_bytes })
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.fleet.node(0).client
+    }
+
+    /// Restarts all nodes, so that earlier work does not count as their peak memory.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        let nodes = self.fleet.members();
+        self.fleet.stop_all(&nodes)?;
+        self.fleet.start_all(&nodes)?;
+        self.fleet.wait_settled()?;
+        self.idle_bytes = resident_bytes(&self.fleet)?;
+        Ok(())
+    }
+
+    /// Adds a row with each node's peak memory above its idle memory.
+    pub(super) fn report_memory(&self, work: &str, figures: &mut Figures) -> Result<()> {
+        for (number, idle) in self.idle_bytes.iter().enumerate() {
+            let peak = self.fleet.usage(number)?.rss_peak_bytes;
+            let node = &self.fleet.node(number).name;
+            let row = format!("{work}: peak memory of {node} above idle, MiB");
+            figures.add(row, peak.saturating_sub(*idle) as f64 / MIB);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for node in self.fleet.members() {
+            self.fleet.kill(node);
+        }
+        // A failure shows when the next cluster is created.
+        let _ = fs::remove_dir_all(self.fleet.trial().dir().join(DIRECTORY).join("nodes"));
+    }
+}
+
+/// Pushes an artifact, and waits until every copy is in place and compressed.
+pub(super) fn push_and_settle(tree: &ImportedTree, fleet: &mut Fleet) -> Result<()> {
+    tree.push(&Remotes::artifacts(&fleet.node(0).client))?;
+    fleet.wait_settled()?;
+    fleet.wait_compressed()
+}
+
+/// Seconds that BuildStream takes to pull an artifact into an empty cache, its own start included.
+pub(super) fn pull_seconds(tree: &ImportedTree, url: &str) -> Result<f64> {
+    let start = Instant::now();
+    tree.pull(&Remotes::artifacts(url), || start.elapsed().as_secs_f64())
+}
+
+fn resident_bytes(fleet: &Fleet) -> Result<Vec<u64>> {
+    let resident = |node| Ok(fleet.usage(node)?.rss_bytes);
+    fleet.members().into_iter().map(resident).collect()
+}

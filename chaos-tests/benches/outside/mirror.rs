@@ -1,0 +1,91 @@
+//! A first pull through an empty mirror, beside a direct pull from its upstream.
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, one_node},
+        wait::until,
+    },
+};
+
+use super::{
+    cluster::{Setup, TIMEOUT, pull_seconds, push_and_settle},
+    figures::Figures,
+    imported_tree::ImportedTree,
+    proxy::Proxy,
+};
+
+/// One node that has the artifact.
+pub(super) struct Upstream<'a> {
+    tree: &'a ImportedTree,
+    fleet: Fleet,
+    far: Proxy,
+}
+
+impl<'a> Upstream<'a> {
+    pub(super) fn start(trial: &Trial, tree: &'a ImportedTree) -> Result<Self> {
+        let options = Options {
+            folder: "upstream",
+            ..one_node(false)
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        push_and_settle(tree, &mut fleet)?;
+        let url = &fleet.node(0).client;
+        // The first run of BuildStream on a machine is slower.
+        pull_seconds(tree, url)?;
+        let far = Proxy::to(url.trim_start_matches("http://").parse()?)?;
+        Ok(Self { tree, fleet, far })
+    }
+
+    pub(super) fn measure_mirrors(&self, setup: Setup<'_>, figures: &mut Figures) -> Result<()> {
+        self.measure(setup, "Near", &self.fleet.node(0).client, figures)?;
+        let (far, before) = (format!("http://{}", self.far.socket), self.far.forwarded());
+        self.measure(setup, "25 ms away", &far, figures)?;
+        // The direct pull has sent the artifact once.
+        let traffic = (self.far.forwarded() - before) as f64 / self.tree.bytes()? as f64 - 1.0;
+        figures.add("Traffic from the upstream ÷ artifact", traffic);
+        setup.report_budget(figures);
+        Ok(())
+    }
+
+    fn measure(&self, setup: Setup<'_>, at: &str, url: &str, figures: &mut Figures) -> Result<()> {
+        let direct = pull_seconds(self.tree, url)?;
+        let mirror = setup.start()?;
+        ask(&mirror.fleet, 0, &["upstream", "add", "up", url])?;
+        let first = pull_seconds(self.tree, mirror.url())?;
+        until("the mirror to publish the ref", TIMEOUT, || {
+            Ok(mirror.fleet.applied_refs(0)?.pop())
+        })?;
+        let first_requests = blob_requests(&mirror.fleet)?;
+        // Not timed, so compression may still be running.
+        pull_seconds(self.tree, mirror.url())?;
+        let second_requests = blob_requests(&mirror.fleet)? - first_requests;
+
+        for (row, result) in [
+            ("direct pull, s", direct),
+            ("first pull through the mirror, s", first),
+            ("mirror ÷ direct (target: 1.2)", first / direct),
+            ("blob requests of the first pull", first_requests),
+            (
+                "blob requests of the second pull (target: 0)",
+                second_requests,
+            ),
+        ] {
+            figures.add(format!("{at}: {row}"), result);
+        }
+        mirror.report_memory(at, figures)
+    }
+}
+
+/// Blob requests that all nodes have sent to the upstream.
+fn blob_requests(fleet: &Fleet) -> Result<f64> {
+    let of_node = |node| {
+        let printed = ask(fleet, node, &["upstream", "list", "--json"])?;
+        let rows: Value = serde_json::from_str(&printed).with_context(|| printed.clone())?;
+        rows[0]["blob_requests"].as_f64().context(printed)
+    };
+    fleet.members().into_iter().map(of_node).sum()
+}
