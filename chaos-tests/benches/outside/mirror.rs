@@ -1,12 +1,11 @@
 //! A first pull through an empty mirror, beside a direct pull from its upstream.
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, one_node},
+        support::{ask, one_node, report},
         wait::until,
     },
 };
@@ -57,7 +56,7 @@ impl<'a> Upstream<'a> {
         ask(&mirror.fleet, 0, &["upstream", "add", "up", url])?;
         let first = pull_seconds(self.tree, mirror.url())?;
         until("the mirror to publish the ref", TIMEOUT, || {
-            Ok(mirror.fleet.applied_refs(0)?.pop())
+            Ok(mirror.fleet.refs(0)?.pop())
         })?;
         let first_requests = blob_requests(&mirror.fleet)?;
         // Not timed, so compression may still be running.
@@ -83,9 +82,9 @@ impl<'a> Upstream<'a> {
 /// Blob requests that all nodes have sent to the upstream.
 fn blob_requests(fleet: &Fleet) -> Result<f64> {
     let of_node = |node| {
-        let printed = ask(fleet, node, &["upstream", "list", "--json"])?;
-        let rows: Value = serde_json::from_str(&printed).with_context(|| printed.clone())?;
-        rows[0]["blob_requests"].as_f64().context(printed)
+        let (_, rows) = report(fleet, node, &["upstream", "list"])?;
+        let requests = rows[0]["blob_requests"].as_f64();
+        requests.with_context(|| format!("no blob_requests in {rows}"))
     };
     fleet.members().into_iter().map(of_node).sum()
 }

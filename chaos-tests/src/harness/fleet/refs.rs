@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use weir_proto::cluster::{RefFilter, RefRow, admin_client::AdminClient};
+use anyhow::Result;
+use futures::TryStreamExt;
+use weir_proto::cluster::{RefFilter, RefRow};
 
 use super::{Fleet, Options};
 use crate::Trial;
@@ -37,23 +38,15 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// All refs that a node has applied. Unlike a fetch, this asks no upstream, and needs no quorum.
+    /// Like [`refs`](Self::refs), but as far as the node has applied them, so it needs no leader.
     pub fn applied_refs(&self, number: usize) -> Result<Vec<RefRow>> {
-        let node = self.node(number);
         let filter = RefFilter {
             stale: true,
             ..RefFilter::default()
         };
-        let list = async {
-            let mut client = AdminClient::connect(node.own_admin.clone()).await?;
-            let mut stream = client.list_refs(filter).await?.into_inner();
-            let mut rows = Vec::new();
-            while let Some(row) = stream.message().await? {
-                rows.push(row);
-            }
-            Ok(rows)
-        };
-        let listed = self.call(number, LIST_TIMEOUT, list)?;
-        listed.with_context(|| format!("{} did not list its refs in time", node.name))?
+        self.with_admin(number, LIST_TIMEOUT, async |mut admin| {
+            let rows = admin.list_refs(filter).await?.into_inner();
+            Ok(rows.try_collect().await?)
+        })
     }
 }

@@ -12,14 +12,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use rand::{Rng, seq::IteratorRandom};
-use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
     faults::http_proxy::{HttpProxy, Request, Trap},
     harness::{
         fleet::{Begun, Fleet, Options},
         object_storage::ObjectStorage,
-        support::ask,
+        support::{ask, report},
         wait::{eventually, until},
     },
 };
@@ -66,14 +65,14 @@ enum Stage {
     WritePack,
     ReadPack,
     WriteBackup,
-    Delete,
+    DeletePack,
 }
 
 const STAGES: &[Stage] = &[
     Stage::WritePack,
     Stage::ReadPack,
     Stage::WriteBackup,
-    Stage::Delete,
+    Stage::DeletePack,
 ];
 
 impl Stage {
@@ -82,7 +81,7 @@ impl Stage {
             Self::WritePack => |it| it.method == "PUT" && it.target.contains("/packs/"),
             Self::ReadPack => |it| it.method == "GET" && it.target.contains("/packs/"),
             Self::WriteBackup => |it| it.method == "PUT" && it.target.contains("/backups/"),
-            Self::Delete => |it| it.method == "DELETE" || it.target.contains("?delete"),
+            Self::DeletePack => |it| it.method == "DELETE" && it.target.contains("/packs/"),
         }
     }
 }
@@ -248,18 +247,11 @@ impl Scenario {
     /// Fails if `weir archive verify` finds anything, or a pinned ref is no longer archived.
     fn verify(&mut self) -> Result<()> {
         self.observe()?;
-        let admin = &self.fleet.node(0).admin;
-        let verify = ["archive", "verify", "--json", "--node", admin];
-        let report = eventually("a report on the archive", TIMEOUT, || {
-            let (status, output) = self.fleet.begin_weir(0, &verify)?.end(TIMEOUT)?;
-            let start = output.find('{').unwrap_or_default();
-            let mut documents = serde_json::Deserializer::from_str(&output[start..]).into_iter();
-            let report: Option<Value> = documents.next().and_then(Result::ok);
-            let report = report.filter(|report| report["incomplete"].is_array());
-            report.with_context(|| format!("{status}: {output}"))
+        let (status, report) = eventually("a report on the archive", TIMEOUT, || {
+            report(&self.fleet, 0, &["archive", "verify"])
         })?;
-        let is_clean = report["incomplete"][0].is_null() && report["damaged"][0].is_null();
-        ensure!(is_clean && report["refs"].as_u64() > Some(0), "{report}");
+        let is_intact = status.success() && report["incomplete"][0].is_null();
+        ensure!(is_intact && report["refs"].as_u64() > Some(0), "{report}");
         let status = self.fleet.status(0)?;
         ensure!(status["archive"]["damaged_refs"] == 0, "{status}");
         self.packs.extend(self.stored_packs()?);
@@ -268,9 +260,7 @@ impl Scenario {
 
     /// Records the pinned releases that are archived.
     fn observe(&mut self) -> Result<()> {
-        // A consistent read, after which the node has applied every acknowledged change.
-        self.command(&["ref", "list", "--pinned"])?;
-        let rows = self.fleet.applied_refs(0)?;
+        let rows = eventually("the refs", TIMEOUT, || self.fleet.refs(0))?;
         let rows = rows.iter().filter(|row| row.archive != 0);
         let archived = BTreeSet::from_iter(rows.filter_map(|row| Artifact::number(&row.uri)));
         let dropped = Vec::from_iter(self.archived.difference(&archived));
@@ -290,7 +280,7 @@ impl Scenario {
         })
     }
 
-    /// Waits for proof of garbage collection: a trapped deletion may have been that of a backup.
+    /// Waits until a pack is really gone: a fault may have stopped every trapped deletion.
     fn wait_pack_deleted(&self) -> Result<()> {
         until("the deletion of a pack", TIMEOUT, || {
             let deleted = self.packs.difference(&self.stored_packs()?).count();
@@ -308,7 +298,8 @@ impl Scenario {
         let trial = self.fleet.trial().clone();
         let trap = self.work_until(stage)?;
         self.observe()?;
-        trial.step(format!("all volumes are lost at {stage:?}"));
+        let moment = trap.has_caught().then_some(stage);
+        trial.step(format!("all volumes are lost; held request: {moment:?}"));
         let nodes = self.fleet.members();
         self.fleet.kill_all(&nodes)?;
         drop(trap);

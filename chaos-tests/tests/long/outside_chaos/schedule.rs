@@ -20,8 +20,8 @@ const DEFAULT_MINUTES: f64 = 0.5;
 /// Time beyond the length of a run for its setup, its remaining faults and its final checks.
 const EXTRA_TIME: Duration = Duration::from_secs(900);
 
-/// A run fails if this many of its draws from a deck have left a card without a hit.
-const MAX_DRAWS_PER_CARD: usize = 4;
+/// A run fails if a card has had no hit after this many passes through its deck.
+const MAX_PASSES: usize = 4;
 
 /// Timeout of anything that a scenario waits for.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -116,7 +116,7 @@ impl<T: Copy + PartialEq + Debug> Deck<T> {
     pub(super) fn is_covered(&self) -> Result<bool> {
         let is_covered = self.without_hit.is_empty();
         ensure!(
-            is_covered || self.draws < self.cards.len() * MAX_DRAWS_PER_CARD,
+            is_covered || self.draws < self.cards.len() * MAX_PASSES,
             "{:?} never hit work in progress",
             self.without_hit
         );
