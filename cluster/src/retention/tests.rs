@@ -1,3 +1,4 @@
+mod archived;
 mod chunks;
 mod clocks;
 mod layers;

@@ -190,4 +190,6 @@ pub struct Effects {
 #[cfg(test)]
 mod member_tests;
 #[cfg(test)]
+mod outside_tests;
+#[cfg(test)]
 pub(crate) mod tests;

@@ -11,6 +11,7 @@
 //!
 //! Whole clusters of real nodes are in `simulation`.
 
+mod archive;
 pub mod conformance;
 mod consensus;
 mod disk;
@@ -20,6 +21,7 @@ mod peers;
 pub(crate) mod states;
 mod store;
 
+pub use archive::{archive_config, set_archive};
 pub use consensus::{MemoryConsensus, init_cluster, member};
 pub use disk::{Keep, SimDisk};
 pub use peers::{Faults, FaultyPeers, Verb};

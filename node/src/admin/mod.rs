@@ -90,9 +90,16 @@ use self::{
     tracker::Tracker,
 };
 use crate::{
-    archive::Archive, clock::unix_now, grpc, readiness::Readiness, removals::RemovalLog,
-    service::read_through::Transfers, service::result_finder::ResultFinder, status::ClusterStatus,
-    telemetry::metrics::Metrics, tls::NodeCa, upstream::UpstreamClients,
+    archive::Archive,
+    clock::unix_now,
+    grpc,
+    readiness::Readiness,
+    removals::RemovalLog,
+    service::{read_through::Transfers, result_finder::ResultFinder},
+    status::ClusterStatus,
+    telemetry::metrics::Metrics,
+    tls::NodeCa,
+    upstream::UpstreamClients,
 };
 
 /// Interval of the background polls of all members. The start of a degradation is

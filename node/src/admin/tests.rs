@@ -25,11 +25,15 @@ use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveReques
 
 use super::{Admin, AdminParts, degraded, member_reports::MemberReports, tracker::Tracker};
 use crate::{
+    archive::{Archive, ArchiveParts},
     clock::unix_now,
+    config::ApiConfig,
     joining::{JoinSecret, token_name},
+    listen::admission::Limits,
     readiness::Readiness,
     removals::RemovalLog,
-    service::{result_finder::ResultFinder, settings::ClusterSettings},
+    service::{read_through::Transfers, result_finder::ResultFinder, settings::ClusterSettings},
+    spool::Spool,
     telemetry::metrics::Metrics,
 };
 
@@ -92,7 +96,19 @@ impl Cluster {
             store: Arc::new(stores[&NodeId(1)].clone()),
             settings: ClusterSettings::new(&*consensus),
         };
+        let config = ApiConfig::default();
+        let archive = Archive::new(ArchiveParts {
+            me: NodeId(1),
+            consensus: consensus.clone(),
+            blobs: blobs.clone(),
+            spool: Spool::default(),
+            memory_bytes: config.memory_bytes,
+        });
+        let (settings, limits) = (results.settings.clone(), Limits::new(&config));
+        let transfers = Transfers::new(blobs.clone(), settings, limits, Spool::default(), &config);
         let admin = Admin::start(AdminParts {
+            archive,
+            transfers,
             chunks: ChunkPurger::new(Replicated::clone(&blobs)),
             retention: RetentionAdmin::new(blobs, consensus.state()),
             results,

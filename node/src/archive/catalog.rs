@@ -231,7 +231,7 @@ impl Catalog {
     pub(super) async fn open(&self, blob: Digest) -> Result<SourceStream, SourceError> {
         let pieces = match blob.size {
             0 => Vec::new(),
-            ..=SMALL_BLOB_BYTES => {
+            1..=SMALL_BLOB_BYTES => {
                 let bytes = self.read(&[blob]).await?.remove(&blob);
                 let bytes = bytes.ok_or(SourceError::NotFound(blob))?;
                 return Ok(stream::iter([Ok(bytes)]).boxed());

@@ -55,6 +55,7 @@ impl Identity {
 /// Origin of a node: founder of its cluster, or joined later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[expect(clippy::large_enum_variant, reason = "a node has one")]
 pub enum Origin {
     /// It is the first node, and founds the cluster.
     Founder(Founding),

@@ -88,12 +88,6 @@ impl fmt::Display for Location {
     }
 }
 
-/// `true` for an HTTP or HTTPS URL with a user name or password.
-pub(crate) fn has_user_info(uri: &str) -> bool {
-    let has_credentials = |url: Url| is_web_url(&url) && basic_credentials(&url).is_some();
-    uri.contains('@') && Url::parse(uri).is_ok_and(has_credentials)
-}
-
 pub(super) fn is_web_url(url: &Url) -> bool {
     matches!(url.scheme(), "http" | "https")
 }

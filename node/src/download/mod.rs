@@ -33,7 +33,7 @@ mod location;
 
 pub(crate) use checksum::Checksums;
 pub(crate) use error::{Failure, Failures};
-pub(crate) use location::{Header, Location, has_user_info};
+pub(crate) use location::{Header, Location};
 
 /// Longest silence of an origin.
 const STALL: Duration = Duration::from_secs(30);

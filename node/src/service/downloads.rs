@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use weir_cluster::{BlobHash, Digest, raft::Consensus};
 
-use self::{flights::Flights, job::Job};
+use self::{job::Job, queue::Queue};
 use super::{
     Error,
     blobs::Blobs,
@@ -25,11 +25,11 @@ use crate::{
     telemetry::metrics::{Cache, Lookup},
 };
 
-mod flights;
 mod job;
+mod queue;
 mod request;
 
-pub(crate) use flights::Busy;
+pub(crate) use queue::Busy;
 pub(crate) use request::{AssetRequest, CANONICAL_ID, is_header};
 
 pub(crate) struct DownloadParts {
@@ -80,14 +80,14 @@ pub(crate) enum DownloadError {
 #[derive(Clone)]
 pub(crate) struct Downloads {
     parts: Arc<DownloadParts>,
-    flights: Arc<Flights<Job, Result<Asset, DownloadError>>>,
+    queue: Arc<Queue<Job, Result<Asset, DownloadError>>>,
 }
 
 impl Downloads {
     pub(super) fn new(parts: DownloadParts) -> Self {
         Self {
             parts: Arc::new(parts),
-            flights: Arc::default(),
+            queue: Arc::default(),
         }
     }
 
@@ -178,14 +178,8 @@ impl Downloads {
         request: &AssetRequest<'_>,
         timeout: Option<Duration>,
     ) -> Result<Option<Result<Asset, DownloadError>>, Error> {
-        let settings = self
-            .parts
-            .consensus
-            .state()
-            .borrow()
-            .settings
-            .downloads
-            .clone();
+        let state = self.parts.consensus.state();
+        let settings = state.borrow().settings.downloads.clone();
         let is_index = self.parts.settings.is_index_only(caller.instance());
         if settings.allow.is_empty() || is_index || !request.is_downloadable() {
             return Ok(None);
@@ -209,7 +203,7 @@ impl Downloads {
         };
         let (parts, caller) = (Arc::clone(&self.parts), caller.clone());
         let run = move |job: Arc<Job>| async move { job.run(&parts, &caller, &settings).await };
-        let outcome = self.flights.join(job, run).await;
+        let outcome = self.queue.join(job, run).await;
         Ok(Some(
             outcome.unwrap_or_else(|busy| Err(DownloadError::Busy(busy))),
         ))

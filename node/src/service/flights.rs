@@ -49,6 +49,16 @@ impl<K: Hash + Eq + Clone, V> Flights<K, V> {
     }
 }
 
+impl<K: Hash + Eq, V> Leader<K, V> {
+    /// Ends the flight, and only then publishes its last value, so that a follower's next request
+    /// cannot join it again.
+    pub(super) fn finish(self, value: V) {
+        let sender = self.sender.clone();
+        drop(self);
+        sender.send_replace(value);
+    }
+}
+
 impl<K: Hash + Eq, V> Deref for Leader<K, V> {
     type Target = watch::Sender<V>;
 

@@ -10,7 +10,7 @@ use tokio::{sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 use weir_cluster::task::spawn;
 
-use super::{flights::Flights, copy_error::CopyError};
+use super::{copy_error::CopyError, flights::Flights};
 use crate::config::ApiConfig;
 
 /// Jobs of one queue that run at once.

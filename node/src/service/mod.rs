@@ -78,8 +78,6 @@ mod resumable_uploads;
 pub(crate) mod settings;
 pub(crate) mod sources;
 pub(crate) mod split;
-#[cfg(test)]
-mod testing;
 pub(crate) mod tree;
 pub(crate) mod uploads;
 pub(crate) mod values;

@@ -25,9 +25,9 @@ use weir_cluster::{
 use super::{
     Error,
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
+    copy_error::CopyError,
     refs::RefNames,
     settings::ClusterSettings,
-    copy_error::CopyError,
 };
 use crate::{
     access::{Denied, Permission, Permit},

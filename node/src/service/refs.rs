@@ -130,15 +130,36 @@ impl RefFinder {
         self.lookups.clone()
     }
 
-    /// Finds the ref of the first name that has one.
+    /// Finds the ref of the first name that has one, in the cluster or else at its upstreams.
     ///
     /// Refs that were pushed before the Unix second `oldest` are ignored.
-    #[instrument(level = "debug", skip_all, fields(%caller, kind = ?names.kind))]
     pub(crate) async fn find(
         &self,
         caller: &Caller,
         names: &RefNames<'_>,
         oldest: Option<u64>,
+    ) -> Result<RefLookup, Error> {
+        let mirror = Some(&*self.mirror);
+        self.look_up(caller, names, oldest, mirror).await
+    }
+
+    /// As [`Self::find`], for names that must not leave the cluster.
+    pub(super) async fn find_local(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+    ) -> Result<RefLookup, Error> {
+        self.look_up(caller, names, oldest, None).await
+    }
+
+    #[instrument(name = "find", level = "debug", skip_all, fields(%caller, kind = ?names.kind))]
+    async fn look_up(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+        mirror: Option<&RefMirror>,
     ) -> Result<RefLookup, Error> {
         let available = self.settings.ref_reads() == ReadMode::Available;
         match caller.check_pull() {
@@ -162,14 +183,14 @@ impl RefFinder {
         } else {
             self.find_linearizable(asked, &mut progress).await
         };
-        let found = match found {
-            Ok(Some(hit)) => {
-                self.mirror.refresh(caller, &keys[hit.index], &hit.value);
+        let found = match (found, mirror) {
+            (Ok(Some(hit)), Some(mirror)) => {
+                mirror.refresh(caller, &keys[hit.index], &hit.value);
                 Ok(Some(hit))
             }
             // Boxed, so that a hit does not pay for the size of this future.
-            Ok(None) => Ok(Box::pin(self.mirror.find(caller, &keys, oldest)).await),
-            Err(error) => Err(error),
+            (Ok(None), Some(mirror)) => Ok(Box::pin(mirror.find(caller, &keys, oldest)).await),
+            (found, _) => found,
         };
         let (outcome, found) = match found {
             Ok(Some(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),

@@ -7,7 +7,6 @@ use weir_cluster::{
 };
 use weir_proto::{
     asset::{FetchBlobRequest, FetchDirectoryRequest, Qualifier, fetch_client::FetchClient},
-    buildstream::v2::{GetReferenceRequest, reference_storage_client::ReferenceStorageClient},
     reapi::{self, ActionResult, GetActionResultRequest, action_cache_client::ActionCacheClient},
     rpc,
 };
@@ -52,13 +51,8 @@ impl UpstreamCache for RemoteInstance {
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
     ) -> Result<Option<UpstreamRef>, SourceError> {
-        match kind {
-            RefKind::BuildStream1 => self.lookup(self.get_reference(uris)).await,
-            _ => {
-                self.lookup(self.fetch(kind, uris, qualifiers, oldest))
-                    .await
-            }
-        }
+        let fetch = self.fetch(kind, uris, qualifiers, oldest);
+        self.lookup(fetch).await
     }
 
     async fn find_result(&self, action: Digest) -> Result<Option<ActionResult>, SourceError> {
@@ -97,9 +91,6 @@ impl RemoteInstance {
         oldest: Option<u64>,
     ) -> Result<UpstreamRef, Failure> {
         let request = self.fetch_request(uris, qualifiers, oldest);
-        if request.uris.is_empty() {
-            return Err(miss());
-        }
         let fetched = match kind {
             RefKind::Blob => self.fetch_blob(&request).await?,
             _ => self.fetch_directory(&request).await?,
@@ -128,9 +119,7 @@ impl RemoteInstance {
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
     ) -> FetchBlobRequest {
-        let uris = uris.iter().filter(|uri| !has_credentials(uri));
-        let qualifiers = qualifiers.iter().filter(|(name, _)| !is_header(name));
-        let qualifiers = qualifiers.cloned();
+        let qualifiers = qualifiers.iter().cloned();
         FetchBlobRequest {
             instance_name: self.instance.clone(),
             // A server that downloads the asset from its origin has to give up before this node.
@@ -139,7 +128,7 @@ impl RemoteInstance {
                 seconds: seconds.try_into().unwrap_or(i64::MAX),
                 nanos: 0,
             }),
-            uris: uris.cloned().collect(),
+            uris: uris.to_vec(),
             qualifiers: qualifiers
                 .map(|(name, value)| Qualifier { name, value })
                 .collect(),
@@ -183,28 +172,6 @@ impl RemoteInstance {
         })
     }
 
-    /// Asks BuildStream 1's reference storage, which takes one key per call.
-    async fn get_reference(&self, keys: &[String]) -> Result<UpstreamRef, Failure> {
-        for (index, key) in keys.iter().enumerate() {
-            let call = self.client.index.call(&self.via, |transport| async move {
-                let request = GetReferenceRequest {
-                    instance_name: self.instance.clone(),
-                    key: key.clone(),
-                };
-                let client = ReferenceStorageClient::new(transport);
-                let mut client = client.max_decoding_message_size(REF_BYTES);
-                client.get_reference(request).await
-            });
-            let response = match call.await {
-                Err(failure) if failure.kind == Kind::NotFound => continue,
-                response => response?.into_inner(),
-            };
-            let digest = parse_digest(response.digest.as_ref(), self.space)?;
-            return Ok(UpstreamRef { index, digest });
-        }
-        Err(miss())
-    }
-
     pub(super) async fn get_result(&self, action: Digest) -> Result<ActionResult, Failure> {
         let call = self.client.index.call(&self.via, |transport| async move {
             let request = GetActionResultRequest {
@@ -223,17 +190,4 @@ impl RemoteInstance {
 
 fn miss() -> Failure {
     Failure::new(Kind::NotFound, "not found")
-}
-
-/// `true` for the qualifiers in which clients send their credentials for an origin.
-fn is_header(qualifier: &str) -> bool {
-    let name = qualifier.to_ascii_lowercase();
-    name.starts_with("http_header") || name == "bazel.auth_headers"
-}
-
-/// `true` for `scheme://user:password@host`.
-fn has_credentials(uri: &str) -> bool {
-    let rest = uri.split_once("://").map(|(_, rest)| rest);
-    let authority = rest.and_then(|rest| rest.split('/').next());
-    authority.is_some_and(|authority| authority.contains('@'))
 }

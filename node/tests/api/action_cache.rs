@@ -13,11 +13,11 @@ use crate::support::{Server, code, directory, sample, wire};
 
 const INSTANCE: &str = "main";
 
-fn client(server: &Server) -> ActionCacheClient<Channel> {
+pub(crate) fn client(server: &Server) -> ActionCacheClient<Channel> {
     ActionCacheClient::new(server.channel.clone())
 }
 
-fn asked(action: Digest) -> GetActionResultRequest {
+pub(crate) fn asked(action: Digest) -> GetActionResultRequest {
     GetActionResultRequest {
         instance_name: INSTANCE.into(),
         action_digest: Some(wire(action)),
@@ -25,7 +25,7 @@ fn asked(action: Digest) -> GetActionResultRequest {
     }
 }
 
-async fn update(server: &Server, action: Digest, result: &ActionResult) -> ActionResult {
+pub(crate) async fn update(server: &Server, action: Digest, result: &ActionResult) -> ActionResult {
     let request = UpdateActionResultRequest {
         instance_name: INSTANCE.into(),
         action_digest: Some(wire(action)),
@@ -36,7 +36,7 @@ async fn update(server: &Server, action: Digest, result: &ActionResult) -> Actio
     stored.unwrap().into_inner()
 }
 
-fn file(path: &str, digest: Digest) -> OutputFile {
+pub(crate) fn file(path: &str, digest: Digest) -> OutputFile {
     OutputFile {
         path: path.into(),
         digest: Some(wire(digest)),

@@ -79,7 +79,7 @@ fn response(messages: Vec<Vec<u8>>, code: Code) -> Response {
     response.body(Body::new(body)).unwrap()
 }
 
-async fn set_upstream(server: &Server, upstream: Upstream) {
+pub(crate) async fn set_upstream(server: &Server, upstream: Upstream) {
     let (name, upstream) = ("a".into(), Some(Box::new(upstream)));
     server
         .consensus
@@ -100,7 +100,7 @@ async fn expect_miss(server: &Server, request: impl tonic::IntoRequest<FetchBlob
     assert_eq!(code(client.fetch_blob(request).await), Code::NotFound);
 }
 
-async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Status> {
+pub(crate) async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Status> {
     let request = ReadRequest {
         resource_name: format!("blobs/{}/{}", blob.hash_hex(), blob.size),
         ..Default::default()
@@ -125,8 +125,13 @@ async fn an_upstream_gets_its_own_token_and_nothing_of_the_client() {
     let upstream = Scripted::start(|_, _| Some((vec![], Code::NotFound))).await;
     let path = token.path().to_str().map(String::from);
     let server = upstream.mirror(|it| it.token_file = path).await;
+    for uri in [
+        "https://user:s3cret@a.invalid/b",
+        "https://a.invalid/b?token=s3cret",
+    ] {
+        expect_miss(&server, fetch_request(uri)).await;
+    }
     let mut message = fetch_request("urn:a");
-    message.uris.push("https://user:s3cret@a.invalid/b".into());
     for name in ["http_header:Authorization", "bazel.auth_headers"] {
         let (name, value) = (name.into(), "s3cret".into());
         message.qualifiers.push(Qualifier { name, value });

@@ -5,11 +5,8 @@ use std::{io::Write, sync::Arc};
 use object_store::memory::InMemory;
 use weir_cluster::{
     NodeId,
-    state::{
-        ClusterVersion, Command, RefKind, RefValue, Settings,
-        archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
-    },
-    testing::{MemoryConsensus, member},
+    state::{ClusterVersion, Command, RefKind, RefValue, Settings, archive::ArchiveId},
+    testing::{MemoryConsensus, archive_config, member, set_archive},
 };
 
 use super::*;
@@ -26,20 +23,7 @@ async fn cluster(refs: usize) -> MemoryConsensus {
     let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
     let consensus = consensus.unwrap();
     assert_eq!(consensus.state().borrow().version, ClusterVersion::NEWEST);
-    let config = Box::new(ArchiveConfig {
-        id: ARCHIVE,
-        bucket: BucketConfig {
-            url: "s3://cache".into(),
-            endpoint: None,
-            region: "us-east-1".into(),
-            ca: None,
-            credentials: CredentialSource::Environment,
-        },
-        grace_seconds: 1,
-        backup_seconds: 60,
-    });
-    let step = ArchiveStep::Configure { config };
-    let configure = Command::ChangeArchive { step };
+    let configure = set_archive(archive_config(ARCHIVE.0));
     consensus.propose(configure).await.unwrap();
     for number in 0..refs {
         let value = RefValue {

@@ -1,7 +1,7 @@
 //! The meaning of a fetch's qualifiers, and which parts of it may become the name of a ref.
 
 use super::super::{Error, refs::RefNames};
-use crate::download::{Checksums, Header, Location, has_user_info};
+use crate::download::{Checksums, Header, Location};
 
 const CHECKSUM: &str = "checksum.sri";
 
@@ -80,7 +80,7 @@ impl<'a> AssetRequest<'a> {
         uris.filter_map(|(index, uri)| Location::parse(index, uri))
     }
 
-    /// `true` if its names have a URL with a user name or password.
+    /// `true` if its names have a URL that may hold a secret.
     pub(super) fn has_credentials(&self) -> bool {
         let id = self
             .names
@@ -88,7 +88,7 @@ impl<'a> AssetRequest<'a> {
             .iter()
             .filter(|it| it.0 == CANONICAL_ID);
         let mut in_id = id.flat_map(|(_, urls)| urls.split(' '));
-        self.names.uris.iter().any(|uri| has_user_info(uri)) || in_id.any(has_user_info)
+        self.names.uris.iter().any(|uri| may_hold_secret(uri)) || in_id.any(may_hold_secret)
     }
 
     /// Its names as earlier releases had them; none if those are the same.
@@ -111,11 +111,18 @@ impl<'a> AssetRequest<'a> {
     /// parts of a URL.
     pub(super) fn public_qualifiers(&self) -> Vec<(String, String)> {
         let mut qualifiers = self.names.qualifiers.clone();
-        let has_secret = |url: &str| url.contains('?') || has_user_info(url);
         qualifiers
-            .retain(|(name, value)| name != CANONICAL_ID || !value.split(' ').any(has_secret));
+            .retain(|(name, value)| name != CANONICAL_ID || !value.split(' ').any(may_hold_secret));
         qualifiers
     }
+}
+
+/// `true` for a URL with user information, or with a query, which may be a signature.
+fn may_hold_secret(uri: &str) -> bool {
+    uri.split_once("://").is_some_and(|(_, rest)| {
+        let authority = rest.split('/').next().unwrap_or(rest);
+        authority.contains('@') || rest.contains('?')
+    })
 }
 
 fn parse_header<'a>(qualifier: &'a str, value: &'a str) -> Option<Header<'a>> {

@@ -15,8 +15,8 @@ use weir_cluster::task::spawn;
 
 use super::Remote;
 use crate::service::{
-    flights::{Flights, wait_for},
     copy_error::CopyError,
+    flights::{Flights, wait_for},
 };
 
 /// Time for which a miss is remembered.
@@ -74,8 +74,9 @@ where
             spawn(async move {
                 let mut is_certain = true;
                 while let Some(outcome) = lookups.next().await {
-                    match outcome.unwrap_or_else(|elapsed| Err(CopyError::Transient(elapsed.to_string()))) {
-                        Ok(Some(hit)) => return leader.send_modify(|it| *it = Some(Some(hit))),
+                    let timed_out = |elapsed| Err(CopyError::Transient(format!("{elapsed}")));
+                    match outcome.unwrap_or_else(timed_out) {
+                        Ok(Some(hit)) => return leader.finish(Some(Some(hit))),
                         Ok(None) => {}
                         Err(error) => {
                             tracing::debug!(?error, "a lookup at an upstream counts as a miss");
@@ -86,7 +87,7 @@ where
                 if is_certain {
                     misses.insert(&key);
                 }
-                leader.send_modify(|it| *it = Some(None));
+                leader.finish(Some(None));
             });
         }
         wait_for(&mut flight, Option::clone).await.flatten()

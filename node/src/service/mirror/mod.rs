@@ -7,8 +7,6 @@ mod lookups;
 mod references;
 mod refs;
 mod results;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 

@@ -20,17 +20,14 @@ use crate::{
     listen::caller::Caller,
     service::{
         closure_builder::{ClosureBuilder, Roots, Target},
+        copy_error::CopyError,
         directories::{READ_BATCH_BYTES, read_whole},
         jobs::{Job, Jobs},
         publish::Publisher,
         read_through::Sources,
         refs::Hit,
-        copy_error::CopyError,
     },
 };
-
-/// Prefix of the qualifiers in which Bazel sends HTTP headers, which may hold credentials.
-const HEADER_QUALIFIER: &str = "http_header";
 
 /// Serves and copies the refs of upstreams.
 pub(in crate::service) struct RefMirror {
@@ -171,11 +168,9 @@ impl RefMirror {
 
     fn may_mirror(&self, key: &RefKey) -> bool {
         let now = cluster_now(&*self.consensus);
-        let is_header = |(name, _): &(String, String)| name.starts_with(HEADER_QUALIFIER);
         let settings = &self.sources.transfers.settings;
         let local = self.consensus.applied_ref(key);
         key.kind != RefKind::BuildStream1
-            && !key.qualifiers.iter().any(is_header)
             && !settings.is_index_only(&key.instance)
             && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
     }

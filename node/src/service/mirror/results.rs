@@ -20,12 +20,12 @@ use crate::{
     service::{
         action_results::check_entries,
         closure_builder::{ClosureBuilder, Roots},
+        copy_error::CopyError,
         jobs::{Job, Jobs},
         read_through::Sources,
         record_reads::RECORD_BYTES,
         result_finder::ResultFinder,
         result_outputs::outputs,
-        copy_error::CopyError,
     },
 };
 

@@ -136,7 +136,7 @@ impl Deref for Transfers {
 }
 
 impl Transfers {
-    pub(super) fn new(
+    pub(crate) fn new(
         store: Arc<dyn BlobStore>,
         settings: ClusterSettings,
         limits: Arc<Limits>,
