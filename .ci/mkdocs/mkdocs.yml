@@ -51,6 +51,8 @@ nav:
   - operations/cluster.md
   - operations/retention.md
   - operations/storage.md
+  - operations/upstream.md
+  - operations/archive.md
   - operations/monitoring.md
   - operations/alerts.md
   - operations/backup.md
@@ -103,3 +105,5 @@ nav:
     - adr/0028-compression-in-the-background.md
     - adr/0029-chunks-are-ordinary-blobs.md
     - adr/0030-http2-directly-on-h2.md
+    - adr/0031-reading-through.md
+    - adr/0032-the-archive.md

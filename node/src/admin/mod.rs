@@ -256,6 +256,7 @@ impl Admin {
     async fn metrics_text(&self) -> String {
         let (parts, reports) = (&self.parts, self.last_reports().await);
         metrics::text(parts.me, &parts.metrics, &(parts.report)(), &reports)
+            + &metrics::upstreams_text(&parts.upstreams)
     }
 
     /// Asks every member for its report, and keeps the answers.

@@ -305,6 +305,7 @@ async fn a_former_leader_cannot_archive_a_ref_whose_packs_were_collected() {
 }
 
 #[tokio::test]
+#[expect(clippy::print_stdout, reason = "the seed is shown if the test fails")]
 async fn random_histories_keep_every_archived_ref_and_nothing_else() {
     for seed in 0..4 {
         println!("seed {seed}");

@@ -45,7 +45,8 @@ pub struct ApiConfig {
     /// answers. A byte of a request counts eight times, since it is also sent to other
     /// nodes, and theirs are received here. Calls beyond the budget wait for up to
     /// `overload_patience_seconds`, each with the flow control window that its client has
-    /// sent already. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
+    /// sent already. Transfers from upstreams and the archive, and the pack that the leader
+    /// writes, may each take another quarter. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
     /// cgroup with a low memory limit.
     #[serde(deserialize_with = "bytes")]
     pub memory_bytes: u64,

@@ -180,24 +180,46 @@ impl Publisher {
         let basis = self.basis(&keys);
         let closures = self.closures.strict();
         let manifest = closures.build(target, roots, basis.lease).await?;
-        let now = cluster_now(&*self.consensus);
-        let value = RefValue {
-            digest: target.digest(),
-            manifest,
-            index_only: false,
-            expire_at: None,
-            pushed_at: now,
-            pushed_by: identity(upstream),
-        };
+        let value = self.value(target, manifest, identity(upstream));
         let command = Command::MirrorRefs {
             keys: keys.clone(),
+            now: value.pushed_at,
             value,
-            now,
         };
         let revision = self.propose(command).await?;
         match self.catch_up(keys, revision, target, roots, basis).await? {
             Some(blob) => Err(ClosureError::Purged(blob).into()),
             None => Ok(()),
+        }
+    }
+
+    /// Publishes the ref of a file that this node has downloaded. The caller needs no permission,
+    /// since the ref does not rest on its word.
+    pub(super) async fn keep_download(
+        &self,
+        caller: &Caller,
+        key: RefKey,
+        file: Digest,
+    ) -> Result<(), CopyError> {
+        let (keys, target, roots) = (vec![key], Target::Blob(file), Roots::default());
+        let basis = self.basis(&keys);
+        let manifest = self.closures.build(target, &roots, basis.lease).await?;
+        let value = self.value(target, manifest, caller.identity());
+        let push = self.consensus.state().borrow().push(keys.clone(), value);
+        let revision = self.propose(push).await?;
+        self.catch_up(keys, revision, target, &roots, basis).await?;
+        Ok(())
+    }
+
+    /// The value of a ref that the node itself has fetched.
+    fn value(&self, target: Target, manifest: Option<Digest>, pushed_by: String) -> RefValue {
+        RefValue {
+            digest: target.digest(),
+            manifest,
+            index_only: false,
+            expire_at: None,
+            pushed_at: cluster_now(&*self.consensus),
+            pushed_by,
         }
     }
 

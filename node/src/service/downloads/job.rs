@@ -1,14 +1,12 @@
 //! One download, from the origin into the CAS and a ref.
 
 use weir_cluster::{
-    Digest,
     blob::{Put, REPLAY_BYTES, STREAM_BUFFER_BYTES},
-    state::{RefKey, RefKind, RefValue, Response, settings::downloads::Downloads},
+    state::{RefKey, RefKind, settings::downloads::Downloads},
 };
 
 use super::{Asset, DownloadError, DownloadParts};
 use crate::{
-    clock::cluster_now,
     download::{Download, Downloaded, Failure, Failures},
     listen::caller::Caller,
     service::Error,
@@ -50,7 +48,7 @@ impl Job {
             let (uri, qualifiers) = (location.to_string(), self.qualifiers.clone());
             let key = RefKey::new(RefKind::Blob, &self.instance, uri, qualifiers);
             // The caller has its file either way.
-            if let Err(error) = publish(parts, caller, key, digest).await {
+            if let Err(error) = parts.publisher.keep_download(caller, key, digest).await {
                 tracing::warn!(url = %location, %error, "cannot keep the ref of a download");
             }
         }
@@ -103,38 +101,4 @@ async fn store(parts: &DownloadParts, downloaded: Downloaded<'_>) -> Result<(), 
         upload.write(block).await?;
     }
     Ok(upload.commit().await?)
-}
-
-/// Not through the `Publisher`, which acts on a caller's word and so needs the `push` permission.
-async fn publish(
-    parts: &DownloadParts,
-    caller: &Caller,
-    key: RefKey,
-    digest: Digest,
-) -> Result<(), Error> {
-    let keys = vec![key];
-    // Marks the blob if a retention rule keeps the ref.
-    let lease = parts.settings.lease_of_push(&keys);
-    if !parts
-        .blobs
-        .store
-        .find_missing(&[digest], lease)
-        .await?
-        .is_empty()
-    {
-        return Err(weir_cluster::Error::NotFound(digest).into());
-    }
-    let value = RefValue {
-        digest,
-        manifest: None,
-        index_only: false,
-        expire_at: None,
-        pushed_at: cluster_now(&*parts.consensus),
-        pushed_by: caller.identity(),
-    };
-    let push = parts.consensus.state().borrow().push(keys, value);
-    match parts.consensus.propose(push).await? {
-        Response::Done { .. } => Ok(()),
-        Response::Refused { reason } => Err(Error::invalid(reason)),
-    }
 }
