@@ -97,7 +97,7 @@ struct Set {
     /// Longest time between two backups, at least 1min. By default, 6h
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| at_least(60, text))]
     backup_every: Option<u32>,
-    /// Write to an archive that belongs to another cluster. Only if that cluster is gone for good
+    /// Write to an archive that belongs to another cluster. Only if that cluster no longer exists
     #[arg(long)]
     take_over: bool,
     /// If the archive belongs to another cluster, read from it without writing

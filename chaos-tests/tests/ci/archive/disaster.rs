@@ -46,10 +46,9 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         push_and_pin(&fleet, &next)?;
         ensure!(sync(&fleet).is_err(), "a foreign archive was synced");
         says(&status(&fleet)?["error"].to_string(), "--take-over")?;
-        ensure!(
-            set_archive(&fleet, &bucket, &[]).is_err(),
-            "it was taken over without the flag"
-        );
+        // Its options can be changed without taking it over.
+        set_archive(&fleet, &bucket, &[])?;
+        ensure!(sync(&fleet).is_err(), "it was taken over without the flag");
         ensure!(!is_archived(&fleet, &next)?, "a ref is archived");
         let now = bucket.list("")?;
         ensure!(

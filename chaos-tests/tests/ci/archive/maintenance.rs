@@ -52,7 +52,7 @@ fn reject_wrong_credentials(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()>
     let (url, args) = (bucket.url(), bucket.args_with(&file));
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
-    refused(fleet, 0, &words, "credentials")?;
+    refused(fleet, 0, &words, "the secret key is wrong")?;
     ensure!(fleet.status(0)?["archive"].is_null(), "the archive is set");
     Ok(())
 }

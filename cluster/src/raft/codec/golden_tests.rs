@@ -47,10 +47,6 @@ use crate::{
 fn check<T: Codec + Debug>(name: &str, value: &T) {
     let bytes = encode(value);
     let line = format!("{name}: {}", bytes.escape_ascii());
-    if !include_str!("golden.txt").contains(&line) {
-        println!("GOLD {line}");
-        return;
-    } //TEMP
     let mut kept = include_str!("golden.txt").lines();
     assert!(
         kept.any(|kept| kept == line),
