@@ -16,6 +16,8 @@ const FILES: &[&str] = &[
     "v1/admin.proto",
     "v1/archive.proto",
     "v1/authority.proto",
+    "v1/browse.proto",
+    "v1/builds.proto",
     "v1/joining.proto",
     "v1/pins.proto",
     "v1/result.proto",

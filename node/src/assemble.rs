@@ -17,6 +17,7 @@
 //! their number. Until then `DeferredConsensus` takes its place, and blobs are served according to
 //! the last known cluster state.
 
+pub(crate) mod browsing;
 mod client_port;
 mod cluster;
 mod full_stores;

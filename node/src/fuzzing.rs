@@ -235,7 +235,7 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
         is_secure: true,
         is_tls: false,
         access: ACCESS.now(),
-        named_instance: None,
+        notes: None,
         via: Default::default(),
     });
     let routes = ROUTES.clone();

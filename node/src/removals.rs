@@ -6,7 +6,7 @@
 //! a node that was away takes over the refs of others without them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     fs::{self, File, OpenOptions},
     io::{self, BufRead, BufReader, Write},
     path::{Path, PathBuf},
@@ -98,6 +98,31 @@ impl RemovalLog {
 
     /// The last removal of each ref that fits, in the order of their keys. Blocks.
     pub(crate) fn find(&self, fits: impl Fn(&RefKey) -> bool) -> io::Result<Vec<RemovedRef>> {
+        self.scan(|_| true, fits)
+    }
+
+    /// As [`Self::find`] for these URIs, but several times as fast: it parses few lines.
+    pub(crate) fn find_uris(&self, instance: &str, uris: &[String]) -> io::Result<Vec<RemovedRef>> {
+        let quoted: Vec<_> = uris
+            .iter()
+            .map(serde_json::to_string)
+            .collect::<Result<_, _>>()?;
+        let quoted: HashSet<_> = quoted.iter().map(String::as_str).collect();
+        let may_fit = |line: &[u8]| {
+            let line = std::str::from_utf8(line).unwrap_or_default();
+            let uri = line
+                .split_once(r#","u":"#)
+                .and_then(|it| it.1.rsplit_once(r#","q":"#));
+            uri.is_some_and(|(uri, _)| quoted.contains(uri))
+        };
+        self.scan(may_fit, |key| key.instance == instance)
+    }
+
+    fn scan(
+        &self,
+        may_fit: impl Fn(&[u8]) -> bool,
+        fits: impl Fn(&RefKey) -> bool,
+    ) -> io::Result<Vec<RemovedRef>> {
         let mut found: BTreeMap<RefKey, RemovedRef> = BTreeMap::new();
         for name in [OLD, NEW] {
             let file = match File::open(self.dir.join(name)) {
@@ -105,8 +130,10 @@ impl RemovalLog {
                 file => file?,
             };
             for line in BufReader::new(file).split(b'\n') {
+                let line = Some(line?).filter(|line| may_fit(line));
                 // A line may be cut off by a crash.
-                let Ok(removed) = serde_json::from_slice::<RemovedRef>(&line?) else {
+                let Some(Ok(removed)) = line.map(|it| serde_json::from_slice::<RemovedRef>(&it))
+                else {
                     continue;
                 };
                 let is_new = |known: &RemovedRef| known.index < removed.index;
@@ -167,6 +194,10 @@ mod tests {
         // Told again after a restart.
         remove(3, &["a"], "evicted");
         assert_eq!(find(""), [gone("a", "an operator"), gone("b", "evicted")]);
+        let odd = r#"x","q":"\"#;
+        remove(4, &[odd], "evicted");
+        let by_uri = |instance| log.find_uris(instance, &["b".into(), odd.into()]).unwrap();
+        assert_eq!([by_uri("").len(), by_uri("other").len()], [2, 0]);
         fs::write(dir.path().join(NEW), "{\"at\":1,\"ind").unwrap();
         assert_eq!(find(""), []);
         for index in 6..30 {

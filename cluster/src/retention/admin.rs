@@ -22,7 +22,7 @@ use crate::{
     Digest, Error,
     blob::{BlobStream, ClusterBlobs, CopyStatus},
     raft::Consensus,
-    state::{ClusterState, ContentHash, Ref, RefKey},
+    state::{ClusterState, ContentHash, Ref, RefKey, refs::manifest::ArtifactParts},
 };
 
 /// The retention operations that admin commands run on demand. Cheap to clone.
@@ -71,6 +71,17 @@ impl RetentionAdmin {
         }
         let closure = closure(found, &read, found.parts())?;
         Ok(closure.into_iter().map(|(digest, _)| digest).collect())
+    }
+
+    /// Reads the closures of refs together, with the parts that each blob is in. A ref whose
+    /// manifest cannot be read now has none.
+    pub async fn closures(
+        &self,
+        refs: &[(RefKey, Ref)],
+    ) -> impl Iterator<Item = Option<Vec<(Digest, ArtifactParts)>>> {
+        let manifests: BTreeSet<_> = refs.iter().filter_map(|it| it.1.value.manifest).collect();
+        let read = self.blobs.peek_batch(&Vec::from_iter(manifests)).await;
+        (refs.iter()).map(move |(_, found)| closure(found, &read, found.parts()).ok())
     }
 
     /// Counts what these rules would keep of all refs at `now`, a Unix second. After each page,

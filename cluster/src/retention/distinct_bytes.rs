@@ -41,7 +41,9 @@ impl DistinctBytes {
     }
 }
 
-fn is_sampled(key: u64, size: u64, threshold: u64) -> bool {
+/// `true` if the blob with this [key](key_of) and size is in a sample with this threshold.
+#[must_use]
+pub fn is_sampled(key: u64, size: u64, threshold: u64) -> bool {
     (u128::from(key) * u128::from(threshold)) >> 64 < u128::from(size)
 }
 

@@ -99,7 +99,7 @@ impl Push {
 
 impl Newest {
     /// The newest pushes of the element to which the first of these refs belongs:
-    /// for each rule as many as it keeps, the newest first. Those that follow the refs are read.
+    /// for each rule as many as it keeps, the newest first. Those around the refs are read.
     async fn of(
         &mut self,
         consensus: &dyn Consensus,
@@ -130,6 +130,17 @@ impl Newest {
             }
             true
         };
+        // The first page may start in the middle of an element.
+        let (kind, instance, path) = element;
+        let start = RefKey::new(kind, instance, format!("{path}/"), Vec::new());
+        let mut before = Some(start).filter(|_| known.is_none());
+        while let Some(after) = before.take().filter(|after| after < first) {
+            let mut earlier = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
+            earlier.retain(|(key, _)| key < first);
+            if add(&earlier) && earlier.len() == PAGE_REFS {
+                before = earlier.pop().map(|(key, _)| key);
+            }
+        }
         let mut goes_on = add(refs);
         let mut last = refs.last().map(|(key, _)| key.clone());
         while goes_on {
@@ -137,7 +148,6 @@ impl Newest {
             goes_on = !more.is_empty() && add(&more);
             last = more.last().map(|(key, _)| key.clone());
         }
-        let (kind, instance, path) = element;
         self.element = Some((kind, instance.to_owned(), path.to_owned()));
         self.pushes = newest;
         Ok(&self.pushes)

@@ -67,7 +67,9 @@ use tokio::{sync::mpsc, task::AbortHandle};
 #[doc(hidden)]
 pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
 pub use self::{
-    admin::RetentionAdmin, chunk_status::ChunkStatus, distinct_bytes::DistinctBytes,
+    admin::RetentionAdmin,
+    chunk_status::ChunkStatus,
+    distinct_bytes::{DistinctBytes, is_sampled},
     source::RulesSource,
 };
 use crate::{

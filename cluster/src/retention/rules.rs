@@ -116,6 +116,12 @@ impl RuleSet {
         self.0 == 0
     }
 
+    /// `true` if it has a rule, and not only pins.
+    #[must_use]
+    pub fn has_rule(self) -> bool {
+        self.iter().any(|index| index < MAX_RULES)
+    }
+
     pub(super) fn add(&mut self, other: Self) {
         self.0 |= other.0;
     }

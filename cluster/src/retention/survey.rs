@@ -316,7 +316,8 @@ impl Sample {
 }
 
 /// Eight bytes of the hash that are not those of its slot, by which a node has many or none.
-pub(super) fn key_of(digest: &Digest) -> u64 {
+#[must_use]
+pub fn key_of(digest: &Digest) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&digest.hash[16..24]);
     u64::from_be_bytes(bytes) ^ u64::from(digest.space.namespace)

@@ -37,10 +37,15 @@ impl Access {
         headers: &HeaderMap,
         uri: &Uri,
     ) -> Identity {
-        let Some(token) = credentials(headers, uri) else {
-            return connection.clone();
-        };
-        match token.as_deref().map(|token| self.token_name(token)) {
+        match credentials(headers, uri) {
+            Some(token) => self.identify_token(connection, token.as_deref()),
+            None => connection.clone(),
+        }
+    }
+
+    /// The identity behind credentials: their token, or none if they cannot be read.
+    pub(crate) fn identify_token(&self, connection: &Identity, token: Option<&str>) -> Identity {
+        match token.map(|token| self.token_name(token)) {
             Some(Ok(name)) => Identity::Token(Arc::from(&*name)),
             _ if self.rules.is_empty() => connection.clone(),
             Some(Err(TokenError::Expired)) => Identity::Expired,

@@ -75,6 +75,11 @@ impl Access {
         }
     }
 
+    /// `true` without rules, when everybody may do everything.
+    pub(crate) fn is_open(&self) -> bool {
+        self.rules.is_empty()
+    }
+
     /// The highest right that a rule gives a caller, in whichever instance.
     pub(crate) fn highest_right(&self, identity: &Identity, port: u16) -> Option<Permission> {
         let mut highest = self.rules.is_empty().then_some(Permission::Admin);

@@ -12,6 +12,8 @@
 //!   member at most.
 
 pub(crate) mod archive;
+pub(crate) mod browse_service;
+mod build_logs;
 mod capacities;
 mod census;
 mod change_settings;
@@ -159,7 +161,7 @@ pub struct Admin {
     client_turns: Semaphore,
 }
 
-type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
+pub(crate) type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
 
 impl Admin {
     /// Starts to poll all members and to count the bytes of refs in the background, for as long as
@@ -228,14 +230,19 @@ impl Admin {
         status::document(&self.parts, &reports, promises, last_hour)
     }
 
-    /// Writes the traffic history to disk. A failure costs nothing but a part of the charts.
+    /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
     pub async fn save_history(&self) {
         let (history, folder) = (
             self.history.lock().clone(),
             Arc::clone(&self.parts.history_folder),
         );
-        if let Ok(Err(error)) = spawn_blocking(move || history.save(&*folder)).await {
-            tracing::debug!(%error, "the traffic history is not saved");
+        let builds = self.parts.metrics.activity.builds();
+        let save = move || {
+            history.save(&*folder)?;
+            builds.map_or(Ok(()), |builds| builds.save(&*folder))
+        };
+        if let Ok(Err(error)) = spawn_blocking(save).await {
+            tracing::debug!(%error, "the history is not saved");
         }
     }
 

@@ -24,20 +24,25 @@ const SCAN_LIMIT: Duration = Duration::from_secs(15);
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 pub(super) struct Search {
-    /// Part of a ref's name or of a pin's name or note, or the hash of a blob or an action.
+    /// Part of a ref's name or of a pin's name or note, an identity, or the hash of a blob or an
+    /// action.
     #[serde(rename = "q")]
     pub(super) text: String,
     /// Instance of that blob or action.
     pub(super) instance: String,
     /// Only pinned refs.
     pub(super) pinned: bool,
+    /// Matching refs that earlier pages have shown.
+    pub(super) skip: usize,
 }
 
 /// The answer to a [`Search`].
 #[derive(Default)]
 pub(super) struct Findings {
     pub(super) refs: Vec<RefRow>,
-    /// `true` if more refs may fit.
+    /// Where the next page starts, if there is one.
+    pub(super) next: Option<usize>,
+    /// `true` if more refs may fit than the pages show.
     pub(super) is_partial: bool,
     pub(super) removed: Vec<RemovedRef>,
     /// The blob, with the name of each node that holds it or should.
@@ -103,19 +108,21 @@ impl Admin {
         let fits = |(key, row): &&(RefKey, Ref)| {
             let mut pins = row.pins();
             (names(key)
+                || row.value.pushed_by == text
                 || hash.is_some_and(|blob| blob.hash == row.value.digest.hash)
                 || pins.any(|(id, pin)| id.name.contains(text) || pin.note.contains(text)))
                 && (row.is_pinned_at(now) || !search.pinned)
                 && operator.may_see(&key.instance)
         };
-        let mut after = None;
-        while !found.is_partial {
+        let (mut after, mut to_skip) = (None, search.skip);
+        while !found.is_partial && found.next.is_none() {
             let page = self
                 .parts
                 .consensus
                 .applied_refs(after.as_ref(), refs::PAGE_REFS);
             let mut page = page.await.map_err(to_status)?;
-            let fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
+            let mut fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
+            to_skip -= fitting.drain(..to_skip.min(fitting.len())).count();
             if !fitting.is_empty() {
                 let mut kept_by = self.kept_by(&page).await?;
                 found
@@ -127,10 +134,11 @@ impl Admin {
             }
             let Some((last, _)) = page.pop() else { break };
             after = Some(last);
-            found.is_partial = found.refs.len() > MOST_REFS || begun.elapsed() > SCAN_LIMIT;
+            found.next = (found.refs.len() > MOST_REFS).then(|| search.skip + MOST_REFS);
+            found.is_partial = begun.elapsed() > SCAN_LIMIT;
         }
         found.refs.truncate(MOST_REFS);
-        if !search.pinned {
+        if !search.pinned && search.skip == 0 {
             found.removed = self.removed_where(search.names()).await?;
             found.removed.retain(|row| operator.may_see(&row.instance));
             found.is_partial |= found.removed.len() > MOST_REFS;

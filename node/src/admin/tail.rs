@@ -6,9 +6,7 @@ use weir_cluster::state::refs::is_within;
 use weir_proto::cluster::{RequestFilter, RequestRow};
 
 use super::Admin;
-
-/// Answers that are no errors; a miss is none.
-const GOOD_CODES: [&str; 5] = ["OK", "NOT_FOUND", "2xx", "3xx", "404"];
+use crate::telemetry::request_names::is_success;
 
 impl Admin {
     /// The requests that this node answers from now on, as far as they fit a filter. They end
@@ -40,7 +38,8 @@ fn fits(filter: &RequestFilter, row: &RequestRow) -> bool {
         && row.client.contains(&filter.client)
         && row.method.contains(&filter.method)
         && row.micros >= filter.least_micros
-        && !(filter.errors && GOOD_CODES.contains(&&*row.code))
+        && !(filter.errors && is_success(&row.code))
+        && !(filter.without_probes && row.probe)
 }
 
 #[cfg(test)]
@@ -55,6 +54,7 @@ mod tests {
             method: "Fetch/FetchBlob".into(),
             code: "NOT_FOUND".into(),
             micros: 10,
+            probe: true,
             ..RequestRow::default()
         };
         let filter = RequestFilter {
@@ -63,14 +63,16 @@ mod tests {
             method: "Fetch".into(),
             least_micros: 10,
             errors: false,
+            without_probes: false,
         };
         assert!(fits(&filter, &row) && fits(&RequestFilter::default(), &row));
-        let changes: [fn(&mut RequestFilter); 5] = [
+        let changes: [fn(&mut RequestFilter); 6] = [
             |filter| filter.instance = Some("tea".into()),
             |filter| filter.client = "192.0.2.8".into(),
             |filter| filter.method = "Push".into(),
             |filter| filter.least_micros = 11,
             |filter| filter.errors = true,
+            |filter| filter.without_probes = true,
         ];
         for change in changes {
             let mut filter = filter.clone();

@@ -98,6 +98,7 @@ impl ClientPort {
             usage: parts.usage,
             unkept: Arc::clone(&unkept),
             compresses: config.compression,
+            has_pages: config.browsing,
         });
         let (routes, health) = grpc::routes(services, &limits, config).await?;
         let routes = routes.into_axum_router();

@@ -14,13 +14,15 @@ use weir_cluster::{
 };
 
 use super::{
-    ClientPort, ClientPortParts, OutsideParts, cluster::Cluster, full_stores::FullStoreCheck,
-    peer_port, reporter::Reporter,
+    ClientPort, ClientPortParts, OutsideParts, browsing, cluster::Cluster,
+    full_stores::FullStoreCheck, peer_port, reporter::Reporter,
 };
 use crate::{
     access::AccessSource,
     admin::{Admin, AdminParts},
     archive::{Archive, ArchiveParts},
+    browse::{Browser, BrowserParts},
+    builds::BuildLog,
     config::Config,
     data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
     grpc::{self, Health},
@@ -28,8 +30,9 @@ use crate::{
     joining::JoiningService,
     readiness::Readiness,
     spool::Spool,
-    telemetry::{MeteredStore, metrics::Metrics},
+    telemetry::{MeteredStore, activity::Activity, metrics::Metrics},
     tls::Tls,
+    ui::UiParts,
 };
 
 /// The services of each listener.
@@ -60,7 +63,10 @@ impl Services {
         } = cluster;
         let key_cache = data.path().join(ISSUER_KEYS);
         let access = AccessSource::follow_with_key_cache(consensus.state(), Some(key_cache));
+        let history = Arc::new(RealDisk::new(data.subfolder(HISTORY)?));
+        let load_builds = || Arc::new(BuildLog::load(&*history));
         let mut metrics = Metrics {
+            activity: Activity::new(config.api.record_builds.then(load_builds)),
             skipped: access.skipped(),
             peer_bytes: cluster.peer_meter.bytes.clone(),
             ..Metrics::default()
@@ -84,6 +90,8 @@ impl Services {
         let readiness = Readiness::new(view.clone(), Arc::clone(consensus) as _);
         spawn(client.health.clone().follow(Arc::clone(&readiness)));
 
+        let has_client_tls = client_tls.is_some();
+        let retention = RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state());
         let reporter = Reporter::new(cluster, metrics.clone(), client.unkept, client_tls);
         let admin = Admin::start(AdminParts {
             me: cluster.me,
@@ -91,13 +99,13 @@ impl Services {
             consensus: Arc::clone(consensus) as _,
             view: view.clone(),
             peers: Arc::clone(&cluster.peers),
-            retention: RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state()),
+            retention: retention.clone(),
             chunks: ChunkPurger::new(cluster.replicated.clone()),
             removal_log: cluster.removal_log.clone(),
-            history_folder: Arc::new(RealDisk::new(data.subfolder(HISTORY)?)),
-            results: client.results,
+            history_folder: history,
+            results: client.results.clone(),
             upstreams: client.upstreams,
-            archive,
+            archive: Arc::clone(&archive),
             transfers: client.transfers,
             report: reporter.into_source(),
             scrub: scrub_trigger(cluster),
@@ -106,10 +114,32 @@ impl Services {
             ca: Arc::clone(&cluster.ca),
         });
 
+        let pages = UiParts {
+            browser: Browser::new(BrowserParts {
+                consensus: Arc::clone(consensus) as _,
+                blobs: Arc::clone(&cluster.blobs),
+                retention,
+                archive: archive.reader.clone(),
+                results: client.results,
+                removals: cluster.removal_log.clone(),
+                builds: admin.clone(),
+            }),
+            me: cluster.me,
+            ca: Arc::clone(&cluster.ca),
+            usage: usage_source(cluster),
+            client_port: config.listen.client.port(),
+            has_client_tls,
+            records_builds: config.api.record_builds,
+        };
+        let for_clients = grpc::add_admitted(client.routes, admin.pins_service(), &client.limits);
+        let for_operators = browsing::add_for_operators(admin.routes(), &pages, &config.api);
         let routes = NodeRoutes {
-            client: grpc::add_admitted(client.routes, admin.pins_service(), &client.limits),
+            client: match config.api.browsing {
+                true => browsing::add_for_clients(for_clients, &pages, &client.limits),
+                false => for_clients,
+            },
             peer: peer_routes(data.identity(), cluster, &admin),
-            admin: grpc::admit_operators(admin.routes(), &config.api).prepare(),
+            admin: grpc::admit_operators(for_operators, &config.api).prepare(),
         };
         let services = Self {
             access,
@@ -168,6 +198,7 @@ fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Ro
     let services = Routes::new(peer.into_server())
         .add_service(cluster.consensus.service())
         .add_service(admin.ca_rotation_service())
+        .add_service(admin.build_logs_service())
         .add_service(joining.into_server());
     let services = cluster.peer_meter.routes(services);
     peer_port::with_notice_of_recovery(identity, peer_port::for_nodes(services))

@@ -1,12 +1,7 @@
 //! `weir client-config`: prints what to paste into the configuration of a build tool.
 
-mod buildstream;
-mod client;
-mod grpc_tools;
-mod key_value_tools;
 #[cfg(test)]
 mod tests;
-mod tools;
 
 use std::{env, process::ExitCode};
 
@@ -14,11 +9,6 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use weir_proto::cluster::GetAccessRequest;
 
-pub(super) use self::client::{Auth, Role};
-use self::{
-    client::{Client, DEFAULT_DIR, OtherServer, WORKSPACE_DIR},
-    tools::Tool,
-};
 use super::{
     NodeArgs, admin_client, block_on,
     connection::{Address, Scheme},
@@ -27,6 +17,10 @@ use super::{
 };
 use crate::{
     access::{Access, Identity, Permission},
+    client_config::{
+        client::{Auth, Client, DEFAULT_DIR, OtherServer, Role, WORKSPACE_DIR},
+        tools::Tool,
+    },
     listen::instance::{InstanceScope, is_unprintable},
 };
 
@@ -107,19 +101,6 @@ struct Cluster {
     private_ca: bool,
     /// The highest right of a client without credentials.
     anonymous: Option<Permission>,
-}
-
-/// The BuildStream configuration for a server, with credentials in `~/.config/weir`.
-pub(super) fn buildstream_config(url: &str, private_ca: bool, role: Role, auth: Auth) -> String {
-    buildstream::config(&Client {
-        url: url.to_owned(),
-        private_ca,
-        role,
-        auth,
-        instance: String::new(),
-        dir: DEFAULT_DIR.to_owned(),
-        other: None,
-    })
 }
 
 impl ClientConfig {
@@ -235,16 +216,8 @@ impl ClientConfig {
         if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
             client.role = Role::Push;
         }
-        let needs_credentials = match client.role {
-            Role::ReadOnly => cluster.anonymous.is_none(),
-            Role::Push => !anyone_may_push,
-        };
-        let sends_token = client.has_tls() || !self.tool().reads_token_file();
-        client.auth = match self.auth {
-            Some(auth) => auth,
-            None if needs_credentials && sends_token => Auth::Token,
-            None => Auth::None,
-        };
+        let needed = self.tool().needed_auth(&client, cluster.anonymous);
+        client.auth = self.auth.unwrap_or(needed);
         self.tool().check(&client)?;
         Ok(client)
     }

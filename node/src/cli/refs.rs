@@ -1,8 +1,11 @@
-//! `weir ref`: lists, pins and removes refs.
+//! `weir ref`: lists, pins and removes refs, and looks into artifacts.
 
+mod contents;
+mod diff;
 mod key_list;
 mod output;
 mod pins;
+mod remote;
 mod selection;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -18,7 +21,7 @@ pub(super) use self::{
 use super::{admin_client, block_on, export, say, terminal::note};
 use crate::{admin::pins_of_row, clock::unix_now};
 
-/// List, pin and remove refs: the names of artifacts, sources and other results
+/// List, inspect, pin and remove refs: the names of artifacts, sources and other results
 ///
 /// To protect a release and everything it was built from against eviction:
 ///   bst show --deps all --format '%{full-key}' app.bst \
@@ -45,6 +48,10 @@ enum RefsCommand {
     /// Show all details of refs, and which rules retain them
     Show(Reading),
     Explain(Explain),
+    Files(contents::Files),
+    Log(contents::Log),
+    Get(contents::Get),
+    Diff(diff::Diff),
     Pin(pins::Add),
     /// List pins by name, with their number of refs, size and expiry
     Pins(Reading),
@@ -131,6 +138,10 @@ impl Refs {
                     selection.require_condition()?;
                     show(&selection, true).await
                 }
+                RefsCommand::Files(files) => files.run().await,
+                RefsCommand::Log(log) => log.run().await,
+                RefsCommand::Get(get) => get.run().await,
+                RefsCommand::Diff(diff) => diff.run().await,
                 RefsCommand::Pin(add) => add.run().await,
                 RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
                 RefsCommand::Unpin(unpin) => unpin.run().await,

@@ -18,8 +18,8 @@ use crate::status::time_text;
 /// Show client requests as they complete
 ///
 /// Each line has the time, node, status, duration, method, client and instance,
-/// followed by the error message or the path of an HTTP request. Needs the admin
-/// permission.
+/// followed by the outcome and name of a lookup or push, and by the error message or
+/// the path of an HTTP request. Needs the admin permission.
 ///
 /// Examples:
 ///   weir tail --client 192.0.2.7
@@ -45,6 +45,9 @@ pub(super) struct Tail {
     /// Only failed requests; a cache miss is not a failure
     #[arg(long)]
     errors: bool,
+    /// Include the empty requests with which BuildStream tests a server
+    #[arg(long)]
+    probes: bool,
     /// Only requests that took at least this long, e.g. 500ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     slower: Option<u64>,
@@ -144,6 +147,7 @@ impl Tail {
             method: self.method.clone().unwrap_or_default(),
             least_micros: self.slower.unwrap_or(0).saturating_mul(1_000),
             errors: self.errors,
+            without_probes: !self.probes,
         };
         let answer = admin_client::connect(node).await?.tail(filter).await;
         Ok(answer.map_err(admin_client::explain)?.into_inner())
@@ -155,7 +159,9 @@ impl Tail {
             instance,
             method,
             code,
-            detail,
+            mut detail,
+            name,
+            outcome,
             ..
         } = row;
         let (time, ms) = (time_text(row.at), row.micros as f64 / 1e3);
@@ -163,8 +169,16 @@ impl Tail {
             let line = json!({
                 "time": time, "node": node, "code": code, "milliseconds": ms, "method": method,
                 "client": client, "instance": instance, "detail": detail,
+                "name": name, "outcome": outcome,
             });
             return line.to_string();
+        }
+        if !name.is_empty() {
+            // The message of a miss, and the path of a value, add nothing to that.
+            if detail == name || outcome == "absent" {
+                detail.clear();
+            }
+            detail = format!("{outcome} {name}  {detail}");
         }
         let instance = instance.unwrap_or_default();
         let line =

@@ -110,6 +110,11 @@ pub struct ApiConfig {
     /// Limit of closures that are built at once; other pushes wait. Each may take some
     /// 100 bytes of memory for each of `closure_digests`.
     pub closures_at_once: usize,
+    /// Serve the web pages below `/ui/`, and `weir ref files`, `log`, `get` and `diff`, on the client
+    /// ports. With them, whoever may pull in an instance can list its artifacts.
+    pub browsing: bool,
+    /// Keep a log of recent builds for the web pages, in at most 16 MiB of memory and disk.
+    pub record_builds: bool,
 }
 
 impl Default for ApiConfig {
@@ -137,6 +142,8 @@ impl Default for ApiConfig {
             closure_depth: 1_000,
             closure_trust_seconds: 900,
             closures_at_once: 8,
+            browsing: true,
+            record_builds: true,
         }
     }
 }

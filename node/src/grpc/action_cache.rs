@@ -13,11 +13,11 @@ use prost::{
     DecodeError, Message,
     encoding::{DecodeContext, WireType, skip_field},
 };
-use tonic::{Status, body::Body, metadata::MetadataMap, server::NamedService};
+use tonic::{Status, body::Body, server::NamedService};
 use tower::Service;
 use weir_proto::{
     codec::ReservingCodec,
-    reapi::{Digest, GetActionResultRequest, RequestMetadata, action_cache_server::SERVICE_NAME},
+    reapi::{Digest, GetActionResultRequest, action_cache_server::SERVICE_NAME},
 };
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
     method::{self, ResponseFuture},
 };
 use crate::{
-    listen::caller::Connection,
+    listen::{caller::Connection, metadata},
     service::{
         action_results::{ActionResults, Inline, tool_name},
         reapi_digest,
@@ -46,12 +46,6 @@ pub(super) fn update_bytes(max_result_bytes: u64) -> usize {
 
 /// Paths of output files that a client may want inside an answer.
 const INLINE_FILES: usize = 1_000;
-
-/// Metadata keys in which clients name their program; Pants uses the older one.
-const METADATA_KEYS: [&str; 2] = [
-    "build.bazel.remote.execution.v2.requestmetadata-bin",
-    "google.devtools.remoteexecution.v1test.requestmetadata-bin",
-];
 
 /// The action cache service. It is cloned for each call.
 #[derive(Clone)]
@@ -145,14 +139,8 @@ async fn update(
 
 /// Name and version of the client's program; empty if it does not tell.
 fn tool_of(headers: &HeaderMap) -> String {
-    let metadata = MetadataMap::from_headers(headers.clone());
-    let value = METADATA_KEYS.iter().find_map(|key| metadata.get_bin(*key));
-    let bytes = value.and_then(|value| value.to_bytes().ok());
-    let metadata = bytes.and_then(|bytes| RequestMetadata::decode(bytes).ok());
-    let Some(tool) = metadata.and_then(|metadata| metadata.tool_details) else {
-        return String::new();
-    };
-    tool_name(&format!("{} {}", tool.tool_name, tool.tool_version))
+    let metadata = metadata::header(headers).map(metadata::decode);
+    tool_name(&metadata::tool(&metadata.unwrap_or_default()))
 }
 
 impl NamedService for ActionCacheService {

@@ -181,7 +181,7 @@ pub(crate) fn admit_operators(routes: Routes, config: &ApiConfig) -> Routes {
             (request.map(Body::new), routes.clone(), admitted.clone());
         match is_grpc(request.headers()) {
             true => Either::Left(admitted.oneshot(request)),
-            // The pages read no request body.
+            // The pages limit what they read themselves.
             false => Either::Right(routes.oneshot(request)),
         }
     };
@@ -224,7 +224,7 @@ mod tests {
             is_secure: false,
             is_tls: false,
             access: None,
-            named_instance: None,
+            notes: None,
             via: Default::default(),
         });
         request

@@ -60,7 +60,7 @@ mod reflection;
 pub(crate) mod resource_name;
 pub(crate) mod status;
 
-pub(crate) use admission::admit_operators;
+pub(crate) use admission::{admit_operators, with_permit};
 pub use health::Health;
 
 /// Largest request of the services that carry names and references.

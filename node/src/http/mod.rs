@@ -73,6 +73,8 @@ pub(crate) struct HttpCache {
     pub(crate) unkept: Arc<AtomicU64>,
     /// `true` if blobs are compressed for clients that accept it.
     pub(crate) compresses: bool,
+    /// `true` if the port also serves the web pages.
+    pub(crate) has_pages: bool,
 }
 
 impl HttpCache {
@@ -117,7 +119,9 @@ impl HttpCache {
             .ok_or_else(no_listener)?;
         let method = &head.method;
         let (door, instance, hash) = match target {
-            Target::Welcome if is_read(method) => return Ok(pages::welcome(head, connection)),
+            Target::Welcome if is_read(method) => {
+                return Ok(pages::welcome(head, connection, self.has_pages));
+            }
             Target::Status if is_read(method) => return Ok(pages::status(&(self.usage)())),
             Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {

@@ -2,8 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use http::{Response, StatusCode, header::HOST, request::Parts, uri::Authority};
+use axum::{
+    body::Body,
+    response::{IntoResponse, Redirect},
+};
+use http::{
+    Response, StatusCode,
+    header::{ACCEPT, HOST, UPGRADE_INSECURE_REQUESTS},
+    request::Parts,
+    uri::Authority,
+};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
@@ -57,8 +65,15 @@ pub(super) fn status(usage: &Usage) -> Response<Body> {
 }
 
 /// `/`: says what this is, and what to paste into a client, with the address by which the page
-/// was asked for.
-pub(super) fn welcome(head: &Parts, connection: &Connection) -> Response<Body> {
+/// was asked for. A browser is sent on to the web pages.
+pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) -> Response<Body> {
+    let accepted = head.headers.get(ACCEPT);
+    // Browsers put this first. Some HTTP libraries do too, but they never ask to upgrade.
+    let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"))
+        && head.headers.contains_key(UPGRADE_INSECURE_REQUESTS);
+    if has_pages && is_browser {
+        return Redirect::temporary("ui/").into_response();
+    }
     let host = head.headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.and_then(|host| host.parse::<Authority>().ok());
     let host = host.as_ref().or_else(|| head.uri.authority());
@@ -82,7 +97,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection) -> Response<Body> {
         ""
     };
     let version = env!("CARGO_PKG_VERSION");
-    let text = format!(
+    let mut text = format!(
         "This is Weir {version}, a build cache, and you have reached it.
 
 BuildStream, in ~/.config/buildstream.conf:
@@ -110,5 +125,8 @@ sccache and Gradle: {http}://{host}/kv/sccache, {http}://{host}/kv/gradle/
 Statistics of this node: {http}://{host}/status
 "
     );
+    if has_pages {
+        text += &format!("Artifacts and builds, in a browser: {http}://{host}/ui/\n");
+    }
     whole(StatusCode::OK, "text/plain; charset=utf-8", text)
 }

@@ -17,6 +17,7 @@ use http::{
 };
 use weir_cluster::blob::ByteRange;
 use weir_proto::cluster::StoredHeader;
+use weir_proto::cluster::build_entry::{Cache, Outcome};
 
 use super::{
     HttpCache,
@@ -153,6 +154,8 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
+        // Until it is stored: a failure of the cluster is acknowledged too.
+        caller.note(Cache::Values, Outcome::Dropped, String::new);
         if headers.contains_key(CONTENT_RANGE) {
             let text = "a value is not stored in parts; send all of it, without Content-Range";
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
@@ -168,6 +171,7 @@ impl HttpCache {
                 next = body.next().await?;
             }
             upload.commit(stored_headers).await?;
+            caller.note(Cache::Values, Outcome::Pushed, String::new);
         }
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }

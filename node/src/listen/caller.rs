@@ -1,17 +1,17 @@
 //! Callers: the connection that a request came by, the identity behind it, and the
 //! instance that it names.
 
-use std::{
-    fmt,
-    net::SocketAddr,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_cluster::{DigestFunction, Keyspace};
+use weir_proto::cluster::{
+    BuildEntry,
+    build_entry::{Cache, Outcome},
+};
 
 use super::{
     instance::{InstanceError, InstanceScope},
+    notes::{CallNotes, Noted},
     port::Port,
     via::Via,
 };
@@ -34,8 +34,8 @@ pub(crate) struct Connection {
     pub(crate) is_tls: bool,
     /// The rules for this request; none if this node has none that it can read.
     pub(crate) access: Option<AppliedAccess>,
-    /// Receives the instance that the request names, while somebody runs `weir tail`.
-    pub(crate) named_instance: Option<Arc<OnceLock<String>>>,
+    /// None unless builds are recorded or somebody runs `weir tail`.
+    pub(crate) notes: Option<Arc<CallNotes>>,
     /// The clusters that have passed this request on, if it comes from a mirror.
     pub(crate) via: Via,
 }
@@ -72,7 +72,12 @@ impl Connection {
         self.check(right, "").map(drop)
     }
 
-    /// `true` if an operator may see the names of refs and results in an instance.
+    /// `true` for a caller of the admin port who may look at the cluster.
+    pub(crate) fn is_operator(&self) -> bool {
+        self.port == Port::Admin && self.check_operator(Permission::Pull).is_ok()
+    }
+
+    /// `true` if the caller may see the names of refs and results in an instance.
     pub(crate) fn may_see(&self, instance: &str) -> bool {
         let is_admin = || {
             self.verdict("")
@@ -107,11 +112,16 @@ impl Connection {
         Ok(permit)
     }
 
-    /// The same for an instance name that was checked already.
-    pub(crate) fn within(&self, scope: InstanceScope) -> Caller {
-        if let Some(named) = &self.named_instance {
-            named.get_or_init(|| scope.name().to_owned());
+    /// Changes the notes of the call, if anybody reads them.
+    pub(crate) fn note(&self, change: impl FnOnce(&mut Noted)) {
+        if let Some(notes) = &self.notes {
+            notes.write(change);
         }
+    }
+
+    /// The caller of a call whose instance name was checked already.
+    pub(crate) fn within(&self, scope: InstanceScope) -> Caller {
+        self.note(|noted| noted.instance = Some(scope.name().to_owned()));
         Caller {
             connection: self.clone(),
             scope,
@@ -126,8 +136,20 @@ impl Caller {
         Self { function, ..self }
     }
 
-    pub(super) fn connection(&self) -> &Connection {
+    pub(crate) fn connection(&self) -> &Connection {
         &self.connection
+    }
+
+    /// Notes a lookup or a push. Without a name, the path of the HTTP request stands for it.
+    pub(crate) fn note(&self, cache: Cache, outcome: Outcome, name: impl FnOnce() -> String) {
+        self.connection.note(|noted| {
+            noted.entry = Some(BuildEntry {
+                cache: cache.into(),
+                outcome: outcome.into(),
+                name: name(),
+                ..BuildEntry::default()
+            });
+        });
     }
 
     pub(crate) fn via(&self) -> &Via {
@@ -233,7 +255,7 @@ mod tests {
             is_secure: false,
             is_tls: false,
             access: None,
-            named_instance: None,
+            notes: None,
             via: Default::default(),
         }
     }

@@ -179,7 +179,7 @@ impl Handshake {
             is_secure: false,
             is_tls: false,
             access: None,
-            named_instance: None,
+            notes: None,
             via: Default::default(),
         }
     }

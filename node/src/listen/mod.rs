@@ -26,6 +26,8 @@ mod handshake;
 mod hangup;
 mod identify;
 pub(crate) mod instance;
+pub(crate) mod metadata;
+pub(crate) mod notes;
 mod port;
 mod protocols;
 mod quota;

@@ -15,7 +15,10 @@ use prost::Message;
 use tracing::instrument;
 use weir_cluster::BlobHash;
 use weir_proto::{
-    cluster::ActionRecord,
+    cluster::{
+        ActionRecord,
+        build_entry::{Cache as Noted, Outcome},
+    },
     reapi::{self, ActionResult},
 };
 
@@ -112,14 +115,19 @@ impl ActionResults {
         inline: &Inline,
     ) -> Result<Option<(Bytes, MemoryPermit)>, Error> {
         let action = action.within(caller.keyspace());
+        let note = |outcome| caller.note(Noted::Actions, outcome, || action.to_string());
         let found = match caller.check_pull() {
             Ok(()) => {
                 let lookup = self.find(caller, action, inline);
                 self.reads.leaderless.limit_lookup(lookup).await
             }
             Err(error @ Denied::NoRules) => Err(error.into()),
-            Err(denied) => return Err(denied.into()),
+            Err(denied) => {
+                note(Outcome::Denied);
+                return Err(denied.into());
+            }
         };
+        let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
         let ask_upstreams = |incomplete| {
             Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))
         };
@@ -142,6 +150,11 @@ impl ActionResults {
         };
         let outcome = if hit.is_some() { Lookup::Hit } else { miss };
         self.reads.lookups.count(Cache::Actions, outcome);
+        note(if is_removed {
+            Outcome::Removed
+        } else {
+            outcome.into()
+        });
         let Some((result, mut permit)) = hit else {
             return Ok(None);
         };

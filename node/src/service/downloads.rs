@@ -126,6 +126,7 @@ impl Downloads {
             }
             if blobs.is_present(caller, digest).await.ok()? {
                 finder.lookups().count(Cache::Refs, Lookup::Hit);
+                request.names.note(caller, Lookup::Hit.into());
                 return Some(Asset {
                     index: 0,
                     digest,

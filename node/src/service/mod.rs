@@ -69,6 +69,7 @@ mod read_repair;
 pub(crate) mod read_through;
 mod readable;
 pub(crate) mod reapi_digest;
+mod rebuilds;
 mod record_reads;
 pub(crate) mod refs;
 mod result_bytes;

@@ -21,11 +21,13 @@ use weir_cluster::{
     raft::Consensus,
     state::{Command, RefKey, Response, refs::RefValue, upstreams::identity},
 };
+use weir_proto::cluster::build_entry::Outcome;
 
 use super::{
     Error,
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
     copy_error::CopyError,
+    rebuilds,
     refs::RefNames,
     settings::ClusterSettings,
 };
@@ -127,6 +129,23 @@ impl Publisher {
         roots: Roots,
         expire_at: Option<u64>,
     ) -> Result<Published, Error> {
+        let published = self.push(caller, names, target, roots, expire_at).await?;
+        let outcome = match published {
+            Published::Kept => Outcome::Pushed,
+            Published::NotKept(_) => Outcome::Dropped,
+        };
+        names.note(caller, outcome);
+        Ok(published)
+    }
+
+    async fn push(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        target: Target,
+        roots: Roots,
+        expire_at: Option<u64>,
+    ) -> Result<Published, Error> {
         if caller.permit(Permission::Push)? == Permit::Skip {
             return Ok(Published::NotKept("an access rule says so"));
         }
@@ -158,6 +177,10 @@ impl Publisher {
             pushed_at: cluster_now(&*self.consensus),
             pushed_by: caller.identity(),
         };
+        if let Some(strong) = keys.first().filter(|_| !index_only) {
+            let rebuild = rebuilds::detect(&*self.consensus, &*self.store, strong, &value).await;
+            caller.connection().note(|noted| noted.rebuild = rebuild);
+        }
         let set = self.consensus.state().borrow().push(keys.clone(), value);
         let revision = self.propose(set).await?;
         if index_only {

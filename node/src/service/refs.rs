@@ -19,6 +19,7 @@ use weir_cluster::{
     retention::Suspect,
     state::{ReadMode, Ref, RefKey, RefKind, RefValue},
 };
+use weir_proto::cluster::build_entry::{Cache as Noted, Outcome};
 
 use super::{
     Error,
@@ -63,6 +64,23 @@ impl RefNames<'_> {
         let key = |uri| RefKey::new(self.kind, caller.instance(), uri, self.qualifiers.clone());
         self.uris.iter().map(key).collect()
     }
+
+    /// Notes the outcome of the call under its first name, which is BuildStream's strong key.
+    pub(super) fn note(&self, caller: &Caller, outcome: Outcome) {
+        let name = || self.uris.first().map(|uri| without_secrets(uri));
+        caller.note(Noted::Refs, outcome, || name().unwrap_or_default());
+    }
+}
+
+/// A URL without its user information and its query, which may be a signature.
+pub(crate) fn without_secrets(uri: &str) -> String {
+    let Some((scheme, rest)) = uri.split_once("://") else {
+        return uri.to_owned();
+    };
+    let rest = rest.split('?').next().unwrap_or(rest);
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = authority.rsplit('@').next().unwrap_or(authority);
+    format!("{scheme}://{host}{path}")
 }
 
 /// Conditions of a client's fetch.
@@ -162,10 +180,15 @@ impl RefFinder {
         mirror: Option<&RefMirror>,
     ) -> Result<RefLookup, Error> {
         let available = self.settings.ref_reads() == ReadMode::Available;
+        let unconfirmed = |reason| {
+            names.note(caller, Outcome::Unreachable);
+            self.lookups.count_unconfirmed(reason);
+            Ok(RefLookup::Unconfirmed(reason))
+        };
         match caller.check_pull() {
             // A miss discloses nothing, whatever the rules turn out to be.
-            Err(Denied::NoRules) if available => return Ok(self.unconfirmed(Unconfirmed::NoState)),
-            checked => checked?,
+            Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
+            checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
         }
         let keys = names.keys(caller);
         let asked = Asked {
@@ -198,17 +221,13 @@ impl RefFinder {
             Ok(None) => (Lookup::Incomplete, Ok(RefLookup::Miss)),
             Err(error) if available => {
                 tracing::debug!(%error, "a lookup counts as a miss");
-                return Ok(self.unconfirmed(progress.step));
+                return unconfirmed(progress.step);
             }
             Err(error) => (Lookup::Unreachable, Err(error)),
         };
         self.lookups.count(Cache::Refs, outcome);
+        names.note(caller, outcome.into());
         found
-    }
-
-    fn unconfirmed(&self, reason: Unconfirmed) -> RefLookup {
-        self.lookups.count_unconfirmed(reason);
-        RefLookup::Unconfirmed(reason)
     }
 
     /// Looks in the applied refs and, before it returns none, once more after a read barrier.
@@ -310,6 +329,17 @@ mod tests {
     use weir_cluster::Digest;
 
     use super::*;
+
+    #[test]
+    fn the_noted_name_of_a_url_has_no_credentials() {
+        for (uri, noted) in [
+            ("urn:a@b?c", "urn:a@b?c"),
+            ("https://u:p@ss@host/a@1.tgz?sig=s", "https://host/a@1.tgz"),
+            ("https://host?sig=s@t/u", "https://host"),
+        ] {
+            assert_eq!(without_secrets(uri), noted);
+        }
+    }
 
     #[test]
     fn refs_end_and_age() {

@@ -102,7 +102,7 @@ impl ResultFinder {
     }
 
     /// The newest record of an action, whatever is in it.
-    pub(super) async fn newest(
+    pub(crate) async fn newest(
         &self,
         instance: &str,
         action: BlobHash,

@@ -36,7 +36,10 @@ use weir_cluster::{
         key::ActionKey,
     },
 };
-use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
+use weir_proto::cluster::{
+    ActionRecord, StoredHeader, Value,
+    build_entry::{Cache as Noted, Outcome},
+};
 
 use self::upload::ValueUpload;
 use super::{
@@ -158,11 +161,13 @@ impl Values {
         key: ValueKey,
         select: impl FnOnce(&FoundValue) -> ByteRange + Send,
     ) -> Result<Opened, Error> {
-        caller.check_pull()?;
+        let note = |outcome| caller.note(Noted::Values, outcome, String::new);
+        caller.check_pull().inspect_err(|_| note(Outcome::Denied))?;
         let opening = self.open(caller, key, select);
         let opened = self.reads.leaderless.limit_lookup(opening).await;
         let outcome = opened.as_ref().map_or(Lookup::Unreachable, |it| it.0);
         self.reads.lookups.count(Cache::Values, outcome);
+        note(outcome.into());
         opened.map(|(_, found)| found)
     }
 

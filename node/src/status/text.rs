@@ -243,6 +243,7 @@ mod tests {
             assert_eq!(bytes_text(bytes), text);
         }
         assert_eq!(used_text(512 << 30, 2 << 40), "0.5 of 2.0 TiB");
+        assert_eq!(used_text(11 << 20, 2 << 30), "11.0 MiB of 2.0 GiB");
         for (seconds, text) in [
             (0, "0s"),
             (59, "59s"),

@@ -12,6 +12,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use weir_cluster::peer::Traffic;
+use weir_proto::cluster::build_entry::Outcome;
 
 use super::{
     activity::Activity,
@@ -213,6 +214,17 @@ impl Cache {
 
 impl Lookup {
     const ALL: [Self; 4] = [Self::Hit, Self::Absent, Self::Incomplete, Self::Unreachable];
+}
+
+impl From<Lookup> for Outcome {
+    fn from(lookup: Lookup) -> Self {
+        match lookup {
+            Lookup::Hit => Self::Hit,
+            Lookup::Absent => Self::Absent,
+            Lookup::Incomplete => Self::Incomplete,
+            Lookup::Unreachable => Self::Unreachable,
+        }
+    }
 }
 
 /// Number of lookups by outcome. Clones share it.

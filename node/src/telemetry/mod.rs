@@ -4,7 +4,7 @@
 //!   events of `tracing` ─► log      standard error
 //!   spans of `tracing` ──► traces   a collector, by OTLP
 //!   requests, lookups ───► metrics  /metrics, by `admin`
-//!   requests of clients ─► activity the dashboard and `weir tail`
+//!   requests of clients ─► activity the dashboard, the log of builds and `weir tail`
 //! ```
 //!
 //! Spans are at the level DEBUG. Where neither the log nor a collector wants them, one
@@ -18,7 +18,7 @@ mod log_targets;
 mod metered_store;
 pub mod metrics;
 pub mod peer_bytes;
-mod request_names;
+pub(crate) mod request_names;
 pub mod requests;
 mod traces;
 

@@ -179,10 +179,31 @@ const OTHER_SERVICES: &[Service] = &[
         "Pins",
         &["AddPin", "RemovePins", "ListPins"],
     ),
+    ("weir.cluster.v1", "Browse", &["FindArtifacts", "PeekBlobs"]),
+    ("weir.cluster.v1", "BuildLogs", &["Read"]),
     ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
     ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
     ("grpc.health.v1", "Health", &["Check", "Watch"]),
 ];
+
+impl RequestName {
+    /// `true` for the protocols that build tools use.
+    pub(super) fn is_of_build(self) -> bool {
+        let mut services = CLIENT_SERVICES.iter();
+        self.service.starts_with("http/") || services.any(|known| known.1 == self.service)
+    }
+}
+
+impl std::fmt::Display for RequestName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.service, self.method)
+    }
+}
+
+/// `true` for a status that is no error. A cache miss is none.
+pub(crate) fn is_success(code: &str) -> bool {
+    matches!(code, "OK" | "NOT_FOUND" | "2xx" | "3xx" | "404")
+}
 
 /// The name of a gRPC method by the path of its request, `/package.Service/Method`.
 pub(super) fn of_path(path: &str) -> RequestName {

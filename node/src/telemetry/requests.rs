@@ -12,6 +12,7 @@ use std::{
     time::Instant,
 };
 
+use bytes::Buf;
 use http::{HeaderMap, Request, Response, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
@@ -82,10 +83,7 @@ impl RequestLayer {
         };
         let span = self.span(name, headers);
         let is_of_client = self.callers == Callers::Clients && name.service != "Health";
-        let mut observed = is_of_client.then(|| self.activity.begin(request));
-        if let Some(observed) = observed.as_mut().filter(|_| !is_grpc) {
-            observed.describe(request.uri().path().as_bytes());
-        }
+        let observed = is_of_client.then(|| self.activity.begin(request, is_grpc));
         Call {
             times: self.times.clone(),
             name,
@@ -103,7 +101,7 @@ impl RequestLayer {
         }
         let span = tracing::debug_span!(
             "request",
-            otel.name = %format_args!("{}/{}", name.service, name.method),
+            otel.name = %name,
             otel.kind = "server",
             otel.status_code = Empty,
             status = Empty,
@@ -208,7 +206,7 @@ impl Call {
             if let Some((observed, message)) =
                 self.observed.as_mut().zip(trailers.get("grpc-message"))
             {
-                observed.describe(message.as_bytes());
+                observed.describe(message);
             }
         }
     }
@@ -252,6 +250,9 @@ impl<B: Body + Unpin> Body for CountedBody<B> {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
                     this.call.trailers(trailers);
+                }
+                if let (Some(observed), Some(data)) = (&mut this.call.observed, frame.data_ref()) {
+                    observed.add_sent(data.remaining() as u64);
                 }
             }
             Some(Err(_)) | None => _ = this.call.status.get_or_insert(UNKNOWN),

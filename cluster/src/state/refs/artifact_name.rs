@@ -7,7 +7,8 @@
 
 use super::{RefKey, RefKind};
 
-const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
+/// What precedes the name in the URI of a BuildStream 2 artifact.
+pub const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
 /// The parts of an artifact's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +36,12 @@ impl<'a> ArtifactName<'a> {
         Self::split(text.strip_prefix(PREFIX).unwrap_or(text))
     }
 
+    /// The name in the URI of a ref whose kind is not known. Those of BuildStream 1 have no scheme.
+    #[must_use]
+    pub fn of_uri(uri: &'a str) -> Option<Self> {
+        Self::parse(uri).filter(|_| uri.starts_with(PREFIX) || !uri.contains(':'))
+    }
+
     fn split(name: &'a str) -> Option<Self> {
         let mut parts = name.split('/');
         let mut part = || parts.next().filter(|part| !part.is_empty());
@@ -44,6 +51,12 @@ impl<'a> ArtifactName<'a> {
             key: part()?,
         };
         parts.next().is_none().then_some(name)
+    }
+}
+
+impl std::fmt::Display for ArtifactName<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}/{}", self.project, self.element, self.key)
     }
 }
 

@@ -9,10 +9,13 @@ pub fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// A size and its limit in one unit: `0.5 of 2.0 TiB`.
+/// A size and its limit, in one unit if that shows both: `0.5 of 2.0 TiB`, `11.0 MiB of 2.0 GiB`.
 #[must_use]
 pub fn used_text(used: u64, limit: u64) -> String {
     let (size, unit) = unit_of(limit);
+    if (1..size / 10).contains(&used) {
+        return format!("{} of {}", bytes_text(used), bytes_text(limit));
+    }
     let scaled = |bytes: u64| bytes as f64 / size as f64;
     format!("{:.1} of {:.1} {unit}", scaled(used), scaled(limit))
 }

@@ -89,17 +89,36 @@ impl Chart {
             .map(|(at, traffic)| (*at, (self.value)(traffic).unwrap_or(0.0)));
         let peak = values.clone().map(|(_, value)| value).fold(0.0, f64::max);
         let step = duration_text(period.step_seconds());
+        let top = peak.max(self.scale);
+        let ticks = [0, series.len() / 2, series.len().saturating_sub(1)];
         html! {
-            svg.bad[self.is_bad] role="img" aria-label=(self.title)
-                viewBox={ "0 0 " (series.len()) " 100" } preserveAspectRatio="none" {
-                @for (x, (at, value)) in values.enumerate().filter(|(_, bar)| bar.1 > 0.0) {
-                    @let height = (100.0 * value / peak.max(self.scale)).round().max(2.0);
-                    rect x=(x) y=(100.0 - height) width="0.8" height=(height) {
-                        title { (time_text(at)) ": " ((self.text)(value)) }
+            .chart {
+                .axis.y { span { ((self.text)(top)) } span { "0" } }
+                svg.bad[self.is_bad] role="img" aria-label=(self.title)
+                    viewBox={ "0 0 " (series.len()) " 100" } preserveAspectRatio="none" {
+                    @for (x, (at, value)) in values.enumerate().filter(|(_, bar)| bar.1 > 0.0) {
+                        @let height = (100.0 * value / top).round().max(2.0);
+                        rect x=(x) y=(100.0 - height) width="0.8" height=(height) {
+                            title { (time_text(at)) ": " ((self.text)(value)) }
+                        }
+                    }
+                }
+                .axis.x {
+                    @for (at, _) in ticks.iter().filter_map(|index| series.get(*index)) {
+                        span { (tick_text(*at, period)) }
                     }
                 }
             }
-            p.note { "each bar is " (step) @if peak > 0.0 { ", maximum " ((self.text)(peak)) } }
+            p.note { "each bar is " (step) ", times are UTC" }
         }
     }
+}
+
+/// `14:05` in the chart of an hour, `12-28` in that of a week.
+fn tick_text(at: u64, period: Period) -> String {
+    let part = match period {
+        Period::Hour => 11..16,
+        Period::Week => 5..10,
+    };
+    time_text(at).get(part).unwrap_or_default().to_owned()
 }

@@ -1,8 +1,9 @@
 //! The dashboard's search page: where something is, who wrote it, why it is gone.
 
 use maud::{Markup, html};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use weir_cluster::{Digest, blob::CopyStatus, retention::ChunkStatus};
+use weir_cluster::{
+    Digest, blob::CopyStatus, retention::ChunkStatus, state::refs::artifact_name::ArtifactName,
+};
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 
 use crate::{
@@ -11,6 +12,7 @@ use crate::{
         search::{Findings, Search},
     },
     status::{bytes_text, duration_text, time_text},
+    ui::link::Link,
 };
 
 pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
@@ -18,13 +20,20 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }
         form action="search" {
             input type="search" name="q" value=(search.text) aria-label="What" autofocus
-                placeholder="Element, cache key, pin, or hash of a blob or an action";
+                placeholder="Element, cache key, pin, identity, or hash of a blob or an action";
             input name="instance" value=(search.instance) aria-label="Instance"
                 placeholder="Instance of that hash";
             @if search.pinned { input type="hidden" name="pinned" value="true"; }
             button { "Find" }
         }
-        @if let Some(found) = found { (list(found, search.hash().is_some())) }
+        @if !search.pinned { p { a href="search?pinned=true" { "Pins" } " lists all pinned refs." } }
+        @if let Some(found) = found {
+            (list(found, search.hash().is_some()))
+            @if let Some(skip) = found.next {
+                @let link = Link::to("search").with("q", &search.text).with("instance", &search.instance);
+                p.tabs.pager { a rel="next" href=(link.with("pinned", search.pinned).with("skip", skip)) { "Next" } }
+            }
+        }
     }
 }
 
@@ -63,8 +72,8 @@ fn instance(name: &str) -> Markup {
 }
 
 fn present_ref(row: &RefRow) -> Markup {
-    let within = utf8_percent_encode(&row.instance, NON_ALPHANUMERIC);
-    let link = format!("search?q={}&instance={within}", row.digest);
+    let link = |page| Link::to(page).with("instance", &row.instance);
+    let artifact = ArtifactName::of_uri(&row.uri);
     html! {
         article {
             h3 { "Ref" (instance(&row.instance)) }
@@ -86,7 +95,12 @@ fn present_ref(row: &RefRow) -> Markup {
                 }
             }
             @if row.index_only { p { "Its blobs are on another server" } }
-            @else { p { a href=(link) { "Where is its blob?" } } }
+            @else {
+                p.tabs {
+                    @if let Some(name) = artifact { a href=(link("ui/artifact").with("name", name)) { "Open the artifact" } }
+                    a href=(link("search").with("q", &row.digest)) { "Where is its blob?" }
+                }
+            }
         }
     }
 }
@@ -142,6 +156,8 @@ fn action(explained: &ExplainResultResponse) -> Markup {
             h3 { "Result of an action" }
             p { (explained.why) }
             @if let Some(row) = &explained.result {
+                @let link = Link::to("ui/action").with("instance", &row.instance);
+                p { a href=(link.with("action", &row.action)) { "Open the result" } }
                 p {
                     "Written by " b { (row.written_by) } " at " (time_text(row.written_at))
                     @if !row.tool.is_empty() { ", with " (row.tool) }

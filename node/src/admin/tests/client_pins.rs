@@ -59,7 +59,7 @@ impl Caller {
             is_secure,
             is_tls: is_secure,
             access: AccessSource::fixed(rules()).now(),
-            named_instance: None,
+            notes: None,
             via: Default::default(),
         };
         let routes = Routes::new(cluster.admin.pins_service()).prepare();

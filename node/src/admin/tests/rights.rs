@@ -102,7 +102,7 @@ fn anybody(address: &str, rules: Access) -> Connection {
         is_secure: true,
         is_tls: false,
         access: AccessSource::fixed(rules).now(),
-        named_instance: None,
+        notes: None,
         via: Default::default(),
     }
 }
@@ -151,7 +151,7 @@ async fn every_method_and_page_needs_its_right() {
                     is_secure,
                     is_tls: is_secure,
                     access: access.now(),
-                    named_instance: None,
+                    notes: None,
                     via: Default::default(),
                 };
                 let is_local = address.starts_with("127.");
@@ -222,7 +222,7 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
             is_secure: true,
             is_tls: true,
             access: access.now(),
-            named_instance: None,
+            notes: None,
             via: Default::default(),
         };
         for what in ["ListRefs", "/search?q=urn"] {

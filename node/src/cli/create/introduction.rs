@@ -7,7 +7,10 @@ use std::{env, fs, path::PathBuf};
 
 use crate::{
     access::Permission,
-    cli::client_config::{Auth, Role, buildstream_config},
+    client_config::{
+        buildstream_config,
+        client::{Auth, Role},
+    },
     config::Config,
 };
 

@@ -2,11 +2,14 @@
 
 use std::{fmt::Write, path::Path};
 
-use super::{
-    super::client_config::{Auth, Role, buildstream_config},
-    Layout,
+use super::Layout;
+use crate::{
+    client_config::{
+        buildstream_config,
+        client::{Auth, Role},
+    },
+    status::ClusterStatus,
 };
-use crate::status::ClusterStatus;
 
 /// The start banner: the nodes, and the client configuration to paste.
 pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> String {

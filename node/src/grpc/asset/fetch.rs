@@ -76,6 +76,9 @@ impl fetch_server::Fetch for Fetch {
             mut qualifiers,
             digest_function: function,
         } = request.into_inner();
+        if uris.is_empty() {
+            connection.note(|noted| noted.is_probe = true);
+        }
         let (scope, request) =
             asset_request(RefKind::Blob, instance_name, &uris, &mut qualifiers, oldest)?;
         let caller = connection.within(scope);

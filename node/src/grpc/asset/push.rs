@@ -39,6 +39,7 @@ impl Push {
     ///
     /// The code is not UNAVAILABLE, which it would first retry for half a minute.
     async fn check_probe(&self, connection: &Connection, instance: &str) -> Result<(), Status> {
+        connection.note(|noted| noted.is_probe = true);
         let probed = self.publisher.probe(&connection.caller(instance)?).await;
         probed.map_err(|error| {
             Status::failed_precondition(format!(

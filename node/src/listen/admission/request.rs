@@ -18,6 +18,7 @@ use super::{
     call_memory::CallMemory,
     memory_budget::{Overloaded, PendingPermit, Share},
 };
+use crate::listen::{caller::Connection, notes::CallNotes};
 
 /// Parser that finds the messages in the body of a request.
 pub(crate) trait Framing {
@@ -71,6 +72,7 @@ pub(crate) struct AdmittedBody<B, F> {
     timer: Option<Pin<Box<Sleep>>>,
     pace: Pace,
     over: bool,
+    notes: Option<Arc<CallNotes>>,
 }
 
 /// Progress of a client that holds a permit: it has to send as many bytes as the permit is for
@@ -129,6 +131,7 @@ impl<B, F> AdmittedBody<B, F> {
             timer: None,
             pace: Pace::default(),
             over: false,
+            notes: request.get::<Connection>().and_then(|it| it.notes.clone()),
         }
     }
 
@@ -213,6 +216,9 @@ where
             let waited = self.silent_since.take().map(|since| since.elapsed());
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             self.pace.record(bytes as u64, waited.unwrap_or_default());
+            if let Some(notes) = &self.notes {
+                notes.add_received(bytes as u64);
+            }
             let begun = match frame.data_ref() {
                 Some(data) => self.framing.scan(data),
                 None => Ok(0),

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use tracing::instrument;
 use weir_cluster::{BlobHash, results::ResultEvent, types::key::ActionKey};
+use weir_proto::cluster::build_entry::{Cache, Outcome};
 use weir_proto::reapi::ActionResult;
 
 use super::{ActionResults, RESPONSE_BYTES, malformed};
@@ -55,7 +56,9 @@ impl ActionResults {
             }
             false => None,
         };
+        let note = |outcome| caller.note(Cache::Actions, outcome, || action.to_string());
         if permit == Permit::Skip {
+            note(Outcome::Dropped);
             self.note_refusal(caller, action);
             return Ok((answer, memory));
         }
@@ -69,7 +72,10 @@ impl ActionResults {
         let manifest = match directories.is_empty() {
             true => None,
             false => match self.closures.list(space, directories).await {
-                Err(ClosureError::Purged(_)) => return Ok((answer, memory)),
+                Err(ClosureError::Purged(_)) => {
+                    note(Outcome::Dropped);
+                    return Ok((answer, memory));
+                }
                 Err(ClosureError::TargetAbsent(blob)) => return Err(Error::OutputAbsent(blob)),
                 listed => Some(listed.map_err(|error| refuse(error, caller))?),
             },
@@ -83,6 +89,7 @@ impl ActionResults {
             None => Some(self.reads.reserve(caller, RECORD_BYTES).await?),
         };
         self.finder.put(action, record, manifest).await?;
+        note(Outcome::Pushed);
         Ok((answer, memory))
     }
 

@@ -4,24 +4,24 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 /// Where a client keeps its CA, token and certificate.
-pub(super) const DEFAULT_DIR: &str = "~/.config/weir";
+pub(crate) const DEFAULT_DIR: &str = "~/.config/weir";
 
 /// The same relative to the workspace, for tools that cannot refer to the home directory.
-pub(super) const WORKSPACE_DIR: &str = ".weir";
+pub(crate) const WORKSPACE_DIR: &str = ".weir";
 
-pub(super) const CA: &str = "ca.pem";
-pub(super) const TOKEN: &str = "token";
-pub(super) const CERTIFICATE: &str = "client.crt";
-pub(super) const KEY: &str = "client.key";
+pub(crate) const CA: &str = "ca.pem";
+pub(crate) const TOKEN: &str = "token";
+pub(crate) const CERTIFICATE: &str = "client.crt";
+pub(crate) const KEY: &str = "client.key";
 /// The certificate and the key in one PEM file.
-pub(super) const IDENTITY_PEM: &str = "client.pem";
+pub(crate) const IDENTITY_PEM: &str = "client.pem";
 /// The certificate and the key in a Java key store.
-pub(super) const IDENTITY_PKCS12: &str = "client.p12";
+pub(crate) const IDENTITY_PKCS12: &str = "client.p12";
 
 /// What a client does with the cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::cli) enum Role {
+pub(crate) enum Role {
     ReadOnly,
     Push,
 }
@@ -29,7 +29,7 @@ pub(in crate::cli) enum Role {
 /// How a client authenticates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::cli) enum Auth {
+pub(crate) enum Auth {
     None,
     Token,
     #[value(alias = "cert")]
@@ -38,7 +38,7 @@ pub(in crate::cli) enum Auth {
 
 /// A second server in BuildStream's configuration. It never gets the client's credentials.
 #[derive(Clone, Debug)]
-pub(super) enum OtherServer {
+pub(crate) enum OtherServer {
     /// The URL of the server that keeps the refs.
     Index(String),
     /// The URL of the server that keeps the blobs.
@@ -47,53 +47,53 @@ pub(super) enum OtherServer {
 
 /// Everything that a printed configuration depends on.
 #[derive(Clone, Debug)]
-pub(super) struct Client {
+pub(crate) struct Client {
     /// `http://` or `https://`, a host and a port.
-    pub(super) url: String,
+    pub(crate) url: String,
     /// `true` if the client needs the file [`CA`] to trust the server.
-    pub(super) private_ca: bool,
-    pub(super) role: Role,
-    pub(super) auth: Auth,
+    pub(crate) private_ca: bool,
+    pub(crate) role: Role,
+    pub(crate) auth: Auth,
     /// The instance name, or the space of the key-value cache. Empty for the default.
-    pub(super) instance: String,
+    pub(crate) instance: String,
     /// The directory of the credential files. It may start with `~/`.
-    pub(super) dir: String,
-    pub(super) other: Option<OtherServer>,
+    pub(crate) dir: String,
+    pub(crate) other: Option<OtherServer>,
 }
 
 impl Client {
-    pub(super) fn has_tls(&self) -> bool {
+    pub(crate) fn has_tls(&self) -> bool {
         self.url.starts_with("https://")
     }
 
-    pub(super) fn pushes(&self) -> bool {
+    pub(crate) fn pushes(&self) -> bool {
         self.role == Role::Push
     }
 
     /// The host and the port.
-    pub(super) fn address(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         let url = &self.url;
         url.split_once("://").map_or(url, |(_, address)| address)
     }
 
     /// The host; an IPv6 address keeps its brackets.
-    pub(super) fn host(&self) -> &str {
+    pub(crate) fn host(&self) -> &str {
         let address = self.address();
         address.rsplit_once(':').map_or(address, |(host, _)| host)
     }
 
     /// The URL with the scheme `grpc` or `grpcs`.
-    pub(super) fn grpc_url(&self) -> String {
+    pub(crate) fn grpc_url(&self) -> String {
         self.url.replacen("http", "grpc", 1)
     }
 
     /// The path of a credential file.
-    pub(super) fn file(&self, name: &str) -> String {
+    pub(crate) fn file(&self, name: &str) -> String {
         format!("{}/{name}", self.dir)
     }
 
     /// The same with a tool's own notation for the home directory.
-    pub(super) fn file_with_home(&self, name: &str, home: &str) -> String {
+    pub(crate) fn file_with_home(&self, name: &str, home: &str) -> String {
         let path = self.file(name);
         match path.strip_prefix("~/") {
             Some(below) => format!("{home}/{below}"),
@@ -102,7 +102,7 @@ impl Client {
     }
 
     /// The same as one word for a shell.
-    pub(super) fn shell_file(&self, name: &str) -> String {
+    pub(crate) fn shell_file(&self, name: &str) -> String {
         let path = self.file(name);
         match path.strip_prefix("~/") {
             Some(below) => format!("\"$HOME\"/{}", shell_word(below)),
@@ -112,7 +112,7 @@ impl Client {
 }
 
 /// Quotes one word for a POSIX shell or a `.bazelrc`, if it needs quotes.
-pub(super) fn shell_word(text: &str) -> String {
+pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:%@+,".contains(c);
     match text.chars().all(is_plain) {
         true => text.to_owned(),
@@ -121,12 +121,12 @@ pub(super) fn shell_word(text: &str) -> String {
 }
 
 /// A string in double quotes, valid in JSON, YAML and TOML.
-pub(super) fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
 /// A YAML string, without quotes if it is a simple path.
-pub(super) fn yaml_path(path: &str) -> String {
+pub(crate) fn yaml_path(path: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./~".contains(c);
     match path.chars().all(is_plain) {
         true => path.to_owned(),

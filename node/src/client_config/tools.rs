@@ -10,11 +10,11 @@ use super::{
     client::{Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN},
     grpc_tools, key_value_tools,
 };
-use crate::access::SPACES;
+use crate::access::{Permission, SPACES};
 
 /// A build tool that can use the cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-pub(super) enum Tool {
+pub(crate) enum Tool {
     /// BuildStream 2
     #[default]
     #[value(name = "bst", alias = "buildstream")]
@@ -42,7 +42,7 @@ pub(super) enum Tool {
 
 /// A configuration with its instructions; the document of `--json`.
 #[derive(Serialize)]
-pub(super) struct Output {
+pub(crate) struct Output {
     tool: String,
     url: String,
     role: Role,
@@ -50,21 +50,21 @@ pub(super) struct Output {
     /// Where to paste `config`.
     destination: &'static str,
     /// What `config` refers to on the client machine.
-    pub(super) needs: Vec<Need>,
-    pub(super) config: String,
+    pub(crate) needs: Vec<Need>,
+    pub(crate) config: String,
 }
 
 /// A file, environment variable or program that a configuration needs.
 #[derive(Serialize)]
-pub(super) struct Need {
+pub(crate) struct Need {
     kind: &'static str,
-    pub(super) name: String,
+    pub(crate) name: String,
     description: &'static str,
 }
 
 impl Tool {
     /// The configuration for a client that has passed [`check`](Self::check).
-    pub(super) fn output(self, client: &Client) -> Output {
+    pub(crate) fn output(self, client: &Client) -> Output {
         let space = || key_value_tools::space_url(client, &self.space(&client.instance));
         let body = match self {
             Self::BuildStream => buildstream::config(client) + &buildstream::sandboxes(client),
@@ -94,7 +94,7 @@ impl Tool {
     }
 
     /// Rejects settings that the tool cannot work with.
-    pub(super) fn check(self, client: &Client) -> anyhow::Result<()> {
+    pub(crate) fn check(self, client: &Client) -> anyhow::Result<()> {
         let (name, url) = (self.name(), &client.url);
         ensure!(
             client.other.is_none() || self == Self::BuildStream,
@@ -132,8 +132,21 @@ impl Tool {
         Ok(())
     }
 
+    /// How a client has to authenticate, given the highest permission of one that does not.
+    pub(crate) fn needed_auth(self, client: &Client, anonymous: Option<Permission>) -> Auth {
+        let needed = match client.role {
+            Role::ReadOnly => Permission::Pull,
+            Role::Push => Permission::Push,
+        };
+        let sends_token = client.has_tls() || !self.reads_token_file();
+        match anonymous < Some(needed) && sends_token {
+            true => Auth::Token,
+            false => Auth::None,
+        }
+    }
+
     /// The instance that access rules see, given the value of `--instance`.
-    pub(super) fn instance(self, given: &str) -> String {
+    pub(crate) fn instance(self, given: &str) -> String {
         match self {
             _ if self.uses_spaces() => format!("{SPACES}/{}", self.space(given)),
             Self::Moon | Self::MoonEnv if given.is_empty() => "moon-outputs".to_owned(),
@@ -142,13 +155,13 @@ impl Tool {
     }
 
     /// `true` if the tool's configuration can refer to the home directory.
-    pub(super) fn expands_home(self) -> bool {
+    pub(crate) fn expands_home(self) -> bool {
         !self.is_bazel() && self != Self::Moon
     }
 
     /// `true` for the tools based on BuildBox, which read a token from a file and send it only
     /// over TLS. All others take it from `WEIR_TOKEN`.
-    pub(super) fn reads_token_file(self) -> bool {
+    fn reads_token_file(self) -> bool {
         matches!(self, Self::BuildStream | Self::Recc)
     }
 
@@ -159,7 +172,7 @@ impl Tool {
         )
     }
 
-    fn uses_spaces(self) -> bool {
+    pub(crate) fn uses_spaces(self) -> bool {
         matches!(
             self,
             Self::Ccache | Self::Sccache | Self::Gradle | Self::Turbo | Self::Nx
@@ -170,7 +183,7 @@ impl Tool {
         matches!(self, Self::Bazel | Self::Bazel7)
     }
 
-    fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         let value = self.to_possible_value().expect("no tool is skipped");
         value.get_name().to_owned()
     }
