@@ -21,4 +21,5 @@ pub mod load;
 pub mod node_gate;
 pub mod pinned_release;
 pub mod printed_config;
+pub mod project_history;
 pub mod synthetic_artifact;

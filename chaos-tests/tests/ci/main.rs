@@ -8,6 +8,7 @@ mod access;
 mod actions;
 mod archive;
 mod backup;
+mod browsing;
 mod buildstream2;
 mod ca_rotation;
 mod chaos_commands;

@@ -1,26 +1,13 @@
 """Clicks through the dashboard in Chromium, for dashboard.rs."""
 
-import sys
-import time
+from pages import arguments, look, new_page, reload_until
+from playwright.sync_api import expect
 
-from playwright.sync_api import expect, sync_playwright
-
-chromium, url, screenshots, scene, action = sys.argv[1:]
-PATIENCE_SECONDS = 60
-expect.set_options(timeout=PATIENCE_SECONDS * 1000)
+url, scene, action = arguments
 
 
 def card(title):
     return page.locator("article", has=page.get_by_role("heading", name=title, exact=True))
-
-
-def reload_until(locator):
-    """Figures of other nodes come with a delay of some seconds."""
-    end = time.monotonic() + PATIENCE_SECONDS
-    while not locator.count():
-        assert time.monotonic() < end, f"no {locator} in {page.inner_text('main')}"
-        page.wait_for_timeout(500)
-        page.reload()
 
 
 def find(text):
@@ -30,30 +17,20 @@ def find(text):
     page.get_by_role("button", name="Find").click()
 
 
-def look(name):
-    """The page fits a telephone and a desk, and has other colours in the dark."""
-    backgrounds = set()
-    for scheme, width in [("dark", 375), ("light", 1200)]:
-        page.emulate_media(color_scheme=scheme)
-        page.set_viewport_size({"width": width, "height": 800})
-        assert page.evaluate("document.documentElement.scrollWidth") <= width, name
-        backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
-        page.screenshot(path=f"{screenshots}/{name}-{scheme}.png", full_page=True)
-    assert len(backgrounds) == 2
-
-
 def healthy():
-    reload_until(page.get_by_text("The cluster is healthy"))
-    reload_until(card("Hit rate").locator(".figure", has_text="75 %"))
-    reload_until(page.get_by_role("cell", name="releases"))
+    reload_until(page, page.get_by_text("The cluster is healthy"))
+    reload_until(page, card("Hit rate").locator(".figure", has_text="75 %"))
+    reload_until(page, page.get_by_role("cell", name="releases"))
     expect(page.get_by_role("group", name="Zone b").get_by_label("n2")).to_be_visible()
     page.get_by_role("link", name="Last week").click()
     expect(card("Hit rate")).to_contain_text("each bar is 1h")
+    expect(card("Hit rate").locator(".axis.y")).to_contain_text("100 %")
     expect(card("Written").locator("rect").first).to_be_visible()
     page.get_by_text("Show the rules").click()
     expect(page.get_by_text("keep = 'forever'")).to_be_visible()
-    look("overview")
+    look(page, "overview")
 
+    page.get_by_role("link", name="Search").click()
     page.get_by_role("link", name="Pins").click()
     expect(card("Ref")).to_contain_text("release 4.2")
     find("base/gcc.bst")
@@ -61,7 +38,7 @@ def healthy():
     page.get_by_role("link", name="Where is its blob?").click()
     expect(page.get_by_role("cell", name="owner")).to_have_count(3)
     expect(page.get_by_role("cell", name="held").first).to_be_visible()
-    look("blob")
+    look(page, "blob")
     find(action)
     expect(card("Result of an action")).to_contain_text("a hit")
     find("urn:gone")
@@ -73,19 +50,14 @@ def healthy():
 
 
 def degraded():
-    reload_until(page.get_by_text("The cluster is degraded"))
+    reload_until(page, page.get_by_text("The cluster is degraded"))
     expect(page.get_by_label("n3")).to_contain_text("down")
     expect(page.get_by_label("n2")).to_contain_text("do not stop")
     # The history has outlived a restart of this node.
     expect(card("Hit rate").locator(".figure")).to_have_text("75 %")
-    look("degraded")
+    look(page, "degraded")
 
 
-with sync_playwright() as playwright:
-    page = playwright.chromium.launch(executable_path=chromium).new_page()
-    page.set_default_timeout(PATIENCE_SECONDS * 1000)
-    requested = []
-    page.on("request", lambda request: requested.append(request.url))
+with new_page(url) as page:
     page.goto(url)
     {"healthy": healthy, "degraded": degraded}[scene]()
-    assert all(one.startswith(url) for one in requested), requested

@@ -3,6 +3,8 @@
 
 mod addresses;
 mod binary;
+mod browser;
+mod chromium;
 mod clients;
 mod dashboard;
 mod dev;

@@ -34,10 +34,11 @@ use crate::{
     removals::RemovalLog,
     service::{read_through::Transfers, result_finder::ResultFinder, settings::ClusterSettings},
     spool::Spool,
-    telemetry::metrics::Metrics,
+    telemetry::{activity::Activity, metrics::Metrics},
 };
 
 mod access_rules;
+mod browsing;
 mod client_pins;
 mod figures;
 mod pins;
@@ -54,6 +55,7 @@ mod upstreams;
 pub(crate) struct Cluster {
     pub(crate) admin: Arc<Admin>,
     pub(crate) consensus: Arc<MemoryConsensus>,
+    blobs: Arc<Replicated>,
     stores: BTreeMap<NodeId, MemoryStore>,
     peers: FaultyPeers,
     report: Arc<Mutex<Report>>,
@@ -110,7 +112,7 @@ impl Cluster {
             archive,
             transfers,
             chunks: ChunkPurger::new(Replicated::clone(&blobs)),
-            retention: RetentionAdmin::new(blobs, consensus.state()),
+            retention: RetentionAdmin::new(blobs.clone(), consensus.state()),
             results,
             upstreams: crate::upstream::UpstreamClients::new(consensus.state()),
             removal_log: RemovalLog::open(std::env::temp_dir().join("no weir")).0,
@@ -123,12 +125,16 @@ impl Cluster {
             report: Arc::new(move || reporting.lock().unwrap().clone()),
             scrub: Arc::new(|| {}),
             history_folder: Arc::new(weir_cluster::testing::SimDisk::new()),
-            metrics: Metrics::default(),
+            metrics: Metrics {
+                activity: Activity::new(Some(Arc::default())),
+                ..Metrics::default()
+            },
             ca: crate::tls::NodeCa::unwritable(consensus.clone()),
         });
         Self {
             admin,
             consensus,
+            blobs,
             stores,
             peers,
             report,

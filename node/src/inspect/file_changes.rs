@@ -76,10 +76,10 @@ impl FileChanges {
                 || change.path.is_empty() || self.after.starts_with(&format!("{}/", change.path));
             match (&change.old, &change.new) {
                 (old, new) if old == new => {}
-                (Some(Node::Directory(old)), Some(Node::Directory(new))) => {
-                    if is_ahead || leads_to_start() {
-                        self.open(source, &change.path, [*old, *new]).await?;
-                    }
+                (Some(Node::Directory(old)), Some(Node::Directory(new)))
+                    if is_ahead || leads_to_start() =>
+                {
+                    self.open(source, &change.path, [*old, *new]).await?;
                 }
                 _ if is_ahead => return Ok(Some(change)),
                 _ => {}

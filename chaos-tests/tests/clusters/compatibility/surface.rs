@@ -63,6 +63,11 @@ const ROUTES: &[&str] = &[
     "/healthz",
     "/readyz",
     "/readyz/quorum",
+    "/ui/",
+    "/ui/builds",
+    "/ui/space",
+    "/ui/releases",
+    "/ui/connect",
 ];
 
 type Lines = BTreeSet<String>;

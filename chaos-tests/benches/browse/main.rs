@@ -1,0 +1,59 @@
+//! Cost of looking inside the cache: the time of each page in a cluster with many refs and a large
+//! artifact, what viewers cost pushes, the memory of downloads, and the recording of builds.
+//!
+//! docs/performance.md has the command and the results.
+
+#![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
+
+mod content;
+mod pages;
+mod recording;
+#[allow(dead_code, reason = "only the cluster benchmark edits a page")]
+#[path = "../common/table.rs"]
+mod table;
+
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+use weir_chaos_tests::Trial;
+
+/// A last resort: each step has its own timeout.
+const TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
+
+/// Measure the web pages. WEIR_PROGRAM selects the weir, and data is stored under TMPDIR
+#[derive(Parser)]
+struct Arguments {
+    /// Parts to measure; both by default
+    parts: Vec<Part>,
+    /// Elements, each with 1,000 artifacts
+    #[arg(long, default_value_t = 1_000)]
+    elements: usize,
+    /// Files of the large artifact
+    #[arg(long, default_value_t = 100_000)]
+    files: usize,
+    /// Cargo passes it.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Pages and downloads, on three nodes
+    Pages,
+    /// Request rates of one node with and without api.record_builds
+    Recording,
+}
+
+fn main() {
+    let arguments = Arguments::parse();
+    Trial::run("bench-browse", TIMEOUT, move |trial| {
+        let wants = |part| arguments.parts.is_empty() || arguments.parts.contains(&part);
+        if wants(Part::Recording) {
+            recording::measure(trial)?;
+        }
+        if wants(Part::Pages) {
+            pages::measure(trial, arguments.elements, arguments.files)?;
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,147 @@
+//! The cost of the log of builds, in the cheapest requests that Bazel sends.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures::{TryStreamExt, stream};
+use prost::Message;
+use tonic::{Code, Request, metadata::MetadataValue};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        process::processor_seconds,
+        runtime::single_threaded,
+        support::one_node,
+    },
+    workloads::load::{connection::channel, content::Digest},
+};
+use weir_proto::reapi::{
+    FindMissingBlobsRequest, GetActionResultRequest, RequestMetadata, ToolDetails,
+    action_cache_client::ActionCacheClient,
+    content_addressable_storage_client::ContentAddressableStorageClient,
+};
+
+use super::{
+    content::CALL_LIMIT,
+    table::{Table, median, number},
+};
+
+/// Many short rounds, in turns, so that the noise of the machine hits both nodes alike.
+const ROUND: Duration = Duration::from_millis(250);
+const PAIRS: usize = 60;
+
+/// As many as a build keeps the names of, so that every one is kept.
+const ACTIONS_PER_BUILD: u64 = 2_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    GetActionResult,
+    FindMissingBlobs,
+}
+
+pub(super) fn measure(trial: &Trial) -> Result<()> {
+    let start = |folder, records: bool| {
+        let mut options = Options {
+            folder,
+            ..one_node(false)
+        };
+        options
+            .settings
+            .push(format!("api.record_builds={records}"));
+        Fleet::on_loopback(trial, options)
+    };
+    let (off, on) = (start("off", false)?, start("on", true)?);
+    let (mut rows, mut sent) = (Vec::new(), 0);
+    for call in [Call::GetActionResult, Call::FindMissingBlobs] {
+        let mut pairs = Vec::new();
+        for _ in 0..PAIRS {
+            pairs.push([round(&off, call, &mut sent)?, round(&on, call, &mut sent)?]);
+        }
+        let ratio = median(pairs.iter().map(|[off, on]| on.0 / off.0));
+        let cpu = |side: usize| pairs.iter().map(|pair| pair[side].1).sum::<f64>() / PAIRS as f64;
+        let cells = vec![
+            number(median(pairs.iter().map(|[off, _]| off.0))),
+            format!("{:.3}", ratio.unwrap_or_default()),
+            format!("{:.1}; {:.1}", cpu(0), cpu(1)),
+        ];
+        rows.push((format!("{call:?}"), cells));
+    }
+    let columns = vec!["Requests/s, off", "On ÷ off", "CPU µs per request, off; on"];
+    println!("\n{}", Table { columns, rows });
+    Ok(())
+}
+
+/// Requests per second, and the node's CPU time for each in microseconds.
+fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
+    let (cpu, first) = (processor_seconds(&fleet.pids()())?, *sent);
+    let seconds = single_threaded()?.block_on(async {
+        let (channel, begun) = (channel(&fleet.node(0).client, CALL_LIMIT)?, Instant::now());
+        let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
+        let calls = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
+            *sent += 1;
+            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()).to_wire());
+            async move {
+                let outcome = match call {
+                    Call::GetActionResult => {
+                        let message = GetActionResultRequest {
+                            action_digest: Some(digest),
+                            ..Default::default()
+                        };
+                        let mut client = ActionCacheClient::new(channel);
+                        client
+                            .get_action_result(as_bazel(number, message))
+                            .await
+                            .map(drop)
+                    }
+                    Call::FindMissingBlobs => {
+                        let message = FindMissingBlobsRequest {
+                            blob_digests: vec![digest],
+                            ..Default::default()
+                        };
+                        let mut client = ContentAddressableStorageClient::new(channel);
+                        client
+                            .find_missing_blobs(as_bazel(number, message))
+                            .await
+                            .map(drop)
+                    }
+                };
+                outcome.or_else(|it| {
+                    if it.code() == Code::NotFound {
+                        Ok(())
+                    } else {
+                        Err(it)
+                    }
+                })
+            }
+        });
+        calls.await?;
+        anyhow::Ok(begun.elapsed().as_secs_f64())
+    })?;
+    let (count, cpu) = (
+        (*sent - first) as f64,
+        processor_seconds(&fleet.pids()())? - cpu,
+    );
+    Ok((count / seconds, cpu * 1e6 / count))
+}
+
+fn as_bazel<T>(number: u64, message: T) -> Request<T> {
+    let metadata = RequestMetadata {
+        tool_details: Some(ToolDetails {
+            tool_name: "bazel".into(),
+            tool_version: "9.0.0".into(),
+        }),
+        action_id: format!("{number:064}"),
+        tool_invocation_id: format!("{:036}", number / ACTIONS_PER_BUILD),
+        correlated_invocations_id: format!("{:036}", 0),
+        action_mnemonic: "CppCompile".into(),
+        target_id: format!("//some/package:target_{number}"),
+        configuration_id: format!("{:064}", 0),
+    };
+    let mut request = Request::new(message);
+    request.metadata_mut().insert_bin(
+        "build.bazel.remote.execution.v2.requestmetadata-bin",
+        MetadataValue::from_bytes(&metadata.encode_to_vec()),
+    );
+    request
+}
