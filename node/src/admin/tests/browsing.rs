@@ -333,10 +333,11 @@ async fn what_clients_wrote_stays_text_on_every_page() {
             continue;
         }
         let page = site.get(&link).await;
-        assert!(
-            !page.contains("<i>") && !page.contains(['\u{202e}', '\x1b']),
-            "{link}: {page}"
-        );
+        // Values of form fields have to stay exact, and are not shown.
+        let shown = page.split('<').filter_map(|it| Some(it.split_once('>')?.1));
+        let shown = String::from_iter(shown);
+        assert!(!page.contains("<i>"), "{link}: {page}");
+        assert!(!shown.contains(['\u{202e}', '\x1b']), "{link}: {shown}");
         unvisited.extend(links(&page, "href=\""));
     }
     assert!(downloads >= 5, "{seen:?}");
