@@ -40,6 +40,7 @@ nav:
   - bazel.md
   - key-value.md
   - http.md
+  - browsing.md
 - Deploy:
   - operations/machines.md
   - operations/docker.md

@@ -11,7 +11,7 @@
 //!   state/      applied state; can be rebuilt from raft/
 //!   blobs/      segments, files, index
 //!   removed/    which refs were removed, and why; may be deleted
-//!   history/    traffic for the dashboard; may be deleted
+//!   history/    traffic and builds, for the web pages; may be deleted
 //!   jwks/       the last keys that were fetched from issuers of tokens; may be deleted
 //!   left/       state of clusters that were lost, or that differed from the leader's; may be deleted
 //!   migration/  only while the directory is migrated from format 1
@@ -72,7 +72,7 @@ pub(crate) const RAFT: &str = "raft";
 pub(crate) const STATE: &str = "state";
 /// Folder of the log of removed refs.
 pub const REMOVED: &str = "removed";
-/// Folder of the traffic history.
+/// Directory of the traffic history and the log of builds.
 pub const HISTORY: &str = "history";
 /// Directory of the latest list of purged chunks.
 pub(crate) const PURGES: &str = "purges";

@@ -76,6 +76,9 @@ pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()
     })?;
     let took = begun.elapsed();
     rows.extend(counted.map(|path| row(path, &url, path)));
+    let begun = Instant::now();
+    fleet.get(1, "/search?q=nothing")?;
+    println!("The operators' search of all refs: {:.1?}", begun.elapsed());
     let columns = vec!["First, ms", "Median, ms"];
     let rows = rows.into_iter().collect::<Result<_>>()?;
     println!("{}", Table { columns, rows });

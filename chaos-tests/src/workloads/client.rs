@@ -115,6 +115,11 @@ impl BlockingClient {
         Ok(told.1)
     }
 
+    /// The fetch without URIs with which BuildStream tests a server.
+    pub fn probe(&self) -> Answer<()> {
+        self.runtime.block_on(self.node.fetch_blob(&[])).map(drop)
+    }
+
     /// The result of an action; `None` if there is none.
     pub fn result(&self, action: Digest) -> Answer<Option<ActionResult>> {
         let request = GetActionResultRequest {

@@ -45,6 +45,8 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
         let client = BlockingClient::of(fleet.node(2))?;
         until("a request to be shown", STEP_LIMIT, || {
             client.upload(sample(1, 10))?;
+            // It comes first, and has to be hidden.
+            ensure!(client.probe().is_err());
             ensure!(client.fetch("urn:never").is_err());
             Ok(tail.is_finished().then_some(()))
         })?;
@@ -55,6 +57,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
             "{shown}"
         );
         ensure!(shown["instance"] == "", "{shown}");
+        ensure!(shown["name"] == "urn:never" && shown["outcome"] == "absent");
 
         let token = weir(&fleet, &["access", "token", "ci"])?;
         let hash = Digest::of(token.lines().last().unwrap_or_default().as_bytes()).hex();

@@ -83,8 +83,7 @@ fn a_developer_clicks_through_artifacts_builds_and_space() {
         );
         set_rules(&fleet, &rules)?;
         // Without a token, its lookups are denied.
-        let denied = history.build_in(&fleet, "partner", "intruder");
-        trial.step(format!("a build without a token: {denied:?}"));
+        ensure!(history.build_in(&fleet, "partner", "intruder").is_err());
         chromium.run("browser", &[url, "restricted", TOKEN])
     });
 }

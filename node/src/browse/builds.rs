@@ -1,6 +1,10 @@
 //! The builds that all nodes have recorded, and the reasons for their misses.
 
-use std::{cmp::Reverse, collections::HashMap, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -92,6 +96,8 @@ impl Instance {
         let mut found = found.rebuilds;
         found.retain(|rebuild| rebuild.name.starts_with(name_prefix));
         found.sort_by_key(|rebuild| Reverse(rebuild.second.as_ref().map(|push| push.at)));
+        let mut names = HashSet::new();
+        found.retain(|rebuild| names.insert(rebuild.name.clone()));
         Gathered { found, silent }
     }
 
@@ -114,7 +120,9 @@ impl Instance {
                 (Outcome::Pushed, ..) => "pushed",
                 (Outcome::Dropped, ..) => "not kept",
             };
-            let details = removal.map(|(_, why)| why.clone()).unwrap_or_default();
+            // What follows a colon may name an operator.
+            let details = removal.and_then(|(_, why)| why.split(':').next());
+            let details = details.unwrap_or_default().to_owned();
             Reason { short, details }
         });
         join_all(Vec::from_iter(reasons)).await

@@ -64,6 +64,7 @@ struct State {
     rebuilds: VecDeque<Rebuild>,
     builds: usize,
     bytes: usize,
+    is_saved: bool,
 }
 
 #[derive(Default, Debug)]
@@ -81,6 +82,7 @@ impl Default for BuildLog {
             rebuilds: VecDeque::new(),
             builds: 0,
             bytes: 0,
+            is_saved: true,
         }))
     }
 }
@@ -109,7 +111,10 @@ impl BuildLog {
     /// Blocks. Calls wait for the encoding of one client at most.
     pub(crate) fn save(&self, directory: &dyn Disk) -> io::Result<()> {
         let (clients, rebuilds) = {
-            let state = self.0.lock();
+            let mut state = self.0.lock();
+            if std::mem::replace(&mut state.is_saved, true) {
+                return Ok(());
+            }
             let clients = state.clients.iter().rev().map(|(client, _)| client.clone());
             (Vec::from_iter(clients), state.rebuilds.clone().into())
         };
@@ -122,14 +127,20 @@ impl BuildLog {
                 prost::encoding::message::encode(1, &build.build, &mut bytes);
             }
         }
-        replace_file(directory, Path::new(FILE), &bytes)
+        let saved = replace_file(directory, Path::new(FILE), &bytes);
+        saved.inspect_err(|_| self.0.lock().is_saved = false)
     }
 
     pub(crate) fn record(&self, mut call: Call<'_>) {
         let mut state = self.0.lock();
         if let Some(rebuild) = call.noted.rebuild.take() {
+            // Two machines that each have their own build replace each other's in every run.
+            let is_other =
+                |it: &Rebuild| it.name != rebuild.name || it.instance != rebuild.instance;
+            state.rebuilds.retain(is_other);
             state.rebuilds.push_back(*rebuild);
         }
+        state.is_saved = false;
         state.add(call);
         state.trim();
     }

@@ -55,8 +55,7 @@ impl Class {
     }
 }
 
-/// What makes two entries the same. Only the first lookup of a name counts: BuildStream repeats it
-/// before it pushes.
+/// What makes two entries the same. Only the first lookup of a name counts, since clients retry.
 pub(super) fn identity(entry: &BuildEntry) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&entry.name, Class::of(entry) == Class::Pushes).hash(&mut hasher);

@@ -67,7 +67,6 @@ fn a_probe_or_a_pause_ends_a_build_unless_it_has_an_invocation_id() {
         let log = BuildLog::default();
         record(&log, invocation, 1, probe());
         record(&log, invocation, 2, entry(Outcome::Absent, "a"));
-        // BuildStream looks again before it pushes, and may find its weak key.
         record(&log, invocation, 3, entry(Outcome::Hit, "a"));
         record(&log, invocation, 4, entry(Outcome::Pushed, "a"));
         record(&log, invocation, 5, probe());

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use weir_cluster::Digest;
+use weir_cluster::{Digest, task::spawn_blocking};
 use weir_proto::reapi::{DirectoryNode, FileNode, SymlinkNode};
 
 use super::{
@@ -15,6 +15,9 @@ use super::{
 pub(super) const MAX_BYTES: u64 = 32 << 20;
 const MAX_ENTRIES: usize = 500_000;
 const MAX_ENTRY_BYTES: usize = 16 << 10;
+
+/// More bytes are decoded on a thread of their own, so that requests and Raft do not wait.
+const INLINE_BYTES: u64 = 128 << 10;
 
 /// Longest path, as on Linux. It also limits the depth of a tree.
 pub(super) const MAX_PATH_BYTES: usize = 4_096;
@@ -35,7 +38,19 @@ pub(crate) struct Entry {
 
 /// The entries of a directory, sorted by name.
 pub(crate) async fn read_directory(source: &dyn Source, blob: Digest) -> Result<Vec<Entry>, Error> {
-    decode(blob, read_one(source, blob, "directory", MAX_BYTES).await?)
+    let bytes = read_one(source, blob, "directory", MAX_BYTES).await?;
+    compute(blob.size, move || decode(blob, bytes)).await
+}
+
+/// Runs work on so many bytes of directories.
+pub(super) async fn compute<T: Send + 'static>(
+    bytes: u64,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    match bytes <= INLINE_BYTES {
+        true => work(),
+        false => (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?,
+    }
 }
 
 /// The node at a path below a directory. Symlinks are not followed.

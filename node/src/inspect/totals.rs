@@ -33,8 +33,16 @@ pub(crate) async fn count(
         let batch = next_batch(&queue[done..]).to_vec();
         done += batch.len();
         check_size(batch[0], "directory", directory::MAX_BYTES)?;
-        for (blob, bytes) in batch.iter().zip(source.read(&batch).await?) {
-            let (own, children) = summarize(*blob, directory::decode(*blob, bytes)?);
+        let (contents, size) = (
+            source.read(&batch).await?,
+            batch.iter().map(|it| it.size).sum(),
+        );
+        let summaries = batch
+            .into_iter()
+            .zip(contents)
+            .map(|(blob, bytes)| Ok((blob, summarize(blob, directory::decode(blob, bytes)?))));
+        let summaries: Vec<_> = directory::compute(size, || summaries.collect()).await?;
+        for (blob, (own, children)) in summaries {
             listed += children.len();
             if listed > MAX_SUBDIRECTORIES {
                 return Err(Error::Unreadable(format!(
@@ -42,7 +50,7 @@ pub(crate) async fn count(
                 )));
             }
             queue.extend(children.iter().filter(|child| seen.insert(**child)));
-            read.insert(*blob, (own, children));
+            read.insert(blob, (own, children));
         }
     }
     Ok(add_up(queue, &read))

@@ -20,6 +20,8 @@ pub(crate) struct Noted {
     pub(crate) entry: Option<BuildEntry>,
     /// `true` for the empty request with which BuildStream tests a server when it starts.
     pub(crate) is_probe: bool,
+    /// `true` for the lookup with which BuildStream finds out whether it needs to push.
+    pub(crate) precedes_push: bool,
     pub(crate) rebuild: Option<Box<Rebuild>>,
     pub(crate) received_bytes: u64,
 }

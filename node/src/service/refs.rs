@@ -17,7 +17,7 @@ use weir_cluster::{
     Keyspace,
     raft::Consensus,
     retention::Suspect,
-    state::{ReadMode, Ref, RefKey, RefKind, RefValue},
+    state::{ReadMode, Ref, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX},
 };
 use weir_proto::cluster::build_entry::{Cache as Noted, Outcome};
 
@@ -189,6 +189,12 @@ impl RefFinder {
             // A miss discloses nothing, whatever the rules turn out to be.
             Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
             checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
+        }
+        // To pull, BuildStream names one key at a time.
+        if let [first, _, ..] = names.uris
+            && first.starts_with(PREFIX)
+        {
+            caller.connection().note(|noted| noted.precedes_push = true);
         }
         let keys = names.keys(caller);
         let asked = Asked {

@@ -213,6 +213,8 @@ impl Details {
         let invocation = printable(std::mem::take(&mut metadata.tool_invocation_id));
         let address = self.address.map(|address| address.ip().to_canonical());
         let address = || address.map(|it| it.to_string()).unwrap_or_default();
+        // Its outcome saves or costs no build.
+        noted.entry.take_if(|_| noted.precedes_push);
         if let Some(entry) = &mut noted.entry {
             entry.label = label(&metadata);
         }
@@ -244,7 +246,11 @@ impl Details {
         let agent = self.http.as_ref().and_then(|(_, agent)| agent.as_ref());
         match agent.and_then(|agent| agent.to_str().ok()) {
             Some(agent) => printable(agent.to_owned()),
-            None => printable(metadata::tool(metadata)),
+            // BuildStream names only its helper: " (via buildbox-casd)".
+            None => match metadata::tool(metadata).trim() {
+                tool if tool.starts_with("(via ") => printable(tool[5..].replace(')', "")),
+                tool => printable(tool.to_owned()),
+            },
         }
     }
 }

@@ -169,8 +169,8 @@ pub(super) async fn rebuild_warning(instance: &Instance, name: &str) -> Markup {
         @if count > 0 {
             article.degraded {
                 a href=(Link::named(instance, "rebuilds", name)) { "Not reproducible" } ": "
-                @if count == 1 { "one build" } @else { (number(count as u64)) " builds" }
-                " gave other files than an earlier one with the same strong key."
+                @if count == 1 { "one artifact was" } @else { (number(count as u64)) " artifacts were" }
+                " built twice under one strong key, with different files."
             }
         }
     }

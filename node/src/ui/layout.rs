@@ -66,6 +66,7 @@ impl Frame<'_> {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
+                    meta name="robots" content="noindex, nofollow";
                     @if let Some(seconds) = page.refresh_seconds {
                         meta http-equiv="refresh" content=(seconds);
                     }
