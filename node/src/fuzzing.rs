@@ -35,6 +35,7 @@ use crate::{
     config::{ApiConfig, Config},
     grpc::{find_missing_codec::FindMissingRequest, resource_name},
     http::Usage,
+    inspect::{Artifact, directory, log, yaml},
     listen::{Port, caller::Connection},
     service::{compression::Decoder, reapi_digest},
     store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
@@ -43,6 +44,7 @@ use crate::{
 /// The targets of this crate.
 pub const TARGETS: &[Target] = &[
     ("access", access),
+    ("artifact", artifact),
     ("call", call),
     ("compressed_upload", compressed_upload),
     ("config", config),
@@ -75,6 +77,18 @@ fn access(input: &[u8]) {
             access.keyspace(instance);
         }
     }
+}
+
+/// Any blob of an artifact. No name of it can leave a directory, and no log steer a terminal.
+fn artifact(input: &[u8]) {
+    let bytes = Bytes::copy_from_slice(input);
+    drop(Artifact::decode(Digest::EMPTY, bytes.clone()));
+    drop(yaml::flatten(&String::from_utf8_lossy(input)));
+    for entry in directory::decode(Digest::EMPTY, bytes).unwrap_or_default() {
+        assert!(!entry.name.contains('/') && entry.name != "..");
+    }
+    let is_control = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\t');
+    assert!(!log::plain_text(input).contains(is_control));
 }
 
 /// The headers of a request with credentials: the value of `authorization`, a line, and the

@@ -27,9 +27,11 @@ use super::{
     table::{Table, median, number},
 };
 
-/// Many short rounds, in turns, so that the noise of the machine hits both nodes alike.
+/// Many short rounds, in turns, so that the noise of the machine hits both nodes alike. They also
+/// swap roles at each restart: two processes of one program differ by a few percent.
 const ROUND: Duration = Duration::from_millis(250);
-const PAIRS: usize = 60;
+const PAIRS_PER_START: usize = 10;
+const STARTS: usize = 10;
 
 /// As many as a build keeps the names of, so that every one is kept.
 const ACTIONS_PER_BUILD: u64 = 2_000;
@@ -41,25 +43,33 @@ enum Call {
 }
 
 pub(super) fn measure(trial: &Trial) -> Result<()> {
-    let start = |folder, records: bool| {
-        let mut options = Options {
+    let start = |folder| {
+        let options = Options {
             folder,
             ..one_node(false)
         };
-        options
-            .settings
-            .push(format!("api.record_builds={records}"));
         Fleet::on_loopback(trial, options)
     };
-    let (off, on) = (start("off", false)?, start("on", true)?);
+    let mut nodes = [start("first")?, start("second")?];
     let (mut rows, mut sent) = (Vec::new(), 0);
     for call in [Call::GetActionResult, Call::FindMissingBlobs] {
         let mut pairs = Vec::new();
-        for _ in 0..PAIRS {
-            pairs.push([round(&off, call, &mut sent)?, round(&on, call, &mut sent)?]);
+        for _ in 0..STARTS {
+            nodes.reverse();
+            for (node, records) in nodes.iter_mut().zip([false, true]) {
+                node.stop(0)?;
+                node.configure(format!("api.record_builds={records}"));
+                node.start_all(&[0])?;
+                node.wait_settled()?;
+            }
+            let [off, on] = &nodes;
+            for _ in 0..PAIRS_PER_START {
+                pairs.push([round(off, call, &mut sent)?, round(on, call, &mut sent)?]);
+            }
         }
         let ratio = median(pairs.iter().map(|[off, on]| on.0 / off.0));
-        let cpu = |side: usize| pairs.iter().map(|pair| pair[side].1).sum::<f64>() / PAIRS as f64;
+        let cpu =
+            |side: usize| pairs.iter().map(|pair| pair[side].1).sum::<f64>() / pairs.len() as f64;
         let cells = vec![
             number(median(pairs.iter().map(|[off, _]| off.0))),
             format!("{:.3}", ratio.unwrap_or_default()),

@@ -26,7 +26,10 @@ use super::{
     method::{self, ResponseFuture},
 };
 use crate::{
-    listen::{caller::Connection, metadata},
+    listen::{
+        caller::Connection,
+        metadata::{self, Metadata},
+    },
     service::{
         action_results::{ActionResults, Inline, tool_name},
         reapi_digest,
@@ -139,8 +142,8 @@ async fn update(
 
 /// Name and version of the client's program; empty if it does not tell.
 fn tool_of(headers: &HeaderMap) -> String {
-    let metadata = metadata::header(headers).map(metadata::decode);
-    tool_name(&metadata::tool(&metadata.unwrap_or_default()))
+    let message = metadata::message(metadata::header(headers));
+    tool_name(&Metadata::of(&message).tool())
 }
 
 impl NamedService for ActionCacheService {

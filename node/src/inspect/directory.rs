@@ -84,7 +84,7 @@ pub(super) fn join(directory: &str, name: &str) -> String {
     }
 }
 
-pub(super) fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
+pub(crate) fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
     let invalid = |why: &str| Error::Unreadable(format!("directory {blob} {why}"));
     let mut entries = Vec::new();
     for field in fields(bytes) {

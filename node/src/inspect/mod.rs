@@ -6,7 +6,7 @@
 
 mod artifact;
 pub(crate) mod comparison;
-mod directory;
+pub(crate) mod directory;
 mod fields;
 pub(crate) mod file_changes;
 pub(crate) mod log;
@@ -18,7 +18,7 @@ pub(crate) mod testing;
 mod tests;
 pub(crate) mod totals;
 mod walk;
-mod yaml;
+pub(crate) mod yaml;
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -13,7 +13,7 @@ const MAX_DEPTH: usize = 32;
 const MAX_FLAT_BYTES: usize = 4 << 20;
 
 /// Values by their path, such as `environment.PATH` or `split-rules.devel.0`.
-pub(super) type Values = BTreeMap<String, String>;
+pub(crate) type Values = BTreeMap<String, String>;
 
 /// An open collection, with the name of the value that comes next.
 enum Level {
@@ -29,7 +29,7 @@ pub(super) async fn read(source: &dyn Source, blob: Digest) -> Result<Values, Er
 }
 
 /// Aliases are not expanded: that could take any amount of memory.
-pub(super) fn flatten(text: &str) -> Result<Values, String> {
+pub(crate) fn flatten(text: &str) -> Result<Values, String> {
     let (mut values, mut levels, mut bytes) = (Values::new(), Vec::new(), 0);
     for event in Parser::new_from_str(text) {
         let value = match event.map_err(|error| error.to_string())?.0 {

@@ -14,10 +14,7 @@ use http::{HeaderValue, Request, Uri, header::USER_AGENT};
 use percent_encoding::percent_decode;
 use tokio::sync::broadcast;
 use weir_cluster::peer::Traffic;
-use weir_proto::{
-    cluster::{BuildClient, RejectedCalls, RequestRow, build_entry::Outcome},
-    reapi::RequestMetadata,
-};
+use weir_proto::cluster::{BuildClient, RejectedCalls, RequestRow, build_entry::Outcome};
 
 use super::request_names::{CANCELLED, RequestName, is_success};
 use crate::{
@@ -26,7 +23,7 @@ use crate::{
     clock::unix_now,
     listen::{
         caller::Connection,
-        metadata,
+        metadata::{self, Metadata},
         notes::{CallNotes, Noted},
     },
 };
@@ -209,8 +206,9 @@ impl Details {
         if name.method == "GetCapabilities" && !is_rejected {
             return;
         }
-        let mut metadata = (self.metadata.as_ref()).map_or_else(Default::default, metadata::decode);
-        let invocation = printable(std::mem::take(&mut metadata.tool_invocation_id));
+        let message = metadata::message(self.metadata.as_ref());
+        let metadata = Metadata::of(&message);
+        let invocation = printable(metadata.invocation.to_owned());
         let address = self.address.map(|address| address.ip().to_canonical());
         let address = || address.map(|it| it.to_string()).unwrap_or_default();
         // Its outcome saves or costs no build.
@@ -242,12 +240,12 @@ impl Details {
         });
     }
 
-    fn tool(&self, metadata: &RequestMetadata) -> String {
+    fn tool(&self, metadata: &Metadata<'_>) -> String {
         let agent = self.http.as_ref().and_then(|(_, agent)| agent.as_ref());
         match agent.and_then(|agent| agent.to_str().ok()) {
             Some(agent) => printable(agent.to_owned()),
             // BuildStream names only its helper: " (via buildbox-casd)".
-            None => match metadata::tool(metadata).trim() {
+            None => match &*metadata.tool() {
                 tool if tool.starts_with("(via ") => printable(tool[5..].replace(')', "")),
                 tool => printable(tool.to_owned()),
             },
@@ -256,16 +254,18 @@ impl Details {
 }
 
 /// What a Bazel action does: `CppCompile //base:strings`.
-fn label(metadata: &RequestMetadata) -> String {
-    match (&metadata.action_mnemonic, &metadata.target_id) {
-        (mnemonic, target) if mnemonic.is_empty() && target.is_empty() => String::new(),
-        (mnemonic, target) => printable([mnemonic.as_str(), " ", target].concat()),
+fn label(metadata: &Metadata<'_>) -> String {
+    match (metadata.mnemonic, metadata.target) {
+        ("", "") => String::new(),
+        (mnemonic, target) => printable([mnemonic, " ", target].concat()),
     }
 }
 
 /// Shortens a client's text, and removes control characters: it must not steer a terminal.
 fn printable(text: String) -> String {
-    if text.len() <= TEXT_CHARACTERS && text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+    // Without an early exit, many bytes are checked at once.
+    let is_plain = |all: bool, byte: u8| all & matches!(byte, b' '..=b'~');
+    if text.len() <= TEXT_CHARACTERS && text.bytes().fold(true, is_plain) {
         return text;
     }
     let letters = text.chars().filter(|letter| !letter.is_control());

@@ -24,8 +24,10 @@ pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> Strin
         out,
         "\nBuildStream: paste this into ~/.config/buildstream.conf (any node's URL will \
          do)\n\n{}\nOther tools: weir client-config bazel --node {admin}\nStatus: weir status \
-         --node {admin}\nDashboard: {admin}\nStop with Ctrl-C.\n",
+         --node {admin}\nDashboard: {admin}\nArtifacts and builds: {client}/ui/\n\
+         Stop with Ctrl-C.\n",
         buildstream_config(&first.client_url(), false, Role::Push, Auth::None),
+        client = first.client_url(),
         admin = first.admin_url()
     );
     out
