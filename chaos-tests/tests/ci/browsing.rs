@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         process::run,
-        support::{ask, documents, refused, says, set_rules},
+        support::{ask, documents, put_and_get, refused, says, set_rules},
         wait::until,
     },
     workloads::project_history::{HOSTILE_FILE, ProjectHistory},
@@ -36,7 +36,17 @@ fn commands_look_into_artifacts_and_nodes_remember_builds() {
         let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
         let (status, printed) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
         ensure!(!status.success(), "{printed}");
-        says(&printed, "permission to pull")
+        says(&printed, "permission to pull")?;
+        ensure!(put_and_get(&fleet, "wrong")? == [401; 2]);
+        let build = fleet.get(
+            0,
+            "/ui/build?instance=kv/test&identity=rejected&address=127.0.0.1",
+        )?;
+        says(&build.1, "401 Unauthorized")?;
+        says(
+            &build.1,
+            "/kv/test/key</code></td><td><span class=\"tag\">denied",
+        )
     });
 }
 

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use http::{HeaderValue, Request, Uri, header::USER_AGENT};
+use http::{HeaderValue, Request, StatusCode, Uri, header::USER_AGENT};
 use percent_encoding::percent_decode;
 use tokio::sync::broadcast;
 use weir_cluster::peer::Traffic;
@@ -64,6 +64,7 @@ struct Details {
     metadata: Option<HeaderValue>,
     /// Of a plain HTTP request.
     http: Option<(Uri, Option<HeaderValue>)>,
+    http_status: Option<StatusCode>,
     message: Option<HeaderValue>,
     sent_bytes: u64,
 }
@@ -120,6 +121,12 @@ impl Observed {
         }
     }
 
+    pub(super) fn set_http_status(&mut self, status: StatusCode) {
+        if let Some(details) = &mut self.details {
+            details.http_status = Some(status);
+        }
+    }
+
     pub(super) fn add_sent(&mut self, bytes: u64) {
         if let Some(details) = &mut self.details {
             details.sent_bytes += bytes;
@@ -166,6 +173,7 @@ impl Details {
             notes,
             metadata: metadata::header(headers).cloned(),
             http: (!is_grpc).then(http),
+            http_status: None,
             message: None,
             sent_bytes: 0,
         }))
@@ -231,7 +239,7 @@ impl Details {
             sent_bytes: self.sent_bytes,
             rejected: is_rejected.then(|| RejectedCalls {
                 method: name.to_string(),
-                code: code.into(),
+                code: self.http_status.map_or(code.into(), |it| it.to_string()),
                 message: self.detail(),
                 count: 1,
             }),

@@ -194,9 +194,12 @@ struct Call {
 
 impl Call {
     fn headers(&mut self, status: http::StatusCode, headers: &HeaderMap) {
-        match self.is_grpc {
-            true => self.trailers(headers),
-            false => self.status = Some(request_names::of_http_status(status)),
+        if self.is_grpc {
+            return self.trailers(headers);
+        }
+        self.status = Some(request_names::of_http_status(status));
+        if let Some(observed) = &mut self.observed {
+            observed.set_http_status(status);
         }
     }
 

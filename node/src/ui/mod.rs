@@ -174,6 +174,13 @@ impl Visit<'_> {
             "login" => session::login_page(self),
             "connect" => connect::page(self)?,
             "builds" => builds::list(self).await?,
+            // Such a viewer may pull only where there are no refs, as with Bazel.
+            "" if self.query.instance.is_none()
+                && !self.viewer.is_guest()
+                && self.instance().await.is_err() =>
+            {
+                return Ok(Redirect::to("builds").into_response());
+            }
             "download" => return download::start(self, self.instance().await?).await,
             name => self.page_of_instance(name).await?,
         };

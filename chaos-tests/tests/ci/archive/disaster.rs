@@ -7,7 +7,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::ObjectStorage,
-        support::{sample, says},
+        support::{ask, sample, says},
     },
     workloads::{
         buildstream::SourceKind, pinned_release::PinnedRelease,
@@ -38,6 +38,12 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         (0..3).try_for_each(|node| lost.erase(node))?;
         let objects = bucket.list("")?;
         let fleet = restore(trial, &bucket)?;
+        // From the bucket: no node has these blobs yet.
+        says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
+        says(
+            &ask(&fleet, 1, &["ref", "get", "app.bst", "out/sums"])?,
+            "/src/large",
+        )?;
         release.pull(&fleet, 2)?;
         ensure_intact(&fleet)?;
 

@@ -7,10 +7,16 @@ use http_body_util::BodyExt;
 use tower::ServiceExt;
 use weir_cluster::{
     Digest,
+    action_records::ResultEvent,
     blob::put_bytes,
+    raft::{RemovedRefs, RemovedRefsSink},
     state::{RefKey, RefKind, RefValue, refs::artifact_name::PREFIX},
+    types::key::ActionKey,
 };
-use weir_proto::cluster::{BuildClient, BuildEntry, Rules, build_entry::Outcome};
+use weir_proto::cluster::{
+    BuildClient, BuildEntry, Rules,
+    build_entry::{Cache, Outcome},
+};
 
 use super::*;
 use crate::{
@@ -38,6 +44,8 @@ struct Site {
     cluster: Cluster,
     pages: Router,
     viewer: Connection,
+    removed: RemovedRefsSink,
+    _directory: tempfile::TempDir,
 }
 
 struct Reply {
@@ -49,14 +57,15 @@ struct Reply {
 impl Site {
     fn new(rules: &str) -> Self {
         let cluster = Cluster::of(1, 1, 1);
-        let parts = &cluster.admin.parts;
+        let (parts, directory) = (&cluster.admin.parts, tempfile::tempdir().unwrap());
+        let (removals, removed) = RemovalLog::open(directory.path().into());
         let browser = Browser::new(BrowserParts {
             consensus: parts.consensus.clone(),
             blobs: cluster.blobs.clone(),
             retention: parts.retention.clone(),
             archive: parts.archive.reader.clone(),
             results: parts.results.clone(),
-            removals: parts.removal_log.clone(),
+            removals,
             builds: cluster.admin.clone(),
         });
         let parts = UiParts {
@@ -84,6 +93,8 @@ impl Site {
             cluster,
             pages,
             viewer,
+            removed,
+            _directory: directory,
         }
     }
 
@@ -125,7 +136,14 @@ impl Site {
     }
 
     fn record_miss(&self, instance: &str, address: &str, name: &str) {
+        let is_action = name.len() == 64;
         let entry = BuildEntry {
+            cache: if is_action {
+                Cache::Actions
+            } else {
+                Cache::Refs
+            }
+            .into(),
             outcome: Outcome::Absent.into(),
             name: name.into(),
             ..BuildEntry::default()
@@ -137,7 +155,7 @@ impl Site {
                 invocation: String::new(),
                 address: address.into(),
             },
-            at_ms: 5,
+            at_ms: (unix_now() + 60) * 1_000,
             noted: Noted {
                 instance: Some(instance.into()),
                 entry: Some(entry),
@@ -177,15 +195,20 @@ impl Site {
 
     /// A page, once nothing on it is being counted.
     async fn get(&self, link: &str) -> String {
-        for _ in 0..1_000 {
+        let is_counted = |it: &str| !it.contains("Counting now") && !it.contains("being counted");
+        self.get_when(link, is_counted).await
+    }
+
+    async fn get_when(&self, link: &str, is_ready: impl Fn(&str) -> bool) -> String {
+        for _ in 0..3_000 {
             let reply = self.get_with(link, &[]).await;
             assert_eq!(reply.status, StatusCode::OK, "{link}: {}", reply.body);
-            if !reply.body.contains("Counting now") && !reply.body.contains("being counted") {
+            if is_ready(&reply.body) {
                 return reply.body;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("{link} is still counting");
+        panic!("{link} did not get ready");
     }
 
     /// The links that start with `wanted`, on a page and on all that follow it.
@@ -274,6 +297,54 @@ async fn a_guest_sees_only_the_builds_from_its_own_address() {
     let other = builds[0].replace("192.0.2.7", "192.0.2.9");
     assert_eq!(site.get_with(&other, &[]).await.status, 404);
     assert_eq!(site.get_with(&other, &[COOKIE]).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_miss_is_explained_by_what_happened_before_it() {
+    let site = Site::new("");
+    let mut expected = Vec::new();
+    for (name, why, reason) in [
+        ("urn:a", "one of its blobs was evicted: no rule", "evicted"),
+        ("urn:b", "an operator removed it: token:root", "removed"),
+    ] {
+        let keys = vec![RefKey::new(RefKind::Blob, "", name, vec![])];
+        let (why, index) = (why.into(), 1);
+        (site.removed)(RemovedRefs { keys, why, index });
+        site.record_miss("", "192.0.2.7", name);
+        expected.push(reason);
+    }
+    for (at, refused, reason) in [
+        (1, None, "evicted"),
+        (2, Some("anonymous".into()), "push denied"),
+        (u64::from(u32::MAX), None, "never pushed"),
+    ] {
+        let action = Digest::of(&at.to_le_bytes());
+        let cache = &site.cluster.admin.parts.results.cache;
+        cache.note(
+            ActionKey::of("", action.into()),
+            ResultEvent { at, refused },
+        );
+        site.record_miss("", "192.0.2.7", &action.hash_hex());
+        expected.push(reason);
+    }
+    let build = site.all_links("builds", "./build?").await.remove(0);
+    let page = site
+        .get_when(&build, |page| page.contains("an operator"))
+        .await;
+    let reasons = page.split("<span class=\"tag\">").skip(1);
+    let reasons = Vec::from_iter(reasons.filter_map(|rest| rest.split('<').next()));
+    assert_eq!(reasons, expected);
+    assert!(!page.contains("token:root"));
+}
+
+#[tokio::test]
+async fn a_viewer_without_refs_starts_at_the_builds() {
+    let site = Site::new(&rules());
+    assert_eq!(
+        site.get_with("", &[COOKIE]).await.headers["location"],
+        "builds"
+    );
+    assert_eq!(site.get_with("", &[]).await.status, 403);
 }
 
 #[tokio::test]
