@@ -84,7 +84,8 @@ pub(super) fn measure(trial: &Trial) -> Result<()> {
 
 /// Requests per second, and the node's CPU time for each in microseconds.
 fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
-    let (cpu, first) = (processor_seconds(&fleet.pids()())?, *sent);
+    let pids = Vec::from_iter(fleet.node(0).pid());
+    let (cpu, first) = (processor_seconds(&pids)?, *sent);
     let seconds = single_threaded()?.block_on(async {
         let (channel, begun) = (channel(&fleet.node(0).client, CALL_LIMIT)?, Instant::now());
         let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
@@ -128,10 +129,7 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
         calls.await?;
         anyhow::Ok(begun.elapsed().as_secs_f64())
     })?;
-    let (count, cpu) = (
-        (*sent - first) as f64,
-        processor_seconds(&fleet.pids()())? - cpu,
-    );
+    let (count, cpu) = ((*sent - first) as f64, processor_seconds(&pids)? - cpu);
     Ok((count / seconds, cpu * 1e6 / count))
 }
 
