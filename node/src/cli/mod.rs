@@ -257,7 +257,16 @@ mod tests {
         // They run nodes, respond with an exit code, or have a format of their own.
         assert_eq!(
             without,
-            ["dev", "serve", "ready", "get", "completions", "man"]
+            [
+                "dev",
+                "serve",
+                "ready",
+                "ref log",
+                "ref get",
+                "get",
+                "completions",
+                "man"
+            ]
         );
     }
 
