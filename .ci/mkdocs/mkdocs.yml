@@ -108,3 +108,4 @@ nav:
     - adr/0030-http2-directly-on-h2.md
     - adr/0031-reading-through.md
     - adr/0032-the-archive.md
+    - adr/0033-browsing-without-an-index.md
