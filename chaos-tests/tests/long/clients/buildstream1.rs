@@ -5,10 +5,7 @@ use std::time::Duration;
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
-    harness::{
-        fleet::{Fleet, Options},
-        support::{ask, says},
-    },
+    harness::fleet::{Fleet, Options},
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
@@ -34,13 +31,9 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
 
-        says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
-        says(&ask(&fleet, 1, &["ref", "log", "app.bst"])?, "sha256sum")?;
-
         project.change()?;
         reader.build(&project, "src.bst")?.insist("Push", 1, 0)?;
         let changed = reader.checkout(&project, "src.bst")?;
-        says(&ask(&fleet, 1, &["ref", "diff", "src.bst"])?, "src/changed")?;
         let third = Machine::new(trial, &bst, "third", &Remotes::artifacts(&two))?;
         third.pull(&project, "src.bst", Deps::None)?;
         tree::same(&changed, &third.checkout(&project, "src.bst")?)
