@@ -20,7 +20,7 @@ use super::{
     Instance,
     names::{FORMATS, Names},
 };
-use crate::inspect::Target;
+use crate::{admin::artifact_keys::SHORT_KEY_DIGITS, inspect::Target};
 
 /// Most refs of one element that are sorted by date.
 pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
@@ -28,9 +28,6 @@ pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
 /// Refs that are read at once. Reads start small, since most elements have few.
 const FIRST_READ: usize = 8;
 const LARGEST_READ: usize = 2_048;
-
-/// Shortest abbreviation of a key: that of `bst show`.
-const SHORT_KEY_DIGITS: usize = 8;
 
 /// A search returns what it has found by then, and where to go on.
 const SEARCH_TIME: Duration = Duration::from_millis(120);

@@ -177,7 +177,8 @@ impl Publisher {
             pushed_at: cluster_now(&*self.consensus),
             pushed_by: caller.identity(),
         };
-        if let Some(strong) = keys.first().filter(|_| !index_only) {
+        let is_recorded = caller.connection().notes.is_some();
+        if let Some(strong) = keys.first().filter(|_| is_recorded && !index_only) {
             let rebuild = rebuilds::detect(&*self.consensus, &*self.store, strong, &value).await;
             caller.connection().note(|noted| noted.rebuild = rebuild);
         }
