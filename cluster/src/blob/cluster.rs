@@ -105,6 +105,16 @@ pub struct CopyStatus {
     pub idle_seconds: Result<Option<u32>, Error>,
 }
 
+/// Number of leading sizes that add up to at most `limit`. A larger first one counts too.
+pub fn batch_len(sizes: impl IntoIterator<Item = u64>, limit: u64) -> usize {
+    let mut sum = 0_u64;
+    let fits = |(index, size): &(usize, u64)| {
+        sum = sum.saturating_add(*size);
+        sum <= limit || *index == 0
+    };
+    sizes.into_iter().enumerate().take_while(fits).count()
+}
+
 /// Splits blobs into batches of at most `limit` bytes. A larger blob is a batch of its own.
 #[must_use]
 pub fn batches_by_size(blobs: &[Digest], limit: u64) -> Vec<&[Digest]> {

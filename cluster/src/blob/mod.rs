@@ -33,7 +33,7 @@ pub mod listing;
 pub mod stage;
 
 pub use chunk_list::{ChunkList, ListRecord};
-pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence, batches_by_size};
+pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence, batch_len, batches_by_size};
 pub use copies::Copies;
 pub use copy_stream::{CopyError, copy_stream};
 pub use frame::{FRAME_BYTES, Frame, FrameStream};

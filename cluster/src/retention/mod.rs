@@ -70,6 +70,7 @@ pub use self::{
     admin::RetentionAdmin,
     chunk_status::ChunkStatus,
     distinct_bytes::{DistinctBytes, is_sampled},
+    pass::closure_batch_len,
     source::RulesSource,
 };
 use crate::{

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Digest, Error, NodeId,
-    blob::{ClusterBlobs, Presence, SMALL_BLOB_BYTES, batches_by_size},
+    blob::{ClusterBlobs, Presence, SMALL_BLOB_BYTES, batch_len, batches_by_size},
     raft::Consensus,
     state::{
         ClusterState, Command, Ref, RefKey,
@@ -133,7 +133,7 @@ impl Pass {
         let mut rest = &evaluated[..];
         while !rest.is_empty() {
             let batch;
-            (batch, rest) = rest.split_at(batch_len(rest));
+            (batch, rest) = rest.split_at(closure_batch_len(rest.iter().map(|it| it.1)));
             self.take_closures(blobs, batch, presence, &mut outcome)
                 .await?;
             self.count_chunks(blobs).await?;
@@ -271,13 +271,9 @@ fn cache_key(blob: &Digest) -> [u8; 16] {
 }
 
 /// Number of refs whose manifests may be in memory together, at least one.
-fn batch_len(refs: &[(&RefKey, &Ref, Kept)]) -> usize {
-    let mut bytes = 0;
-    let fits = refs.iter().take_while(|(_, found, _)| {
-        bytes += found.value.manifest.map_or(0, |manifest| manifest.size);
-        bytes <= MANIFEST_BYTES
-    });
-    fits.count().max(1)
+pub fn closure_batch_len<'a>(refs: impl Iterator<Item = &'a Ref>) -> usize {
+    let sizes = refs.map(|found| found.value.manifest.map_or(0, |manifest| manifest.size));
+    batch_len(sizes, MANIFEST_BYTES)
 }
 
 /// The blobs that a ref needs for these parts of its artifact.

@@ -23,7 +23,7 @@ pub(crate) mod yaml;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use weir_cluster::Digest;
+use weir_cluster::{Digest, blob::batch_len};
 
 pub(crate) use self::{
     artifact::{Artifact, Part, Target},
@@ -97,10 +97,6 @@ fn check_size(blob: Digest, what: &str, limit: u64) -> Result<(), Error> {
 
 /// The first blobs that fit into one call of [`Source::read`], at least one.
 fn next_batch(blobs: &[Digest]) -> &[Digest] {
-    let mut bytes = 0_u64;
-    let fitting = blobs.iter().take(BATCH_BLOBS).take_while(|blob| {
-        bytes = bytes.saturating_add(blob.size);
-        bytes <= BATCH_BYTES
-    });
-    &blobs[..fitting.count().max(1).min(blobs.len())]
+    let sizes = blobs.iter().take(BATCH_BLOBS).map(|blob| blob.size);
+    &blobs[..batch_len(sizes, BATCH_BYTES)]
 }

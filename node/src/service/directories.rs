@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use weir_cluster::{
     Digest, Error,
-    blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, collect},
+    blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, batch_len, collect},
 };
 
 /// Limits of one batch that is read from the store.
@@ -16,12 +16,8 @@ const READ_BATCH_DIGESTS: usize = 2_000;
 /// The next digests to read together: as many as fit into one batch, at least one. The
 /// caller reads batch by batch, so that a wide level takes little memory.
 pub(crate) fn next_batch(wanted: &[Digest]) -> &[Digest] {
-    let mut bytes = 0;
-    let fits = wanted.iter().take(READ_BATCH_DIGESTS).take_while(|digest| {
-        bytes += digest.size;
-        bytes <= READ_BATCH_BYTES
-    });
-    &wanted[..fits.count().max(1).min(wanted.len())]
+    let sizes = wanted.iter().take(READ_BATCH_DIGESTS).map(|it| it.size);
+    &wanted[..batch_len(sizes, READ_BATCH_BYTES)]
 }
 
 /// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other

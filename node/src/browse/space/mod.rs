@@ -11,7 +11,7 @@ use std::sync::Arc;
 use weir_cluster::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
-    retention::RulesSource,
+    retention::{RulesSource, closure_batch_len},
     state::{
         Ref, RefKey,
         refs::{artifact_name::ArtifactName, manifest::ArtifactParts},
@@ -27,8 +27,7 @@ use super::{
 
 const PAGE_REFS: usize = 500;
 
-/// Bytes of manifests, and of chunked blobs, whose lists are in memory together.
-const MANIFEST_BYTES: u64 = 512 << 10;
+/// Bytes of chunked blobs whose lists are in memory together.
 const LISTED_BYTES: u64 = 16 << 30;
 
 pub(crate) struct Space {
@@ -87,7 +86,7 @@ impl Count {
             let kept = self.kept_by_rules(&page).await?;
             let mut done = 0;
             while done < page.len() {
-                let batch = done..done + batch_len(&page[done..]);
+                let batch = done..done + closure_batch_len(page[done..].iter().map(|it| &it.1));
                 (done, refs) = (batch.end, refs + batch.len() as u64);
                 self.add(&page[batch.clone()], &kept[batch]).await?;
                 pace.rest(refs).await;
@@ -179,14 +178,4 @@ impl Count {
             .chain(is_kept_by_rule.then_some(Tally::RULES))
             .collect()
     }
-}
-
-/// Number of refs whose manifests may be in memory together, at least one.
-fn batch_len(refs: &[(RefKey, Ref)]) -> usize {
-    let mut bytes = 0;
-    let fitting = refs.iter().take_while(|(_, found)| {
-        bytes += found.value.manifest.map_or(0, |manifest| manifest.size);
-        bytes <= MANIFEST_BYTES
-    });
-    fitting.count().max(1)
 }
