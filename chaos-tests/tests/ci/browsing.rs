@@ -1,5 +1,6 @@
 //! Protects: `weir ref files`, `log`, `get` and `diff` show what real BuildStream has built, on both
-//! ports; and every node knows the builds of all, also after a restart.
+//! ports; every node knows the builds of all, also after a restart; the Connect page has a CA that
+//! works; and `api.browsing = false` closes the client port alone.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -11,8 +12,9 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         process::run,
-        support::{ask, documents, put_and_get, refused, says, set_rules},
-        wait::until,
+        support::{ask, documents, one_node, put_and_get, refused, says, set_rules, write_file},
+        tools::require,
+        wait::{eventually, until},
     },
     workloads::project_history::{HOSTILE_FILE, ProjectHistory},
 };
@@ -48,6 +50,65 @@ fn commands_look_into_artifacts_and_nodes_remember_builds() {
             "/kv/test/key</code></td><td><span class=\"tag\">denied",
         )
     });
+}
+
+#[test]
+fn the_connect_page_offers_the_ca_that_verifies_the_node() {
+    Trial::run("browsing-ca", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
+        ensure!(fleet.get(0, "/ui/ca.pem")?.0 == 404, "a CA without TLS");
+        fleet.stop(0)?;
+        let config = fs::read_to_string(fleet.node(0).config())?;
+        let config = config.replace("[tls]\n", "[tls]\nnames = ['127.0.0.1']\n");
+        fs::write(fleet.node(0).config(), config)?;
+        fleet.start_node(0)?;
+
+        let url = fleet.node(0).client.replace("http://", "https://");
+        let downloaded = eventually("the CA", STEP_LIMIT, || {
+            curl(trial, &["--insecure", &format!("{url}/ui/ca.pem")])
+        })?;
+        ensure!(!downloaded.contains("PRIVATE KEY"), "it has the CA's key");
+        let ca = write_file(trial, "ca.pem", &downloaded)?;
+        let page = format!("{url}/ui/connect?tool=bazel");
+        ensure!(curl(trial, &[&page]).is_err(), "trusted without the CA");
+        let page = curl(trial, &["--cacert", &ca, &page])?;
+        says(&page, "href=\"ca.pem\"")?;
+        says(&page, "--tls_certificate=.weir/ca.pem")?;
+        says(&page, &url.replace("https://", "--remote_cache=grpcs://"))
+    });
+}
+
+#[test]
+fn without_browsing_only_the_admin_port_has_pages() {
+    Trial::run("browsing-off", LIMIT, |trial| {
+        let mut options = one_node(false);
+        options.settings.push("api.browsing=false".into());
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let client = &fleet.node(0).client;
+        for page in ["/ui/builds", "/ui/connect", "/ui/login"] {
+            ensure!(fleet.get(0, page)?.0 == 200, "{page} on the admin port");
+            let denied = curl(trial, &[&format!("{client}{page}")]);
+            ensure!(denied.is_err(), "{page} on the client port: {denied:?}");
+        }
+        let words = ["ref", "files", "app.bst"];
+        refused(&fleet, 0, &words, "no artifact matches")?;
+        let words = [&words[..], &["--node", client]].concat();
+        fleet.weir_refused(0, &words, "api.browsing = false", STEP_LIMIT)
+    });
+}
+
+/// The body of a successful response.
+fn curl(trial: &Trial, arguments: &[&str]) -> Result<String> {
+    let mut curl = Command::new(require("curl", "curl")?);
+    curl.args(["--silent", "--show-error", "--fail", "--noproxy", "*"]);
+    curl.args(arguments);
+    run(
+        trial,
+        "curl",
+        curl,
+        &trial.dir().join("curl.log"),
+        STEP_LIMIT,
+    )
 }
 
 fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
@@ -136,5 +197,8 @@ fn remember_builds(fleet: &mut Fleet) -> Result<()> {
     until("the builds of the restarted node", STEP_LIMIT, || {
         Ok((builds(fleet, 1)?.matches("./build?").count() == before).then_some(()))
     })?;
-    says(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
+    // Each node reconnects in its own time.
+    eventually("the findings of the restarted node", STEP_LIMIT, || {
+        says(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
+    })
 }
