@@ -12,14 +12,11 @@ use weir_cluster::{
     retention::RulesSource,
     state::{
         Ref, RefKey, RefKind,
-        refs::artifact_name::{ArtifactName, normal_element},
+        refs::artifact_name::{ArtifactName, FORMATS, normal_element},
     },
 };
 
-use super::{
-    Instance,
-    names::{FORMATS, Names},
-};
+use super::{Instance, names::Names};
 use crate::{admin::artifact_keys::SHORT_KEY_DIGITS, inspect::Target};
 
 /// Most refs of one element that are sorted by date.
@@ -107,8 +104,8 @@ impl ArtifactRef {
 
 fn target(kind: RefKind, digest: Digest) -> Target {
     match kind {
-        RefKind::BuildStream1 => Target::Directory(digest),
-        RefKind::Blob | RefKind::Directory => Target::Message(digest),
+        RefKind::Blob => Target::Message(digest),
+        RefKind::Directory | RefKind::BuildStream1 => Target::Directory(digest),
     }
 }
 

@@ -6,16 +6,12 @@ use weir_cluster::{
     raft::Consensus,
     state::{
         Ref, RefKey, RefKind,
-        refs::artifact_name::{ArtifactName, PREFIX},
+        refs::artifact_name::{ArtifactName, FORMATS},
     },
 };
 
 use super::{Browser, Instance};
 use crate::listen::caller::Connection;
-
-/// The kinds of refs that name artifacts, and what precedes the name in their URIs.
-pub(super) const FORMATS: [(RefKind, &str); 2] =
-    [(RefKind::Blob, PREFIX), (RefKind::BuildStream1, "")];
 
 /// Most instances that are examined for one list.
 const MAX_INSTANCES: usize = 500;
@@ -29,7 +25,7 @@ pub(super) struct Names<'a> {
     /// Sorts before the artifacts of the next name.
     after: String,
     /// Whether each of [`FORMATS`] may have more.
-    has_more: [bool; 2],
+    has_more: [bool; FORMATS.len()],
 }
 
 impl<'a> Names<'a> {
@@ -46,7 +42,7 @@ impl<'a> Names<'a> {
             after: behind.unwrap_or_default().max(prefix.clone()),
             prefix,
             segments,
-            has_more: [true; 2],
+            has_more: [true; FORMATS.len()],
         }
     }
 

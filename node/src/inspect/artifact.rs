@@ -191,6 +191,7 @@ impl Artifact {
         let keys = optional_yaml(source, blob("meta/keys.yaml").await?).await?;
         let result = optional_yaml(source, blob("meta/build-result.yaml").await?).await?;
         let dependencies = optional_yaml(source, blob("meta/dependencies.yaml").await?).await?;
+        let workspace = optional_yaml(source, blob("meta/workspaced.yaml").await?).await?;
         let text = |values: &yaml::Values, name| values.get(name).cloned().unwrap_or_default();
         let dependencies = dependencies.into_iter().map(|(element, key)| Dependency {
             project: project.to_owned(),
@@ -202,6 +203,7 @@ impl Artifact {
             error: (text(&result, "description"), text(&result, "detail")),
             strong_key: text(&keys, "strong"),
             weak_key: text(&keys, "weak"),
+            is_workspaced: text(&workspace, "workspaced").eq_ignore_ascii_case("true"),
             dependencies: dependencies.collect(),
             files: blob("files").await?,
             buildtree: blob("buildtree").await?,

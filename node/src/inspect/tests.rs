@@ -194,10 +194,12 @@ async fn an_artifact_of_buildstream_1_is_read_from_its_directory() {
             "success: false\ndescription: Command failed\n",
         ),
         ("meta/dependencies.yaml", "base/gcc.bst: cc\n"),
+        ("meta/workspaced.yaml", "workspaced: true\n"),
     ]);
     let artifact = Artifact::read(&memory, "os/app/aa", Target::Directory(root));
     let artifact = artifact.await.unwrap();
     assert!(!artifact.succeeded && artifact.error.0 == "Command failed");
+    assert!(artifact.is_workspaced);
     assert_eq!(artifact.dependencies[0].artifact_name(), "os/base-gcc/cc");
     assert_eq!(artifact.log, Some(Digest::of(b"failed")));
     assert_eq!(artifact.files, Some(memory.tree(&[("bin/app", "#!")])));

@@ -5,14 +5,17 @@ use std::time::Duration;
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
-    harness::fleet::{Fleet, Options},
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, says},
+    },
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
 /// A trial starts a cluster and runs `bst` some six times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Artifacts that were pushed to one node are pulled from another.
+/// They are also browsed and pinned by their names, which have another URN than in BuildStream 2.
 #[test]
 fn artifacts_pushed_to_one_node_are_pulled_from_another() {
     Trial::run("bst1", LIMIT, |trial| {
@@ -31,11 +34,23 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
 
+        says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
+        says(&ask(&fleet, 1, &["ref", "log", "app.bst"])?, "sha256sum")?;
+
         project.change()?;
         reader.build(&project, "src.bst")?.insist("Push", 1, 0)?;
         let changed = reader.checkout(&project, "src.bst")?;
+        says(&ask(&fleet, 1, &["ref", "diff", "src.bst"])?, "src/changed")?;
         let third = Machine::new(trial, &bst, "third", &Remotes::artifacts(&two))?;
         third.pull(&project, "src.bst", Deps::None)?;
-        tree::same(&changed, &third.checkout(&project, "src.bst")?)
+        tree::same(&changed, &third.checkout(&project, "src.bst")?)?;
+
+        reader.build(&project, "app.bst")?.insist("Push", 1, 0)?;
+        let explained = ask(&fleet, 1, &["ref", "diff", "app.bst"])?;
+        says(&explained, "First cause: src.bst")?;
+        // Two artifacts, each with a strong and a weak key, which they share.
+        let pinned = ask(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
+        says(&pinned, "3 refs are pinned")?;
+        says(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
     });
 }

@@ -1,14 +1,21 @@
 //! Names of BuildStream artifacts in refs, and the names of their elements as `bst` prints
 //! them.
 //!
-//! BuildStream 2 pushes an artifact as `urn:fdc:buildstream.build:2020:artifact:NAME`,
-//! BuildStream 1 as `NAME`, which is `PROJECT/ELEMENT/KEY`. In it an element has another form
-//! than in a project: see [`normal_element`].
+//! A name is `PROJECT/ELEMENT/KEY`, and a ref has it in one of the [`FORMATS`]. In it an element
+//! has another form than in a project: see [`normal_element`].
 
 use super::{RefKey, RefKind};
 
 /// What precedes the name in the URI of a BuildStream 2 artifact.
 pub const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
+
+/// The kinds of refs that name artifacts, and what precedes the name in their URIs: those of
+/// BuildStream 2, of 1.6, and of older versions, which use ReferenceStorage.
+pub const FORMATS: [(RefKind, &str); 3] = [
+    (RefKind::Blob, PREFIX),
+    (RefKind::Directory, "urn:fdc:buildstream.build:2020:v1:"),
+    (RefKind::BuildStream1, ""),
+];
 
 /// The parts of an artifact's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,23 +30,22 @@ impl<'a> ArtifactName<'a> {
     /// The name in the key of a ref; none if that is no artifact.
     #[must_use]
     pub fn of(key: &'a RefKey) -> Option<Self> {
-        let name = match key.kind {
-            RefKind::BuildStream1 => &*key.uri,
-            RefKind::Blob | RefKind::Directory => key.uri.strip_prefix(PREFIX)?,
-        };
-        Self::split(name)
+        Self::split(match key.kind {
+            RefKind::BuildStream1 => &key.uri,
+            RefKind::Blob | RefKind::Directory => strip_urn(&key.uri)?,
+        })
     }
 
     /// Reads a name as `bst` prints it, or the URI of an artifact.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
-        Self::split(text.strip_prefix(PREFIX).unwrap_or(text))
+        Self::split(strip_urn(text).unwrap_or(text))
     }
 
-    /// The name in the URI of a ref whose kind is not known. Those of BuildStream 1 have no scheme.
+    /// The name in the URI of a ref whose kind is not known. ReferenceStorage uses no scheme.
     #[must_use]
     pub fn of_uri(uri: &'a str) -> Option<Self> {
-        Self::parse(uri).filter(|_| uri.starts_with(PREFIX) || !uri.contains(':'))
+        Self::parse(uri).filter(|_| strip_urn(uri).is_some() || !uri.contains(':'))
     }
 
     fn split(name: &'a str) -> Option<Self> {
@@ -58,6 +64,12 @@ impl std::fmt::Display for ArtifactName<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}/{}", self.project, self.element, self.key)
     }
+}
+
+/// The name behind the URN of either major version.
+fn strip_urn(uri: &str) -> Option<&str> {
+    let mut urns = FORMATS.iter().filter(|(_, prefix)| !prefix.is_empty());
+    urns.find_map(|(_, prefix)| uri.strip_prefix(prefix))
 }
 
 /// The form that an element's name has in refs: `components/my app.bst`, or a pattern such as
@@ -91,6 +103,9 @@ mod tests {
         let uri = format!("{PREFIX}p/base-app/0f");
         assert_eq!(name(RefKind::Blob, &uri), expected);
         assert_eq!(name(RefKind::BuildStream1, "p/base-app/0f"), expected);
+        let uri = "urn:fdc:buildstream.build:2020:v1:p/base-app/0f";
+        assert_eq!(name(RefKind::Directory, uri), expected);
+        assert_eq!(ArtifactName::of_uri(uri).unwrap().project, "p");
         for other in ["p/base-app/0f", "https://x/y/z", &format!("{PREFIX}p/a")] {
             assert_eq!(name(RefKind::Blob, other), None, "{other}");
         }

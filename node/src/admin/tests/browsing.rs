@@ -10,7 +10,10 @@ use weir_cluster::{
     action_records::ResultEvent,
     blob::put_bytes,
     raft::{RemovedRefs, RemovedRefsSink},
-    state::{RefKey, RefKind, RefValue, refs::artifact_name::PREFIX},
+    state::{
+        RefKey, RefKind, RefValue,
+        refs::artifact_name::{FORMATS, PREFIX},
+    },
     types::key::ActionKey,
 };
 use weir_proto::cluster::{
@@ -428,8 +431,9 @@ async fn lists_have_each_name_once_whatever_lies_between() {
     let names = (0..60).flat_map(|number| [format!("e{number}"), format!("e{number}-x")]);
     let mut expected = Vec::new();
     for (number, name) in names.enumerate() {
-        let formats = [(RefKind::Blob, PREFIX), (RefKind::BuildStream1, "")];
-        for (kind, prefix) in &formats[number % 2..=(number % 3).min(1).max(number % 2)] {
+        // Every combination of formats.
+        let is_used = |(bit, _): &(usize, _)| (number % 7 + 1) >> bit & 1 == 1;
+        for (_, (kind, prefix)) in FORMATS.iter().enumerate().filter(is_used) {
             for rest in ["/01", "/02", "", "/too/deep"] {
                 let key = RefKey::new(*kind, "", format!("{prefix}os/{name}{rest}"), vec![]);
                 site.set_ref(key, Digest::of(rest.as_bytes()), 1).await;
