@@ -14,7 +14,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use weir_cluster::{
-    Digest, Keyspace, NodeId, Slot,
+    Digest, Error, Keyspace, NodeId, Slot,
     blob::{BlobStore, ClusterBlobs, Held, Inventory, Verified, put_bytes},
     chunking::{ChunkList, Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
     placement::view::{self, View},
@@ -308,9 +308,14 @@ impl Year {
                 let bytes = self.stores[&node].read_batch(&[digest]).await.remove(0);
                 // It may have been evicted for a copy of another.
                 let Ok(bytes) = bytes else { continue };
-                let copy = Verified::of(bytes);
-                // A full store may refuse one that nobody keeps.
-                drop(store.adopt_batch(vec![(copy, blob)]).await);
+                // The record of a chunked blob is not named by its hash.
+                let copy = Verified::check(digest, bytes).unwrap();
+                // A full store may reject one that nobody keeps.
+                let adopted = store.adopt_batch(vec![(copy, blob)]).await.remove(0);
+                assert!(
+                    matches!(adopted, Ok(_) | Err(Error::Exhausted(_))),
+                    "{digest}: {adopted:?}"
+                );
             }
         }
     }
