@@ -95,7 +95,8 @@ impl<T: Codec> Codec for Option<T> {
     type OwnedForm = Option<T::OwnedForm>;
 
     fn form(&self) -> Self::Form<'_> {
-        self.as_ref().map(T::form)
+        // Rust 1.90 rejects `T::form` here and below.
+        self.as_ref().map(|value| value.form())
     }
 
     fn from_form(read: Self::OwnedForm) -> Result<Self, Error> {
@@ -111,7 +112,7 @@ impl<T: Codec> Codec for Vec<T> {
     type OwnedForm = Vec<T::OwnedForm>;
 
     fn form(&self) -> Self::Form<'_> {
-        self.iter().map(T::form).collect()
+        self.iter().map(|value| value.form()).collect()
     }
 
     fn from_form(read: Self::OwnedForm) -> Result<Self, Error> {

@@ -102,7 +102,7 @@ async fn newest_intact(bucket: &Bucket, only: Option<&str>) -> anyhow::Result<Ve
 
 /// Opens a file, or copies a pipe to a temporary one: it is read more than once.
 fn seekable(path: &Path) -> anyhow::Result<File> {
-    let mut pipe: Box<dyn Read> = if path == STANDARD {
+    let mut pipe: Box<dyn Read> = if path == Path::new(STANDARD) {
         Box::new(io::stdin())
     } else {
         let file = File::open(path)?;
