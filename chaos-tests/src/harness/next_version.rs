@@ -84,6 +84,13 @@ mod tests {
     #[test]
     fn the_edits_fit_the_sources() {
         let files = edited().unwrap_or_else(|error| panic!("{error:#}"));
-        assert!(files.contains_key(EXAMPLE));
+        let manifest: toml::Table = toml::from_slice(&files["Cargo.toml"]).unwrap();
+        let workspace = &manifest["workspace"];
+        let exact = format!("={}", workspace["package"]["version"].as_str().unwrap());
+        for (name, dependency) in workspace["dependencies"].as_table().unwrap() {
+            if let Some(required) = dependency.get("path").and(dependency.get("version")) {
+                assert_eq!(required.as_str(), Some(&*exact), "{TABLE} overlooks {name}");
+            }
+        }
     }
 }
