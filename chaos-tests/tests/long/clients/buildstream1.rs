@@ -15,7 +15,7 @@ use weir_chaos_tests::{
 /// A trial starts a cluster and runs `bst` some six times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// They are also browsed and pinned by their names, which have another URN than in BuildStream 2.
+/// Also protects browsing and pinning by name: the URN differs from that of BuildStream 2.
 #[test]
 fn artifacts_pushed_to_one_node_are_pulled_from_another() {
     Trial::run("bst1", LIMIT, |trial| {
@@ -48,7 +48,7 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         reader.build(&project, "app.bst")?.insist("Push", 1, 0)?;
         let explained = ask(&fleet, 1, &["ref", "diff", "app.bst"])?;
         says(&explained, "First cause: src.bst")?;
-        // Two artifacts, each with a strong and a weak key, which they share.
+        // The two artifacts have a strong key each, and share the weak one.
         let pinned = ask(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
         says(&pinned, "3 refs are pinned")?;
         says(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
