@@ -1,15 +1,20 @@
-//! TLS between nodes whose clocks are wrong.
+//! Nodes whose clocks are wrong.
+//!
+//! Protects: they reach each other over TLS, and purges select by cluster time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::ensure;
 use weir_chaos_tests::{
+    Trial,
     harness::{
-        fleet::Options,
-        support::{in_a_testbed, sample},
-        wait::until,
+        fleet::{Fleet, Options},
+        support::{ask, documents, in_a_testbed, sample},
+        wait::{eventually, until},
     },
-    workloads::client::BlockingClient,
+    workloads::{client::BlockingClient, load::content::Digest},
 };
+use weir_proto::reapi::ActionResult;
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(200);
@@ -38,6 +43,49 @@ fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
                 })?;
             }
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
+    Trial::run("purge-wrong-clock", LIMIT, |trial| {
+        let options = Options {
+            clocks: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        // Commands keep the true time, which is then ahead of the cluster's.
+        for (node, hours) in [(0, -3), (1, -3), (2, -6)] {
+            fleet.step_clock(node, hours * 3_600)?;
+        }
+        let names = ["first", "second", "third"];
+        let action = |name: &str| Digest::of(name.as_bytes());
+        eventually("all nodes to date writes alike", STEP_LIMIT, || {
+            for (node, name) in names.iter().enumerate() {
+                let client = BlockingClient::of(fleet.node(node))?;
+                client.store_result(action(name), ActionResult::default())?;
+                client.put_value(name, sample(1, 100))?;
+            }
+            let window = ["ac", "show", "--since", "1h", "--until", "0s"];
+            let listed = documents(&fleet, &window)?;
+            ensure!(listed.len() == 2 * names.len(), "{listed:?}");
+            Ok(())
+        })?;
+
+        let client = BlockingClient::of(fleet.node(0))?;
+        let served = || -> anyhow::Result<usize> {
+            let mut count = 0;
+            for name in names {
+                count += usize::from(client.result(action(name))?.is_some());
+                count += usize::from(client.get_value(name).is_ok());
+            }
+            Ok(count)
+        };
+        ask(&fleet, 0, &["ac", "purge", "--until", "1h", "--yes"])?;
+        ensure!(served()? == 6, "a purge of old writes has taken new ones");
+        ask(&fleet, 0, &["ac", "purge", "--since", "1h", "--yes"])?;
+        ensure!(served()? == 0, "a purge has missed recent writes");
         Ok(())
     });
 }

@@ -47,7 +47,7 @@ pub struct ResultFilter {
     /// Identity of the writer, with one `*` for anything.
     #[serde(rename = "b", default, skip_serializing_if = "String::is_empty")]
     pub written_by: String,
-    /// Unix seconds by the clocks of the nodes that took them, both included.
+    /// Unix seconds of their writes in cluster time, both included.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]

@@ -91,7 +91,11 @@ impl AdminApi for AdminService {
         operator(&request, Permission::Pull)?;
         let json = json(&self.admin.status().await)?;
         let client_ca = self.admin.parts.ca.client_bundle().unwrap_or_default();
-        Ok(Response::new(StatusResponse { json, client_ca }))
+        Ok(Response::new(StatusResponse {
+            json,
+            client_ca,
+            cluster_time: self.admin.now(),
+        }))
     }
 
     async fn diagnostics(

@@ -97,6 +97,7 @@ impl Cluster {
             ),
             store: Arc::new(stores[&NodeId(1)].clone()),
             settings: ClusterSettings::new(&*consensus),
+            consensus: Arc::clone(&consensus) as _,
         };
         let config = ApiConfig::default();
         let archive = Archive::new(ArchiveParts {

@@ -12,7 +12,7 @@ use super::{
     admin_client::{self, Client},
     block_on, say, say_json,
     terminal::note,
-    times::moment,
+    times::Moment,
 };
 use crate::status::time_text;
 
@@ -23,7 +23,7 @@ use crate::status::time_text;
 ///   weir ac purge --by token:ci --since 2026-11-02T08:00:00Z
 ///   weir ac purge --by token:ci --since 2026-11-02T08:00:00Z --yes
 ///
-/// Clients then run these actions again.
+/// Clients then run these actions again. Times are the cluster's, not this machine's.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct ActionCache {
@@ -107,11 +107,11 @@ struct Selection {
     )]
     by: String,
     /// Only those written since this time: 2026-11-02T08:00:00Z, or 2d for two days ago
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    since: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    since: Option<Moment>,
     /// Only those written until this time
-    #[arg(long, visible_alias = "before", value_name = "TIME", value_parser = moment)]
-    until: Option<u64>,
+    #[arg(long, visible_alias = "before", value_name = "TIME", value_parser = Moment::parse)]
+    until: Option<Moment>,
 }
 
 /// The hash of an action; clients print its size behind it.
@@ -130,7 +130,8 @@ impl ActionCache {
         let (output, json) = (self.output, self.output.json);
         match self.command {
             AcCommand::Show(Show { selection }) => {
-                let count = list(&mut admin, selection.filter(), json).await?;
+                let filter = selection.filter(&self.node).await?;
+                let count = list(&mut admin, filter, json).await?;
                 note(&format!("{count} results"));
             }
             AcCommand::Explain(explain) => return explain.call(&mut admin, output).await,
@@ -149,7 +150,7 @@ impl ActionCache {
                     "select results with --by, --since, --until or --instance; --by '*' is every \
                      result"
                 );
-                let filter = selection.filter();
+                let filter = selection.filter(&self.node).await?;
                 if yes {
                     output.confirm(&purge(&mut admin, filter).await?);
                 } else {
@@ -216,14 +217,14 @@ impl Selection {
         !by.is_empty() || instance.is_some() || since.is_some() || until.is_some()
     }
 
-    fn filter(&self) -> ResultFilter {
-        ResultFilter {
+    async fn filter(&self, node: &NodeArgs) -> anyhow::Result<ResultFilter> {
+        Ok(ResultFilter {
             instance: self.instance.clone(),
             written_by: self.by.clone(),
-            since: self.since,
-            until: self.until,
+            since: Moment::resolve(self.since, node).await?,
+            until: Moment::resolve(self.until, node).await?,
             actions: Vec::new(),
-        }
+        })
     }
 }
 

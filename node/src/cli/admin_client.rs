@@ -6,7 +6,7 @@ use tonic::Code;
 use weir_proto::cluster::{StatusRequest, StatusResponse, admin_client::AdminClient};
 
 use super::{NodeArgs, connection::Connection};
-use crate::status::ClusterStatus;
+use crate::{clock::unix_now, status::ClusterStatus};
 
 /// A client that sends the token of the operator.
 pub(super) type Client = AdminClient<Connection>;
@@ -28,9 +28,19 @@ pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterSt
 pub(super) async fn status_and_ca(
     node: &NodeArgs,
 ) -> anyhow::Result<(ClusterStatus, Option<String>)> {
-    let StatusResponse { json, client_ca } = ask_status(node).await?;
+    let StatusResponse {
+        json, client_ca, ..
+    } = ask_status(node).await?;
     let client_ca = Some(client_ca).filter(|ca| !ca.is_empty());
     Ok((parse(node, &json)?, client_ca))
+}
+
+/// Cluster time as a Unix second; this machine's if the node's release does not report it.
+pub(super) async fn cluster_time(node: &NodeArgs) -> anyhow::Result<u64> {
+    Ok(match ask_status(node).await?.cluster_time {
+        0 => unix_now(),
+        time => time,
+    })
 }
 
 /// Reads a JSON document that a node has sent.

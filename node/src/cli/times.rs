@@ -5,8 +5,45 @@ use std::time::SystemTime;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weir_cluster::types::units::parse_duration;
 
+use super::{NodeArgs, admin_client};
+
 const EXPECTED: &str = "expected a date such as 2026-11-02, a time such as \"2026-11-02 08:00\" \
                         (UTC) or 2026-11-02T08:00:00+01:00, or a duration such as 30d";
+
+/// A time in the past, to compare with times that the cluster has recorded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Moment {
+    /// A Unix second.
+    At(u64),
+    /// Seconds before the present in cluster time. This machine's clock may be wrong.
+    Ago(u64),
+}
+
+impl Moment {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let second = moment(text)?;
+        let span = text.trim_end().strip_suffix("ago").unwrap_or(text);
+        Ok(match parse_duration(span) {
+            Ok(span) if !is_calendar_time(text.trim()) => Self::Ago(span.as_secs()),
+            _ => Self::At(second),
+        })
+    }
+
+    /// The Unix second of an optional moment. Asks the node for the time if that is needed.
+    pub(super) async fn resolve(
+        moment: Option<Self>,
+        node: &NodeArgs,
+    ) -> anyhow::Result<Option<u64>> {
+        Ok(match moment {
+            None => None,
+            Some(Self::At(second)) => Some(second),
+            Some(Self::Ago(seconds)) => {
+                let now = admin_client::cluster_time(node).await?;
+                Some(now.saturating_sub(seconds))
+            }
+        })
+    }
+}
 
 /// The Unix second of a date or time, or of a duration before now.
 pub(super) fn moment(text: &str) -> Result<u64, String> {

@@ -189,6 +189,7 @@ impl Services {
             cache: action_cache,
             store,
             settings: settings.clone(),
+            consensus: Arc::clone(&consensus),
         };
         let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
         let results = ActionResults::new(results, blobs.clone(), closures, reads, config);

@@ -10,6 +10,7 @@ use weir_cluster::{
     BlobHash, Digest, Error,
     action_cache::{ActionCache, MAX_RECORD_BYTES},
     blob::{BlobStore, Verified, put_blob},
+    raft::Consensus,
     results::written,
     state::refs::manifest::{self, ArtifactParts},
     types::{digest, key::ActionKey},
@@ -17,7 +18,7 @@ use weir_cluster::{
 use weir_proto::cluster::{ActionRecord, Value};
 
 use super::{directories, readable::ReadCheck, result_outputs::outputs, settings::ClusterSettings};
-use crate::{clock::unix_now, listen::caller::Caller};
+use crate::{clock::cluster_now, listen::caller::Caller};
 
 /// Space in a record for all but the result.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
@@ -28,6 +29,7 @@ pub(crate) struct ResultFinder {
     pub(crate) cache: ActionCache,
     pub(crate) store: Arc<dyn BlobStore>,
     pub(crate) settings: ClusterSettings,
+    pub(crate) consensus: Arc<dyn Consensus>,
 }
 
 /// Outcome of the search for the result of an action.
@@ -54,6 +56,12 @@ impl Finding {
 }
 
 impl ResultFinder {
+    /// The time that records are dated with. Purges select by it, so a node's own clock would hide
+    /// its writes from them.
+    pub(super) fn now(&self) -> u64 {
+        cluster_now(&*self.consensus)
+    }
+
     /// `true` if an operator has removed a result after it was written or has purged content
     /// inside it, or if a client has removed its value.
     pub(crate) fn is_removed(&self, record: &ActionRecord) -> bool {
@@ -127,7 +135,7 @@ impl ResultFinder {
         ActionRecord {
             action: action.pack().to_vec().into(),
             instance: caller.instance().into(),
-            written_at: unix_now(),
+            written_at: self.now(),
             written_by: caller.identity(),
             tool,
             known_purge: self.settings.newest_purge(),

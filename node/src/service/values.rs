@@ -251,10 +251,9 @@ impl Values {
         // No clock goes so far, and no date of HTTP much further.
         let second = record.written_at.min(u32::MAX.into());
         let written_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-        if caller
-            .max_age()
-            .is_some_and(|age| is_older(written_at, age))
-        {
+        // Records are dated in whole seconds, so the present second counts as begun.
+        let age = Duration::from_secs((self.finder.now() + 1).saturating_sub(second));
+        if caller.max_age().is_some_and(|limit| age > limit) {
             return Ok(None);
         }
         let malformed = |error| weir_cluster::Error::Internal(format!("a list of pieces: {error}"));
@@ -325,10 +324,4 @@ fn parts_within(pieces: &[Digest], range: ByteRange) -> Vec<(Digest, ByteRange)>
 fn overlap(range: ByteRange, start: u64, size: u64) -> Range<usize> {
     let within = |offset: u64| offset.saturating_sub(start).min(size) as usize;
     within(range.offset)..within(range.offset.saturating_add(range.length))
-}
-
-/// `true` for what was written longer ago than `age`.
-fn is_older(written_at: SystemTime, age: Duration) -> bool {
-    let elapsed = SystemTime::now().duration_since(written_at);
-    elapsed.is_ok_and(|elapsed| elapsed > age)
 }
