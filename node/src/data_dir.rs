@@ -366,7 +366,7 @@ mod tests {
             assert!(error.contains(advice), "{error}");
         };
         let open = || DataDir::open(dir.path()).map(drop);
-        refused(open(), "run `weir init`");
+        refused(open(), "run `weir init --secure`");
         create(dir.path()).unwrap();
         refused(create(dir.path()), "start it with `weir serve`");
         let held = DataDir::open(dir.path()).unwrap();

@@ -109,7 +109,7 @@ fn a_wrong_start_is_refused_with_what_to_do() {
         let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
         for (words, why) in [
             (nowhere.to_vec(), "name the file with --config"),
-            (serve.clone(), "run `weir init`"),
+            (serve.clone(), "run `weir init --secure`"),
             (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
             (
                 with("init", &["--setting", "write_quorum=4"]),
@@ -125,7 +125,7 @@ fn a_wrong_start_is_refused_with_what_to_do() {
                     .to_vec(),
                 "unless listen.admin says otherwise",
             ),
-            (serve.clone(), "run `weir init`"),
+            (serve.clone(), "run `weir init --secure`"),
         ] {
             fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
         }
@@ -330,7 +330,7 @@ fn members_leave_only_by_the_way_that_loses_nothing() {
             join.extend(["--set", setting]);
             operator.refuses(&join, why)?;
             let serve = fleet.with_config("serve", double);
-            fleet.weir_refused(double, &serve, "run `weir init`", COMMAND_LIMIT)?;
+            fleet.weir_refused(double, &serve, "run `weir init --secure`", COMMAND_LIMIT)?;
         }
 
         // Once that node is dead, a new one on an empty directory takes its place.

@@ -18,5 +18,6 @@ mod joining;
 mod observability;
 mod pins;
 mod savings;
+mod secure_advice;
 mod tls;
 mod windows;

@@ -74,7 +74,7 @@ pub(super) struct Join {
     #[arg(value_name = "TOKEN", env = "WEIR_JOIN_TOKEN", hide_env_values = true)]
     invitation: Option<String>,
 
-    /// File with the secret given to `weir init --join-secret`
+    /// File with the secret given to `weir init --secure --join-secret`
     #[arg(
         long,
         visible_alias = "join-secret",

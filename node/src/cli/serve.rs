@@ -20,8 +20,8 @@ const TASKS_BETWEEN_POLLS: u32 = 7;
 
 /// Run a node until Ctrl-C or SIGTERM
 ///
-/// Create its data directory first, with `weir init` or `weir join`. In a container, let
-/// --create do that. A data directory of an earlier format is migrated first.
+/// Create its data directory first, with `weir init --secure` or `weir join`. In a container,
+/// let --create do that. A data directory of an earlier format is migrated first.
 ///
 /// Examples:
 ///   weir serve --config /etc/weir/weir.toml

@@ -55,7 +55,7 @@ pub(super) struct Token {
 enum TokenCommand {
     /// Print a new join token, for `weir join` on the new machine
     Create(Create),
-    /// Revoke all join tokens, and the secret of `weir init --join-secret`
+    /// Revoke all join tokens, and the secret of `weir init --secure --join-secret`
     ///
     /// Nodes that have already joined remain members. Tokens created afterwards are valid.
     Revoke {

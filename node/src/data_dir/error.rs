@@ -14,8 +14,8 @@ use super::FORMAT;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
-        "{path} holds no node yet; run `weir init` to create a cluster, or `weir join` to join an \
-         existing one"
+        "{path} holds no node yet; run `weir init --secure` to create a cluster, or `weir join` \
+         to join an existing one"
     )]
     Empty { path: PathBuf },
     #[error(
