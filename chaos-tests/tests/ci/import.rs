@@ -3,6 +3,9 @@
 //! Protects: whoever moves from another cache server finds everything here that was there,
 //! and the command can be run again.
 
+mod buildstream;
+mod incomplete;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -46,6 +49,14 @@ fn put(dir: &Path, data: &[u8]) -> Result<Digest> {
     let digest = Digest::of(data);
     write(&object(dir, digest), data)?;
     Ok(digest)
+}
+
+/// Runs `weir import`, and returns its exit code and what it printed.
+fn import(fleet: &Fleet, dir: &Path, flags: &[&str]) -> Result<(Option<i32>, String)> {
+    let words = ["import", &dir.display().to_string(), &fleet.node(0).client];
+    let begun = fleet.begin_weir(0, &[&words, flags].concat())?;
+    let (status, printed) = begun.end(COMMAND_LIMIT)?;
+    Ok((status.code(), printed))
 }
 
 #[test]

@@ -5,18 +5,20 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
+use prost::Message;
 use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
         runtime::single_threaded,
-        support::{ask, one_node, sample},
+        support::{ask, one_node, refused, sample},
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
-use weir_cluster::{DigestFunction, Keyspace};
+use weir_cluster::{DigestFunction, Keyspace, state::refs::artifact_name};
 use weir_proto::{
     asset::{PushBlobRequest, push_client::PushClient},
+    buildstream::v2::Artifact,
     reapi::{
         self, BatchUpdateBlobsRequest, batch_update_blobs_request,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
@@ -141,6 +143,65 @@ fn refs_of_both_digest_functions_are_copied() {
         let far = Fleet::on_loopback(trial, elsewhere())?;
         let said = import(&far, &archive)?;
         ensure!(said.contains("4 of 4 refs are set"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_repeated_export_replaces_a_damaged_file() {
+    Trial::run("export-damaged", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        push(&fleet, "", DigestFunction::Sha256, 100)?;
+        let archive = trial.dir().join("archive").display().to_string();
+        let export = ["ref", "export", &archive, "urn:*"];
+        ask(&fleet, 0, &export)?;
+        let hash = Digest::of(&sample(1, 100)).hex();
+        let file = format!("{archive}/cas/objects/{}/{}", &hash[..2], &hash[2..]);
+        fs::write(&file, sample(2, 100))?;
+        ask(&fleet, 0, &export)?;
+        ensure!(fs::read(&file)? == sample(1, 100), "it is still damaged");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_artifact_that_was_pushed_without_a_file_is_not_exported() {
+    Trial::run("export-incomplete", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        let file = sample(1, 100);
+        let files = reapi::Directory {
+            files: vec![reapi::FileNode {
+                name: "a".into(),
+                digest: Some(Digest::of(&file).to_wire()),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let files = client.upload(files.encode_to_vec().into())?;
+        let artifact = Artifact {
+            files: Some(files.to_wire()),
+            low_diversity_meta: Some(client.upload(sample(2, 10))?.to_wire()),
+            // BuildStream names build trees that it does not have.
+            buildtree: Some(Digest::of(b"a build tree").to_wire()),
+            ..Artifact::default()
+        };
+        let artifact = client.upload(artifact.encode_to_vec().into())?;
+        let uri = format!("{}project/app/0a1b", artifact_name::PREFIX);
+        client.push_with_trees(&uri, artifact, &[files])?;
+        let archive = trial.dir().join("archive").display().to_string();
+        let export = ["ref", "export", &archive, "urn:*"];
+        refused(&fleet, 0, &export, &Digest::of(&file).hex())?;
+        let listed = fs::read_to_string(format!("{archive}/refs.jsonl"))?;
+        ensure!(listed.is_empty(), "{listed}");
+
+        client.upload(file.clone())?;
+        ask(&fleet, 0, &export)?;
+        let far = Fleet::on_loopback(trial, elsewhere())?;
+        let said = import(&far, &archive)?;
+        ensure!(said.contains("not with their build trees"), "{said}");
+        let reader = BlockingClient::of(far.node(0))?;
+        ensure!(reader.fetch(&uri)? == artifact && reader.read(Digest::of(&file))? == file);
         Ok(())
     });
 }

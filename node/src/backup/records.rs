@@ -74,7 +74,7 @@ pub(crate) struct BackupRef {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pins: Vec<BackupNamedPin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    without: Vec<String>,
+    pub(crate) without: Vec<String>,
     /// Id of [`Head::archive`], if that has the ref's blobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) archive: Option<u32>,

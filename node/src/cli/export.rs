@@ -9,7 +9,7 @@
 //! used, and is continued by the next one.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
@@ -19,28 +19,18 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use tonic::Code;
-use weir_cluster::{
-    Digest,
-    blob::SMALL_BLOB_BYTES,
-    state::refs::manifest::{self, ArtifactParts},
-    types::hasher::Hasher,
-};
-use weir_proto::{
-    cluster::{ReadBlobsRequest, RefRow},
-    reapi,
-};
+use weir_cluster::{Digest, types::hasher::Hasher};
+use weir_proto::cluster::{ReadBlobsRequest, RefRow};
 
 use super::{
     admin_client::{self, Client},
     backup::BackupRef,
+    blob_directory::{BlobDirectory, SavedRef},
     refs::{Empty, Selection},
     say,
     terminal::{ProgressLine, note, say_json},
 };
-use crate::{
-    service::{artifact, reapi_digest::to_wire},
-    status::bytes_text,
-};
+use crate::status::bytes_text;
 
 pub(super) const REFS: &str = "refs.jsonl";
 
@@ -60,6 +50,8 @@ pub(super) async fn run(
     let list = open_list(dir)?;
     let mut export = Export {
         dir: dir.to_owned(),
+        objects: BlobDirectory::of_cache(dir),
+        intact: HashSet::new(),
         admin,
         list,
         refs: read_refs(dir)?,
@@ -129,15 +121,11 @@ fn name_of(found: &BackupRef) -> String {
     words.join("\n")
 }
 
-/// The file of a blob.
-pub(super) fn object(dir: &Path, digest: &Digest) -> PathBuf {
-    let hash = digest.hash_hex();
-    let (two, rest) = hash.split_at(2);
-    dir.join("cas/objects").join(two).join(rest)
-}
-
 struct Export {
     dir: PathBuf,
+    objects: BlobDirectory,
+    /// Blobs whose files this run has written or verified.
+    intact: HashSet<Digest>,
     admin: Client,
     list: File,
     refs: BTreeMap<String, BackupRef>,
@@ -161,21 +149,20 @@ impl Export {
         if row.index_only {
             bail!("its blobs are on other servers");
         }
-        let without = row.without.iter().map(|name| ArtifactParts::of_name(name));
-        let without: ArtifactParts = without.flatten().collect();
         let found = BackupRef::from(row);
-        let target = parse(&found.blob)?;
-        let mut closure = vec![target];
-        if !found.manifest.is_empty() {
-            let digest = parse(&found.manifest)?;
-            self.fetch(&[digest]).await?;
-            let listed = fs::read(object(&self.dir, &digest))?;
-            closure.extend(manifest::decode(&listed, ArtifactParts::all() - without)?);
+        let saved = SavedRef::exported(&found)?;
+        // Each round can read the manifest and the directories that the last one has fetched. A
+        // manifest alone is no proof: it omits what was absent at the push.
+        loop {
+            let mut needed = self.objects.closure(&saved)?.needed;
+            needed.retain(|blob| !self.intact.contains(blob));
+            if needed.is_empty() {
+                return Ok(found);
+            }
+            for blobs in needed.chunks(BLOBS_AT_ONCE) {
+                self.fetch(blobs).await?;
+            }
         }
-        for blobs in closure.chunks(BLOBS_AT_ONCE) {
-            self.fetch(blobs).await?;
-        }
-        Ok(found)
     }
 
     /// Adds a ref to the list. Of several lines for one ref the last counts.
@@ -187,14 +174,15 @@ impl Export {
         Ok(())
     }
 
-    /// Fetches the blobs that are not there.
+    /// Fetches the blobs whose files are missing or damaged.
     async fn fetch(&mut self, blobs: &[Digest]) -> anyhow::Result<()> {
-        let is_there = |blob: &&Digest| {
-            let file = fs::metadata(object(&self.dir, blob));
-            file.is_ok_and(|file| file.len() == blob.size)
-        };
-        let missing = blobs.iter().filter(|blob| !is_there(blob));
-        let missing: Vec<_> = missing.copied().collect();
+        let mut missing = Vec::new();
+        for blob in blobs {
+            match self.objects.is_intact(blob)? {
+                true => drop(self.intact.insert(*blob)),
+                false => missing.push(*blob),
+            }
+        }
         if missing.is_empty() {
             return Ok(());
         }
@@ -204,7 +192,7 @@ impl Export {
         let answer = self.admin.read_blobs(request).await;
         let mut parts = answer.map_err(admin_client::explain)?.into_inner();
         for blob in missing {
-            let path = object(&self.dir, &blob);
+            let path = self.objects.path(&blob);
             let directory = path.parent().context("a blob is in a directory")?;
             fs::create_dir_all(directory)?;
             let temporary = path.with_extension("part");
@@ -229,6 +217,7 @@ impl Export {
                 "the bytes of its blob {blob} are damaged"
             );
             fs::rename(temporary, path)?;
+            self.intact.insert(blob);
             self.blobs += 1;
             self.bytes += blob.size;
         }
@@ -247,37 +236,4 @@ impl Export {
         fs::rename(temporary, self.dir.join(REFS))?;
         Ok(File::open(&self.dir)?.sync_all()?)
     }
-}
-
-/// The blobs and directories that a push of an exported ref has to name: what BuildStream
-/// names, or else all blobs that it needs.
-pub(super) fn references(
-    dir: &Path,
-    found: &BackupRef,
-) -> anyhow::Result<(Vec<reapi::Digest>, Vec<reapi::Digest>)> {
-    if found.manifest.is_empty() {
-        return Ok((Vec::new(), Vec::new()));
-    }
-    let target = parse(&found.blob)?;
-    if target.size <= SMALL_BLOB_BYTES
-        && let Some(named) = artifact::references(&fs::read(object(dir, &target))?)
-    {
-        return Ok(named);
-    }
-    let blobs = listed_blobs(dir, found)?;
-    Ok((blobs.into_iter().map(to_wire).collect(), Vec::new()))
-}
-
-/// The blobs in the manifest of an exported ref.
-pub(super) fn listed_blobs(dir: &Path, found: &BackupRef) -> anyhow::Result<Vec<Digest>> {
-    if found.manifest.is_empty() {
-        return Ok(Vec::new());
-    }
-    let listed = fs::read(object(dir, &parse(&found.manifest)?))?;
-    Ok(manifest::decode(&listed, ArtifactParts::all())?)
-}
-
-pub(super) fn parse(key: &str) -> anyhow::Result<Digest> {
-    let digest = Digest::parse_key(key)?;
-    digest.with_context(|| format!("{key:?} names no blob"))
 }

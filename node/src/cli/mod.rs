@@ -10,6 +10,7 @@ mod admin_client;
 mod archive;
 mod backup;
 mod blob;
+mod blob_directory;
 mod certs;
 mod check_config;
 mod client_config;

@@ -3,6 +3,10 @@
 //! ```text
 //! cas/objects/XX/REST       buildbox-casd, BuildStream and its servers; REST without XX
 //! cas/refs/heads/REF        BuildStream 1 and its server: a Digest
+//! assets/objects/XX/REST    buildbox-casd: its response to a fetch, in an Any
+//! artifacts/refs/NAME       BuildStream 2: an Artifact
+//! elementsources/KEY        BuildStream 2: a Source, with all sources of an element
+//! source_protos/KIND/KEY    BuildStream 2: a Source
 //! cas.v2/XX/HASH-SIZE-ID    bazel-remote: Zstandard
 //! cas.v2/XX/HASH-ID.v1      bazel-remote, uncompressed; also HASH-SIZE-ID.v1
 //! cas/XX/HASH               bazel-remote 1, and other servers that speak HTTP
@@ -15,18 +19,54 @@ use std::{
 
 use weir_cluster::Digest;
 
+use crate::cli::blob_directory::BlobDirectory;
+
 /// Folders with something else: results of actions, which are named like blobs.
 const OTHERS: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
+
+/// Directories of buildbox-casd and BuildStream without blobs or refs, whatever their files are
+/// called.
+const OTHERS_OF_CASD: [&str; 5] = ["actioncache", "build", "cas/staging", "logs", "sources"];
+
+/// Their directories of refs.
+const REFS_OF_CASD: [(&str, RefFormat); 4] = [
+    ("assets/objects", RefFormat::Asset),
+    ("artifacts/refs", RefFormat::Artifact),
+    ("elementsources", RefFormat::ElementSources),
+    ("source_protos", RefFormat::Source),
+];
 
 /// Something to import.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportItem {
     Blob(BlobFile),
-    /// A ref of BuildStream 1, with the file of its digest.
-    Ref {
-        name: String,
-        file: PathBuf,
-    },
+    Ref(RefFile),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RefFormat {
+    BuildStream1,
+    Asset,
+    Artifact,
+    ElementSources,
+    Source,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RefFile {
+    pub(super) path: PathBuf,
+    /// The path below the directory of refs.
+    pub(super) name: String,
+    pub(super) format: RefFormat,
+    pub(super) objects: BlobDirectory,
+}
+
+/// A directory with a file for each ref.
+#[derive(Clone)]
+struct RefDirectory {
+    path: PathBuf,
+    format: RefFormat,
+    objects: BlobDirectory,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,34 +78,34 @@ pub(super) struct BlobFile {
 
 /// Everything below a folder, one after the other.
 pub(super) struct Walk {
-    root: PathBuf,
-    folders: Vec<PathBuf>,
+    /// Each with the directory of refs that it is in.
+    folders: Vec<(PathBuf, Option<RefDirectory>)>,
+    /// The rest of the current folder, and the directory of refs that this is in.
     files: Vec<PathBuf>,
+    refs: Option<RefDirectory>,
 }
 
 impl Walk {
     pub(super) fn below(root: &Path) -> Self {
         Self {
-            root: root.to_owned(),
-            folders: vec![root.to_owned()],
+            folders: vec![(root.to_owned(), None)],
             files: Vec::new(),
+            refs: None,
         }
-    }
-
-    /// Folders of refs are named after projects and elements, which may be called anything.
-    fn is_wanted(&self, folder: &Path) -> bool {
-        let below = folder.strip_prefix(&self.root).unwrap_or(folder);
-        ref_name(below).is_some() || !is_other(folder)
     }
 
     fn enter(&mut self, folder: &Path) -> io::Result<()> {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
-            let kind = entry.file_type()?;
+            let (kind, path) = (entry.file_type()?, entry.path());
             if kind.is_file() {
-                self.files.push(entry.path());
-            } else if kind.is_dir() && self.is_wanted(&entry.path()) {
-                self.folders.push(entry.path());
+                self.files.push(path);
+            } else if kind.is_dir() {
+                let refs = self.refs.clone().or_else(|| RefDirectory::at(&path));
+                // Refs are named after projects and elements, which may be called anything.
+                if refs.is_some() || !is_other(&path) {
+                    self.folders.push((path, refs));
+                }
             }
         }
         Ok(())
@@ -78,9 +118,8 @@ impl Iterator for Walk {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             while let Some(file) = self.files.pop() {
-                let below = file.strip_prefix(&self.root).unwrap_or(&file);
-                let found = match ref_name(below) {
-                    Some(name) => Some(Ok(ImportItem::Ref { name, file })),
+                let found = match &self.refs {
+                    Some(refs) => refs.file(file).map(ImportItem::Ref).map(Ok),
                     None => blob(&file)
                         .transpose()
                         .map(|blob| blob.map(ImportItem::Blob)),
@@ -89,12 +128,56 @@ impl Iterator for Walk {
                     return found;
                 }
             }
-            let folder = self.folders.pop()?;
+            let folder;
+            (folder, self.refs) = self.folders.pop()?;
             if let Err(error) = self.enter(&folder) {
                 return Some(Err(error));
             }
         }
     }
+}
+
+impl RefDirectory {
+    fn at(path: &Path) -> Option<Self> {
+        let of_casd = |(name, format): &(&str, RefFormat)| {
+            Some((*format, BlobDirectory::of_cache(casd_above(path, name)?)))
+        };
+        let (format, objects) = match above(path, "refs/heads") {
+            // A Git repository among the sources of BuildStream 1.
+            Some(store) if store.join("HEAD").exists() => return None,
+            Some(store) => (RefFormat::BuildStream1, BlobDirectory::of_store(store)),
+            None => REFS_OF_CASD.iter().find_map(of_casd)?,
+        };
+        Some(Self {
+            path: path.to_owned(),
+            format,
+            objects,
+        })
+    }
+
+    /// None for a temporary file: those of refs are named by a hash or a cache key.
+    fn file(&self, path: PathBuf) -> Option<RefFile> {
+        let name = path.strip_prefix(&self.path).ok()?.to_str()?.to_owned();
+        let key = name.rsplit('/').next()?;
+        let is_key = key.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_key || self.format == RefFormat::BuildStream1).then(|| RefFile {
+            path,
+            name,
+            format: self.format,
+            objects: self.objects.clone(),
+        })
+    }
+}
+
+/// The directory in which `path` has this relative path.
+fn above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
+    let base = path.ancestors().nth(name.split('/').count());
+    base.filter(|_| path.ends_with(name))
+}
+
+/// Like [`above`], if that is a directory of buildbox-casd. BuildStream's cache is one too.
+fn casd_above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
+    above(path, name).filter(|base| base.join("cas").is_dir())
 }
 
 /// `true` for a folder without blobs. Among those that are named by two digits of a hash is
@@ -105,14 +188,8 @@ fn is_other(folder: &Path) -> bool {
         by_hash.iter().any(|name| parent.ends_with(name))
     });
     let is = |name: &&str| folder.ends_with(name) && !(is_by_hash && *name == "ac");
-    OTHERS.iter().any(is)
-}
-
-/// The ref that a file is for, by its path below the root.
-fn ref_name(path: &Path) -> Option<String> {
-    let path = path.to_str()?;
-    let (before, name) = path.split_once("refs/heads/")?;
-    (before.is_empty() || before.ends_with('/')).then(|| name.to_owned())
+    let is_of_casd = |name: &&str| casd_above(folder, name).is_some();
+    OTHERS.iter().any(is) || OTHERS_OF_CASD.iter().any(is_of_casd)
 }
 
 /// The blob in a file; none if it is none. A file that has gone meanwhile is none, too.
@@ -151,66 +228,4 @@ fn blob(path: &Path) -> io::Result<Option<BlobFile>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_of_each_server_are_known_by_their_paths() {
-        let dir = tempfile::tempdir().unwrap();
-        let digest = Digest::of(b"a blob");
-        let hash = digest.hash_hex();
-        let (two, rest) = hash.split_at(2);
-        let blobs = [
-            (format!("casd/cas/objects/{two}/{rest}"), false),
-            (format!("bazel/cas.v2/{two}/{hash}-6-x7Y"), true),
-            (format!("bazel/cas.v2/{two}/{hash}-6-x7Y.v1"), false),
-            (format!("bazel/cas.v2/{two}/{hash}-556677.v1"), false),
-            (format!("old/cas/{two}/{hash}"), false),
-        ];
-        for folder in ["cas/objects/ac", "cas.v2/ac", "ac/ac"] {
-            assert_eq!(is_other(Path::new(folder)), folder == "ac/ac", "{folder}");
-        }
-        let others = [
-            format!("bazel/ac.v2/{two}/{hash}-x7Y"),
-            format!("casd/cas/tmp/{hash}"),
-            "casd/cas/objects/README".into(),
-            format!("casd/cas/objects/{two}/{rest}.part"),
-        ];
-        let heads = "bst/cas/refs/heads/project/app/0a1b";
-        let files = blobs.iter().map(|(path, _)| &**path);
-        let files = files
-            .chain(others.iter().map(|path| &**path))
-            .chain([heads]);
-        for path in files {
-            let path = dir.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, b"a blob").unwrap();
-        }
-        let mut found: Vec<_> = Walk::below(dir.path()).map(Result::unwrap).collect();
-        for (path, is_compressed) in blobs {
-            let expected = ImportItem::Blob(BlobFile {
-                path: dir.path().join(path),
-                digest,
-                is_compressed,
-            });
-            let at = found.iter().position(|found| *found == expected);
-            found.swap_remove(at.unwrap_or_else(|| panic!("{expected:?} is not in {found:?}")));
-        }
-        let expected = ImportItem::Ref {
-            name: "project/app/0a1b".into(),
-            file: dir.path().join(heads),
-        };
-        assert_eq!(found, [expected]);
-    }
-
-    #[test]
-    fn projects_and_elements_may_have_any_name() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in OTHERS {
-            let element = dir.path().join("cas/refs/heads").join(name).join(name);
-            fs::create_dir_all(&element).unwrap();
-            fs::write(element.join("0a1b"), b"a digest").unwrap();
-        }
-        assert_eq!(Walk::below(dir.path()).count(), OTHERS.len());
-    }
-}
+mod tests;

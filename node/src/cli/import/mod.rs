@@ -1,64 +1,37 @@
 //! `weir import`: uploads what another cache server has on disk.
 
 mod layout;
+mod records;
 mod refs;
 mod totals;
+mod upload;
 
-use std::{
-    collections::{HashMap, HashSet},
-    fs::{self, File},
-    io::{self, Read},
-    path::PathBuf,
-    process::ExitCode,
-};
+use std::{fs, path::PathBuf, process::ExitCode};
 
-use anyhow::{Context, bail};
-use bytes::Bytes;
+use anyhow::{Context, ensure};
 use clap::Args;
-use futures::{StreamExt, TryStreamExt, stream};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
-use weir_cluster::{DigestFunction, task::spawn_blocking};
-use weir_proto::{
-    bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
-    reapi::{
-        BatchUpdateBlobsRequest, FindMissingBlobsRequest, batch_update_blobs_request,
-        content_addressable_storage_client::ContentAddressableStorageClient,
-    },
-};
 
 use self::{
-    layout::{BlobFile, ImportItem, Walk},
-    totals::{Imported, Sum},
+    layout::{ImportItem, Walk},
+    records::{FoundRef, Record},
+    totals::{FailedRef, Imported},
+    upload::Uploader,
 };
 use super::{
-    Output, admin_client,
-    connection::{Address, ClientArgs, Connection, explain},
+    Output,
+    connection::{Address, ClientArgs},
     export,
-    terminal::{ProgressLine, note},
+    terminal::ProgressLine,
 };
-use crate::service::reapi_digest::to_wire;
-
-/// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
-/// [`GROUP_BLOBS`] of them.
-const SMALL_BYTES: u64 = 1 << 20;
-const GROUP_BYTES: u64 = 3 << 20;
-const GROUP_BLOBS: usize = 500;
-
-/// Groups that are under way at once.
-const GROUPS: usize = 8;
-
-/// Bytes of a message of an upload.
-const MESSAGE_BYTES: usize = 1 << 20;
 
 /// Upload the contents of another cache server's directory
 ///
-/// Reads the directory of buildbox-casd, bst-artifact-server or bazel-remote, and
-/// finds blobs by their file names. Refs are imported from BuildStream 1 and from
-/// `weir ref export`. For other servers, the next build pushes the refs again without
-/// uploading existing blobs. Stop the other server first, or run the command again
-/// afterwards: it uploads only missing blobs.
+/// Imports blobs and refs from buildbox-casd, bst-artifact-server, BuildStream's local
+/// cache and `weir ref export`, and blobs alone from bazel-remote. Action results are
+/// not imported. Stop the other server first, or run the command again afterwards: it
+/// uploads only missing blobs.
+///
+/// A ref that lacks a blob is not set. Such refs are listed, and the exit code is then 1.
 ///
 /// Examples:
 ///   weir import /srv/casd http://127.0.0.1:8980
@@ -71,6 +44,9 @@ pub(super) struct Import {
     /// Client address of any node
     #[arg(value_name = "URL", default_value = "http://127.0.0.1:8980")]
     url: Address,
+    /// Set no refs. The next build pushes them without uploading the blobs again
+    #[arg(long)]
+    blobs_only: bool,
     #[command(flatten)]
     client: ClientArgs,
     #[command(flatten)]
@@ -82,7 +58,11 @@ impl Import {
         let runtime = tokio::runtime::Runtime::new()?;
         let imported = runtime.block_on(self.import())?;
         self.output.report(imported.text(), &imported);
-        anyhow::ensure!(!imported.is_incomplete, "some refs have missing blobs");
+        ensure!(
+            imported.failed_refs.is_empty(),
+            "{} refs were not imported; keep the source if you need them",
+            imported.failed_refs.len()
+        );
         Ok(ExitCode::SUCCESS)
     }
 
@@ -95,260 +75,75 @@ impl Import {
             instance: self.client.instance.clone(),
             function: None,
         };
-        if dir.join(export::REFS).exists() {
-            return uploader.import_export(dir).await;
+        let mut imported = Imported::default();
+        let refs = match dir.join(export::REFS).exists() {
+            true => self.upload_export(&uploader, &mut imported).await?,
+            false => self.upload_cache(&uploader, &mut imported).await?,
+        };
+        imported.refs = (refs.len() + imported.failed_refs.len()) as u64;
+        imported.blobs_only = self.blobs_only || imported.refs == 0;
+        if !imported.blobs_only {
+            uploader.set_refs(refs, &mut imported).await?;
         }
+        Ok(imported)
+    }
+
+    /// Uploads the blobs of a directory of `weir ref export`, and returns its refs.
+    async fn upload_export(
+        &self,
+        uploader: &Uploader,
+        imported: &mut Imported,
+    ) -> anyhow::Result<Vec<FoundRef>> {
         let mut refs = Vec::new();
-        let mut progress = ProgressLine::default();
-        let mut sum = Sum::default();
-        let blobs = Walk::below(dir).filter_map(|found| match found {
+        for listed in export::read_refs(&self.dir)?.into_values() {
+            imported.pins_dropped += usize::from(listed.pin.is_some());
+            refs.push(FoundRef::exported(&self.dir, listed)?);
+        }
+        uploader.upload_closures(&refs, &mut imported.sum).await?;
+        Ok(refs)
+    }
+
+    /// Uploads the blobs of another cache, and returns its refs.
+    async fn upload_cache(
+        &self,
+        uploader: &Uploader,
+        imported: &mut Imported,
+    ) -> anyhow::Result<Vec<FoundRef>> {
+        let (mut refs, mut progress) = (Vec::new(), ProgressLine::default());
+        let Imported {
+            sum,
+            failed_refs,
+            workspace_refs,
+            ..
+        } = imported;
+        let blobs = Walk::below(&self.dir).filter_map(|found| match found {
             Ok(ImportItem::Blob(blob)) => Some(Ok(blob)),
-            Ok(ImportItem::Ref { name, file }) => {
-                refs.push((name, file));
-                None
-            }
+            Ok(ImportItem::Ref(_)) if self.blobs_only => None,
+            Ok(ImportItem::Ref(file)) => match file.read() {
+                Ok(Record::Ref(found, target)) => {
+                    refs.push(*found);
+                    target.map(Ok)
+                }
+                Ok(Record::FromWorkspace) => {
+                    *workspace_refs += 1;
+                    None
+                }
+                Err(error) => {
+                    let path = file.path.display().to_string();
+                    failed_refs.push(FailedRef::report(&uploader.instance, &path, &error));
+                    None
+                }
+            },
             Err(error) => Some(Err(error)),
         });
-        uploader.upload_all(blobs, &mut sum, &mut progress).await?;
+        uploader.upload_all(blobs, sum, &mut progress).await?;
         progress.end();
-        if sum.blobs == 0 && refs.is_empty() {
-            bail!(
-                "{} has no blobs: name the directory of buildbox-casd, bst-artifact-server or \
-                 bazel-remote",
-                dir.display()
-            );
-        }
-        Ok(Imported {
-            sum,
-            refs: refs.len() as u64,
-            refs_set: uploader.set_refs(&refs).await?,
-            ..Imported::default()
-        })
-    }
-}
-
-/// Blobs that are uploaded together: many small ones, or a large one.
-struct Groups<I: Iterator> {
-    blobs: std::iter::Peekable<I>,
-}
-
-impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
-    type Item = io::Result<Vec<BlobFile>>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let first = match self.blobs.next()? {
-            Ok(first) => first,
-            Err(error) => return Some(Err(error)),
-        };
-        let mut bytes = first.digest.size;
-        let mut group = vec![first];
-        let is_small = bytes <= SMALL_BYTES;
-        while is_small && group.len() < GROUP_BLOBS {
-            let fits = |next: &io::Result<BlobFile>| {
-                next.as_ref().is_ok_and(|next| {
-                    next.digest.size <= SMALL_BYTES && bytes + next.digest.size <= GROUP_BYTES
-                })
-            };
-            match self.blobs.next_if(fits) {
-                Some(Ok(next)) => {
-                    bytes += next.digest.size;
-                    group.push(next);
-                }
-                _ => break,
-            }
-        }
-        Some(Ok(group))
-    }
-}
-
-/// Outcome of an upload; none if the file has gone meanwhile.
-type Outcome = Option<Result<(), Status>>;
-
-struct Uploader {
-    connection: Connection,
-    url: Address,
-    instance: String,
-    /// Of the blobs; none for the default of the instance.
-    function: Option<DigestFunction>,
-}
-
-impl Uploader {
-    /// Uploads the blobs that the cluster lacks, and adds them to the sum.
-    async fn upload_all(
-        &self,
-        blobs: impl Iterator<Item = io::Result<BlobFile>>,
-        sum: &mut Sum,
-        progress: &mut ProgressLine,
-    ) -> anyhow::Result<()> {
-        let groups = stream::iter(Groups {
-            blobs: blobs.peekable(),
-        });
-        let mut done = groups
-            .map(async |group| self.upload(group?).await)
-            .buffer_unordered(GROUPS);
-        while let Some(more) = done.try_next().await? {
-            sum.add(more);
-            progress.show(&sum.text());
-        }
-        Ok(())
-    }
-
-    /// Uploads the blobs of a group that the cluster lacks.
-    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
-        let mut sum = Sum {
-            blobs: group.len() as u64,
-            bytes: group.iter().map(|blob| blob.digest.size).sum(),
-            ..Sum::default()
-        };
-        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
-        let request = FindMissingBlobsRequest {
-            instance_name: self.instance.clone(),
-            blob_digests: group.iter().map(|blob| to_wire(blob.digest)).collect(),
-            digest_function: self.function.map_or(0, |function| function as i32),
-        };
-        let missing = cas.find_missing_blobs(request).await;
-        let missing = missing.map_err(|status| explain(&self.url, status))?;
-        let missing = missing.into_inner().missing_blob_digests.into_iter();
-        let missing: HashSet<String> = missing.map(|digest| digest.hash).collect();
-        let is_missing = |blob: &BlobFile| missing.contains(&blob.digest.hash_hex());
-        let group: Vec<BlobFile> = group.into_iter().filter(is_missing).collect();
-        let outcomes = match &group[..] {
-            [] => Vec::new(),
-            [large] if large.digest.size > SMALL_BYTES => vec![self.stream(large).await?],
-            _ => self.batch(&group).await?,
-        };
-        for (blob, outcome) in group.iter().zip(outcomes) {
-            match outcome {
-                None => {}
-                Some(Ok(())) => {
-                    sum.uploaded += 1;
-                    sum.uploaded_bytes += blob.digest.size;
-                }
-                // Its bytes are not those of its name.
-                Some(Err(why)) if why.code() == Code::InvalidArgument => {
-                    sum.damaged += 1;
-                    note(&format!("{}: {}", blob.path.display(), why.message()));
-                }
-                Some(Err(why)) => return Err(admin_client::explain(why)),
-            }
-        }
-        Ok(sum)
-    }
-
-    async fn batch(&self, group: &[BlobFile]) -> anyhow::Result<Vec<Outcome>> {
-        let blobs = group.to_vec();
-        let reading = spawn_blocking(move || {
-            let requests = blobs.iter().filter_map(|blob| {
-                let mut data = Vec::new();
-                match blob.open().and_then(|mut file| file.read_to_end(&mut data)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                    Err(error) => Some(Err(error)),
-                    Ok(_) => Some(Ok(batch_update_blobs_request::Request {
-                        digest: Some(to_wire(blob.digest)),
-                        data: data.into(),
-                        ..batch_update_blobs_request::Request::default()
-                    })),
-                }
-            });
-            requests.collect::<io::Result<Vec<_>>>()
-        });
-        let request = BatchUpdateBlobsRequest {
-            instance_name: self.instance.clone(),
-            requests: reading.await??,
-            digest_function: self.function.map_or(0, |function| function as i32),
-        };
-        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
-        let answer = cas.batch_update_blobs(request).await;
-        let answers = answer.map_err(admin_client::explain)?.into_inner();
-        let answers = answers.responses.into_iter().map(|answer| {
-            let status = answer.status.unwrap_or_default();
-            let outcome = match status.code {
-                0 => Ok(()),
-                code => Err(Status::new(Code::from(code), status.message)),
-            };
-            (answer.digest.unwrap_or_default().hash, outcome)
-        });
-        let mut answers: HashMap<String, _> = answers.collect();
-        let hashes = group.iter().map(|blob| blob.digest.hash_hex());
-        Ok(hashes.map(|hash| answers.remove(&hash)).collect())
-    }
-
-    async fn stream(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
-        let digest = &blob.digest;
-        let prefix = match &*self.instance {
-            "" => String::new(),
-            instance => format!("{instance}/"),
-        };
-        let function = self
-            .function
-            .map_or_else(String::new, |it| format!("{}/", it.name()));
-        let upload: u64 = rand::random();
-        let name = format!(
-            "{prefix}uploads/{upload:x}/blobs/{function}{}/{}",
-            digest.hash_hex(),
-            digest.size
+        ensure!(
+            sum.blobs > 0 || !refs.is_empty() || !failed_refs.is_empty(),
+            "{} has no blobs: name the directory of buildbox-casd, bst-artifact-server or \
+             bazel-remote, or BuildStream's cache",
+            self.dir.display()
         );
-        let (messages, received) = mpsc::channel(2);
-        let blob = blob.clone();
-        let reading = spawn_blocking(move || send(&blob, &name, &messages));
-        let mut client = ByteStreamClient::new(self.connection.clone());
-        let written = client.write(ReceiverStream::new(received)).await;
-        match reading.await? {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // Nobody has listened to the end: the answer says why.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-            _ => Ok(Some(written.map(drop))),
-        }
+        Ok(refs)
     }
-}
-
-impl BlobFile {
-    /// Reads the blob's own bytes.
-    fn open(&self) -> io::Result<Box<dyn Read>> {
-        let file = File::open(&self.path)?;
-        Ok(match self.is_compressed {
-            true => Box::new(UntilDamage(zstd::Decoder::new(file)?)),
-            false => Box::new(file),
-        })
-    }
-}
-
-/// A decoder that ends where its input is damaged. The blob is too short then, and the node
-/// refuses it like any other damaged one.
-struct UntilDamage<R>(R);
-
-impl<R: Read> Read for UntilDamage<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(buffer) {
-            Err(error) if error.raw_os_error().is_none() => Ok(0),
-            read => read,
-        }
-    }
-}
-
-/// Sends the messages of an upload.
-fn send(blob: &BlobFile, name: &str, messages: &mpsc::Sender<WriteRequest>) -> io::Result<()> {
-    let mut file = blob.open()?;
-    let (mut offset, mut is_first) = (0, true);
-    while is_first || offset < blob.digest.size {
-        let mut data = Vec::with_capacity(MESSAGE_BYTES);
-        let read = Read::by_ref(&mut file).take(MESSAGE_BYTES as u64);
-        let count = { read }.read_to_end(&mut data)? as u64;
-        let end = offset + count;
-        let message = WriteRequest {
-            resource_name: if is_first { name.into() } else { String::new() },
-            write_offset: offset as i64,
-            // A file that is too short ends here, and is refused.
-            finish_write: end >= blob.digest.size || count == 0,
-            data: Bytes::from(data),
-        };
-        let is_last = message.finish_write;
-        let sent = messages.blocking_send(message);
-        sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        if is_last {
-            break;
-        }
-        (offset, is_first) = (end, false);
-    }
-    Ok(())
 }

@@ -1,160 +1,213 @@
-//! Import of refs: those of `weir ref export`, and those of BuildStream 1.
+//! Sets imported refs, if clients can pull them.
+//!
+//! A successful push proves little. It needs only the target, since clients name directories that
+//! they never upload, and it is acknowledged even if the cluster drops it. So the blobs are looked
+//! up before the push, and the ref after it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Context;
-use prost::Message;
-use prost_types::Timestamp;
+use anyhow::anyhow;
+use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
-use weir_cluster::Digest;
+use weir_cluster::{Digest, state::refs::RefKind, task::spawn_blocking};
 use weir_proto::{
-    asset::{PushBlobRequest, PushDirectoryRequest, Qualifier, push_client::PushClient},
-    buildstream::v2::{UpdateReferenceRequest, reference_storage_client::ReferenceStorageClient},
+    asset::{
+        FetchBlobRequest, FetchDirectoryRequest, PushBlobRequest, PushDirectoryRequest,
+        fetch_client::FetchClient, push_client::PushClient,
+    },
+    buildstream::v2::{
+        GetReferenceRequest, UpdateReferenceRequest,
+        reference_storage_client::ReferenceStorageClient,
+    },
     reapi,
 };
 
-use super::{Imported, Sum, Uploader, layout::BlobFile};
+use super::{
+    layout::BlobFile,
+    records::FoundRef,
+    totals::{FailedRef, Imported, Sum},
+    upload::Uploader,
+};
 use crate::{
-    cli::{
-        admin_client,
-        backup::BackupRef,
-        export,
-        terminal::{ProgressLine, note},
-    },
+    cli::{admin_client, blob_directory::Closure, terminal::ProgressLine},
+    clock::unix_now,
     service::reapi_digest::to_wire,
 };
 
-impl Uploader {
-    /// Imports a folder of `weir ref export`.
-    pub(super) async fn import_export(&self, dir: &Path) -> anyhow::Result<Imported> {
-        let refs = export::read_refs(dir)?;
-        let sum = self.upload_needed(dir, refs.values()).await?;
-        let set = self.push_refs(dir, refs.values()).await?;
-        let pinned = refs.values().filter(|found| found.pin.is_some()).count();
-        Ok(Imported {
-            sum,
-            refs: refs.len() as u64,
-            refs_set: set,
-            pins_dropped: pinned,
-            is_incomplete: set < refs.len() as u64,
-        })
-    }
+/// Refs that are under way at once.
+const REFS_AT_ONCE: usize = 8;
 
+const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, or an \
+                       access rule skips pushes";
+
+/// What became of a ref.
+enum Outcome {
+    Set { lacks_optional: bool },
+    Expired,
+    Failed(anyhow::Error),
+}
+
+impl Uploader {
     /// Uploads blobs to the instances whose refs need them, and to no other: one may be isolated.
-    async fn upload_needed(
+    pub(super) async fn upload_closures(
         &self,
-        dir: &Path,
-        refs: impl Iterator<Item = &BackupRef>,
-    ) -> anyhow::Result<Sum> {
-        let mut needed: BTreeMap<_, BTreeSet<Digest>> = BTreeMap::new();
+        refs: &[FoundRef],
+        sum: &mut Sum,
+    ) -> anyhow::Result<()> {
+        let mut places: BTreeMap<_, (&FoundRef, BTreeSet<Digest>)> = BTreeMap::new();
         for found in refs {
-            let target = export::parse(&found.blob)?;
-            let place = (self.instance_of(found), target.space.function);
-            let blobs = needed.entry(place).or_default();
-            blobs.insert(target);
-            match export::listed_blobs(dir, found) {
-                Ok(listed) => blobs.extend(listed),
-                Err(error) => note(&format!("the manifest of {}: {error:#}", found.uri)),
-            }
+            // An error recurs when the ref is set, and is reported then.
+            let closure = found.objects.closure(&found.saved).unwrap_or_default();
+            let Self {
+                instance, function, ..
+            } = self.for_ref(found);
+            let place = places.entry((instance, function));
+            let (_, blobs) = place.or_insert_with(|| (found, BTreeSet::new()));
+            blobs.extend(closure.optional);
+            blobs.extend(needed_by_clients(found, closure.needed));
         }
-        let (mut sum, mut progress) = (Sum::default(), ProgressLine::default());
-        for ((instance, function), blobs) in needed {
-            let uploader = Self {
-                connection: self.connection.clone(),
-                url: self.url.clone(),
-                instance,
-                function: Some(function),
-            };
+        let mut progress = ProgressLine::default();
+        for (first, blobs) in places.into_values() {
             let files = blobs.into_iter().map(|digest| BlobFile {
-                path: export::object(dir, &digest),
+                path: first.objects.path(&digest),
                 digest,
                 is_compressed: false,
             });
             let files = files.filter(|file| file.path.exists()).map(Ok);
-            uploader.upload_all(files, &mut sum, &mut progress).await?;
+            let uploader = self.for_ref(first);
+            uploader.upload_all(files, sum, &mut progress).await?;
         }
         progress.end();
-        Ok(sum)
+        Ok(())
     }
 
-    /// The instance that an exported ref goes to.
-    fn instance_of(&self, found: &BackupRef) -> String {
-        match &*self.instance {
-            "" => found.instance.clone(),
-            instance => instance.to_owned(),
-        }
-    }
-
-    /// Pushes refs that were exported to this folder; returns the number of those that are
-    /// complete.
-    async fn push_refs(
+    pub(super) async fn set_refs(
         &self,
-        dir: &Path,
-        refs: impl Iterator<Item = &BackupRef>,
-    ) -> anyhow::Result<u64> {
-        let is_incomplete =
-            |status: &Status| [Code::NotFound, Code::FailedPrecondition].contains(&status.code());
-        let mut set = 0;
-        for found in refs {
-            match self.push_ref(dir, found).await? {
-                Ok(()) => set += 1,
-                Err(status) if is_incomplete(&status) => {
-                    note(&format!("{}: {}", found.uri, status.message()));
+        refs: Vec<FoundRef>,
+        imported: &mut Imported,
+    ) -> anyhow::Result<()> {
+        let mut outcomes = stream::iter(refs)
+            .map(async |found| {
+                let uploader = self.for_ref(&found);
+                let outcome = uploader.set_ref(&found).await?;
+                anyhow::Ok((uploader.instance, found.saved.uri, outcome))
+            })
+            .buffered(REFS_AT_ONCE);
+        let mut progress = ProgressLine::default();
+        while let Some((instance, uri, outcome)) = outcomes.try_next().await? {
+            match outcome {
+                Outcome::Set { lacks_optional } => {
+                    imported.refs_set += 1;
+                    imported.partial_refs += u64::from(lacks_optional);
+                    progress.show(&format!("{} refs checked", imported.refs_set));
                 }
-                Err(status) => return Err(admin_client::explain(status)),
+                Outcome::Expired => imported.expired_refs += 1,
+                Outcome::Failed(why) => {
+                    let failed = FailedRef::report(&instance, &uri, &why);
+                    imported.failed_refs.push(failed);
+                }
             }
         }
-        Ok(set)
+        progress.end();
+        Ok(())
     }
 
-    async fn push_ref(&self, dir: &Path, found: &BackupRef) -> anyhow::Result<Result<(), Status>> {
-        let digest = export::parse(&found.blob)?;
-        let target = Some(to_wire(digest));
-        let digest_function = digest.space.function as i32;
-        let instance_name = self.instance_of(found);
-        let qualifiers = found.qualifiers.iter().filter_map(|text| {
-            let (name, value) = text.split_once('=')?;
-            let (name, value) = (name.to_owned(), value.to_owned());
-            Some(Qualifier { name, value })
-        });
-        let (uris, qualifiers) = (vec![found.uri.clone()], qualifiers.collect());
-        let expire_at = (found.expire_at > 0).then(|| Timestamp {
-            seconds: found.expire_at.try_into().unwrap_or(i64::MAX),
-            nanos: 0,
-        });
-        let mut push = PushClient::new(self.connection.clone());
-        let pushed = match &*found.kind {
-            "blob" => {
-                let (references_blobs, references_directories) = export::references(dir, found)?;
+    /// The uploader for the instance and the digest function of a ref.
+    fn for_ref(&self, found: &FoundRef) -> Self {
+        let mut uploader = self.clone();
+        if let Some(instance) = &found.exported_from {
+            uploader.function = Some(found.saved.target.space.function);
+            if uploader.instance.is_empty() {
+                uploader.instance.clone_from(instance);
+            }
+        }
+        uploader
+    }
+
+    /// An error is one that other refs would meet too.
+    async fn set_ref(&self, found: &FoundRef) -> anyhow::Result<Outcome> {
+        let end = found.expire_at.map(|time| time.seconds.unsigned_abs());
+        if end.is_some_and(|end| end <= unix_now()) {
+            return Ok(Outcome::Expired);
+        }
+        let (objects, saved) = (found.objects.clone(), found.saved.clone());
+        let mut closure = match spawn_blocking(move || objects.closure(&saved)).await? {
+            Ok(closure) => closure,
+            Err(error) => return Ok(Outcome::Failed(error)),
+        };
+        let needed = needed_by_clients(found, std::mem::take(&mut closure.needed));
+        let missing = self.find_missing(&needed).await?;
+        if let Some(blob) = closure.unreadable.or(missing.iter().min().copied()) {
+            let more = match missing.iter().filter(|it| **it != blob).count() {
+                0 => String::new(),
+                count => format!(", and so are {count} more"),
+            };
+            let path = found.objects.path(&blob);
+            return Ok(Outcome::Failed(anyhow!(
+                "its blob {blob} ({}) is missing or damaged{more}",
+                path.display()
+            )));
+        }
+        let lacks_optional = !self.find_missing(&closure.optional).await?.is_empty();
+        let fetched = match self.push(found, &closure).await {
+            Ok(()) => self.fetch(found).await,
+            Err(status) => Err(status),
+        };
+        let why = match fetched {
+            Ok(Some(digest)) if digest == to_wire(found.saved.target) => {
+                return Ok(Outcome::Set { lacks_optional });
+            }
+            Ok(Some(_)) => anyhow!("the cluster keeps other content for it, which may be pinned"),
+            Ok(None) => anyhow!(DROPPED),
+            Err(status) => match status.code() {
+                Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => {
+                    admin_client::explain(status)
+                }
+                Code::PermissionDenied => {
+                    let error = admin_client::explain(status);
+                    return Err(anyhow!("{error}\nTo import no refs, add --blobs-only"));
+                }
+                _ => return Err(admin_client::explain(status)),
+            },
+        };
+        Ok(Outcome::Failed(why))
+    }
+
+    async fn push(&self, found: &FoundRef, closure: &Closure) -> Result<(), Status> {
+        let wires = |digests: &[Digest]| digests.iter().copied().map(to_wire).collect();
+        let (instance_name, uris) = (self.instance.clone(), vec![found.saved.uri.clone()]);
+        let (qualifiers, expire_at) = (found.qualifiers.clone(), found.expire_at);
+        let target = Some(to_wire(found.saved.target));
+        let digest_function = self.function.map_or(0, |function| function as i32);
+        let mut client = PushClient::new(self.connection.clone());
+        match found.saved.kind {
+            RefKind::Blob => {
                 let request = PushBlobRequest {
                     instance_name,
                     uris,
                     qualifiers,
                     expire_at,
                     blob_digest: target,
-                    references_blobs,
-                    references_directories,
+                    references_blobs: wires(&closure.blobs),
+                    references_directories: wires(&closure.directories),
                     digest_function,
                 };
-                push.push_blob(request).await.map(drop)
+                client.push_blob(request).await.map(drop)
             }
-            "directory" => {
+            RefKind::Directory => {
                 let request = PushDirectoryRequest {
                     instance_name,
                     uris,
                     qualifiers,
                     expire_at,
                     root_directory_digest: target,
+                    references_blobs: wires(&closure.blobs),
+                    references_directories: Vec::new(),
                     digest_function,
-                    ..PushDirectoryRequest::default()
                 };
-                push.push_directory(request).await.map(drop)
+                client.push_directory(request).await.map(drop)
             }
-            _ => {
+            RefKind::BuildStream1 => {
                 let mut client = ReferenceStorageClient::new(self.connection.clone());
                 let request = UpdateReferenceRequest {
                     instance_name,
@@ -163,30 +216,57 @@ impl Uploader {
                 };
                 client.update_reference(request).await.map(drop)
             }
-        };
-        Ok(pushed)
+        }
     }
 
-    /// Sets refs whose trees are complete; returns their number.
-    pub(super) async fn set_refs(&self, refs: &[(String, PathBuf)]) -> anyhow::Result<u64> {
-        let mut client = ReferenceStorageClient::new(self.connection.clone());
-        let mut set = 0;
-        for (name, file) in refs {
-            let digest = reapi::Digest::decode(&*fs::read(file)?);
-            let digest = digest.with_context(|| format!("{} is not a ref", file.display()))?;
-            let request = UpdateReferenceRequest {
-                instance_name: self.instance.clone(),
-                keys: vec![name.clone()],
-                digest: Some(digest),
-            };
-            match client.update_reference(request).await {
-                Ok(_) => set += 1,
-                Err(status) if status.code() == Code::FailedPrecondition => {
-                    note(&format!("{name}: {}", status.message()));
-                }
-                Err(status) => return Err(admin_client::explain(status)),
+    /// The target that clients get for a ref; none for a miss.
+    async fn fetch(&self, found: &FoundRef) -> Result<Option<reapi::Digest>, Status> {
+        let (instance_name, uri) = (self.instance.clone(), found.saved.uri.clone());
+        let qualifiers = found.qualifiers.clone();
+        let digest_function = self.function.map_or(0, |function| function as i32);
+        let mut client = FetchClient::new(self.connection.clone());
+        let fetched = match found.saved.kind {
+            RefKind::Blob => {
+                let request = FetchBlobRequest {
+                    instance_name,
+                    uris: vec![uri],
+                    qualifiers,
+                    digest_function,
+                    ..FetchBlobRequest::default()
+                };
+                let response = client.fetch_blob(request).await;
+                response.map(|it| it.into_inner().blob_digest)
             }
+            RefKind::Directory => {
+                let request = FetchDirectoryRequest {
+                    instance_name,
+                    uris: vec![uri],
+                    qualifiers,
+                    digest_function,
+                    ..FetchDirectoryRequest::default()
+                };
+                let response = client.fetch_directory(request).await;
+                response.map(|it| it.into_inner().root_directory_digest)
+            }
+            RefKind::BuildStream1 => {
+                let mut client = ReferenceStorageClient::new(self.connection.clone());
+                let request = GetReferenceRequest {
+                    instance_name,
+                    key: uri,
+                };
+                let response = client.get_reference(request).await;
+                response.map(|it| it.into_inner().digest)
+            }
+        };
+        match fetched {
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            fetched => fetched,
         }
-        Ok(set)
     }
+}
+
+/// The needed blobs without the manifest, which each cluster makes itself.
+fn needed_by_clients(found: &FoundRef, mut needed: Vec<Digest>) -> Vec<Digest> {
+    needed.retain(|blob| Some(*blob) != found.saved.manifest);
+    needed
 }

@@ -1,8 +1,9 @@
 //! What `weir import` reports.
 
 use serde::Serialize;
+use weir_cluster::types::printable::printable;
 
-use crate::status::bytes_text;
+use crate::{cli::terminal::note, status::bytes_text};
 
 /// Totals of the imported blobs.
 #[derive(Clone, Copy, Default, Serialize)]
@@ -22,23 +23,65 @@ pub(super) struct Imported {
     pub(super) refs: u64,
     pub(super) refs_set: u64,
     pub(super) pins_dropped: usize,
-    /// An export has all that its refs need, so one that cannot be set is a failure.
-    #[serde(skip)]
-    pub(super) is_incomplete: bool,
+    pub(super) failed_refs: Vec<FailedRef>,
+    /// Refs that are skipped because they have expired.
+    pub(super) expired_refs: u64,
+    /// Refs that are set, and lack a part that a plain pull does not need.
+    pub(super) partial_refs: u64,
+    /// Refs of artifacts that were built from a workspace. They are not among `refs`.
+    pub(super) workspace_refs: u64,
+    pub(super) blobs_only: bool,
+}
+
+/// A ref that clients cannot pull as the source has it.
+#[derive(Serialize)]
+pub(super) struct FailedRef {
+    instance: String,
+    /// The file's path, if it cannot be read.
+    uri: String,
+    why: String,
+}
+
+impl FailedRef {
+    /// Tells the operator at once, since an import may take hours.
+    pub(super) fn report(instance: &str, uri: &str, error: &anyhow::Error) -> Self {
+        let why = format!("{error:#}");
+        note(&format!("{} is not imported: {why}", printable(uri)));
+        Self {
+            instance: instance.to_owned(),
+            uri: uri.to_owned(),
+            why,
+        }
+    }
 }
 
 impl Imported {
     pub(super) fn text(&self) -> String {
-        let mut text = self.sum.text();
-        if self.refs > 0 {
-            text += &format!("\n{} of {} refs are set", self.refs_set, self.refs);
-        }
-        if self.pins_dropped > 0 {
-            let pinned = self.pins_dropped;
-            text +=
-                &format!("\n{pinned} refs had a pin, which is not imported: see `weir ref pin`");
-        }
-        text
+        let mut lines = vec![self.sum.text()];
+        lines.push(match self.blobs_only {
+            true => "Only blobs were imported, no refs or action results: clients get misses until \
+                     builds push those again. Do not remove the source while you need its artifacts."
+                .into(),
+            false => format!("{} of {} refs are set", self.refs_set, self.refs),
+        });
+        let remarks = [
+            (self.expired_refs, "have expired, and are skipped"),
+            (
+                self.workspace_refs,
+                "were built from a workspace, and are skipped",
+            ),
+            (
+                self.partial_refs,
+                "can be pulled, but not with their build trees",
+            ),
+            (
+                self.pins_dropped as u64,
+                "had a pin, which is not imported: see `weir ref pin`",
+            ),
+        ];
+        let remarks = remarks.iter().filter(|(count, _)| *count > 0);
+        lines.extend(remarks.map(|(count, what)| format!("{count} refs {what}")));
+        lines.join("\n")
     }
 }
 

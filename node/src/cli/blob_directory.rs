@@ -1,0 +1,250 @@
+//! Blobs as files, in the layout that buildbox-casd, BuildStream and `weir ref export` share, and
+//! the blobs that a ref needs according to these files.
+
+use std::{
+    collections::HashSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::Context;
+use prost::Message;
+use weir_cluster::{
+    Digest,
+    blob::SMALL_BLOB_BYTES,
+    state::refs::{
+        RefKind, artifact_name,
+        manifest::{self, ArtifactParts},
+    },
+    types::hasher::Hasher,
+};
+use weir_proto::reapi;
+
+use super::backup::BackupRef;
+use crate::{
+    config::{ApiConfig, MAX_CLOSURE_DIGESTS},
+    service::{
+        artifact,
+        closure::{ClosureLimits, ClosureWalk},
+        reapi_digest,
+    },
+};
+
+/// What precedes the name in the URI of a BuildStream 2 source.
+pub(super) const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
+
+/// The parts of an artifact that BuildStream pulls only on request. It pushes refs without them.
+const OPTIONAL: ArtifactParts = ArtifactParts::BUILD_TREE
+    .union(ArtifactParts::SOURCES)
+    .union(ArtifactParts::BUILD_ROOT);
+
+/// BuildStream 2's record of a source.
+#[derive(Message)]
+pub(super) struct SourceRecord {
+    #[prost(message, optional, tag = "2")]
+    pub(super) files: Option<reapi::Digest>,
+}
+
+/// A directory with the file `XX/REST` for each blob. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct BlobDirectory(Arc<Path>);
+
+/// A ref outside a cluster.
+#[derive(Clone)]
+pub(super) struct SavedRef {
+    pub(super) kind: RefKind,
+    pub(super) uri: String,
+    pub(super) target: Digest,
+    /// The file of the target, if that is not among the others.
+    pub(super) target_file: Option<PathBuf>,
+    pub(super) manifest: Option<Digest>,
+    /// Parts that retention has trimmed.
+    pub(super) without: ArtifactParts,
+}
+
+/// The blobs of a ref. Below a manifest or directory whose file is missing or damaged nothing is
+/// known, but that blob is listed itself.
+#[derive(Default)]
+pub(super) struct Closure {
+    /// Those that a pull needs, those in the manifest, and the manifest. Sorted.
+    pub(super) needed: Vec<Digest>,
+    /// Those that are only in optional parts.
+    pub(super) optional: Vec<Digest>,
+    /// The references that a push has to name, so that the cluster finds all of them.
+    pub(super) blobs: Vec<Digest>,
+    pub(super) directories: Vec<Digest>,
+    /// A manifest, target or needed directory whose file is missing or damaged.
+    pub(super) unreadable: Option<Digest>,
+}
+
+impl SavedRef {
+    pub(super) fn new(kind: RefKind, uri: String, target: Digest) -> Self {
+        Self {
+            kind,
+            uri,
+            target,
+            target_file: None,
+            manifest: None,
+            without: ArtifactParts::empty(),
+        }
+    }
+
+    pub(super) fn exported(listed: &BackupRef) -> anyhow::Result<Self> {
+        let parse = |key: &str| {
+            let digest = Digest::parse_key(key)?;
+            digest.with_context(|| format!("{key:?} names no blob"))
+        };
+        let kind = match &*listed.kind {
+            "blob" => RefKind::Blob,
+            "directory" => RefKind::Directory,
+            _ => RefKind::BuildStream1,
+        };
+        let manifest = (!listed.manifest.is_empty()).then(|| parse(&listed.manifest));
+        let without = listed.without.iter();
+        Ok(Self {
+            manifest: manifest.transpose()?,
+            without: without
+                .filter_map(|it| ArtifactParts::of_name(it))
+                .collect(),
+            ..Self::new(kind, listed.uri.clone(), parse(&listed.blob)?)
+        })
+    }
+}
+
+impl BlobDirectory {
+    /// That of an export, of buildbox-casd or of BuildStream 2.
+    pub(super) fn of_cache(dir: &Path) -> Self {
+        Self::of_store(&dir.join("cas"))
+    }
+
+    pub(super) fn of_store(cas: &Path) -> Self {
+        Self(cas.join("objects").into())
+    }
+
+    pub(super) fn path(&self, blob: &Digest) -> PathBuf {
+        let hash = blob.hash_hex();
+        let (two, rest) = hash.split_at(2);
+        self.0.join(two).join(rest)
+    }
+
+    /// `true` if the file of a blob has the right bytes.
+    pub(super) fn is_intact(&self, blob: &Digest) -> anyhow::Result<bool> {
+        let path = self.path(blob);
+        if !has_size(&path, blob)? {
+            return Ok(false);
+        }
+        let hash = || {
+            let mut file = BufReader::with_capacity(64 << 10, File::open(&path)?);
+            let mut sum = Hasher::new(blob.space.function);
+            while let bytes @ [_, ..] = file.fill_buf()? {
+                let len = bytes.len();
+                sum.update(bytes);
+                file.consume(len);
+            }
+            io::Result::Ok(sum.finish())
+        };
+        Ok(hash().with_context(|| path.display().to_string())? == blob.hash)
+    }
+
+    /// Finds the blobs of a ref. Reads its manifest, its target if that may name others, and its
+    /// directories.
+    pub(super) fn closure(&self, saved: &SavedRef) -> anyhow::Result<Closure> {
+        let mut closure = Closure::default();
+        let mut walk = self.begin_walk(saved, &mut closure)?;
+        let mut unread = HashSet::new();
+        while let level @ [_, ..] = &*walk.level()? {
+            for directory in level {
+                match read(&self.path(directory), directory)? {
+                    Some(bytes) => drop(walk.take(*directory, &bytes)?),
+                    None => drop(unread.insert(*directory)),
+                }
+            }
+        }
+        let mut listed = HashSet::new();
+        if let Some(blob) = saved.manifest {
+            closure.needed.push(blob);
+            match read(&self.path(&blob), &blob)? {
+                Some(bytes) => listed.extend(manifest::decode(&bytes, !saved.without)?),
+                None => closure.unreadable = Some(blob),
+            }
+        }
+        for (blob, parts) in walk.finish() {
+            let is_listed = listed.remove(&blob);
+            if is_listed || parts.intersects(!(OPTIONAL | saved.without)) {
+                closure.needed.push(blob);
+                closure.unreadable = closure.unreadable.or(unread.take(&blob));
+            } else {
+                closure.optional.push(blob);
+            }
+        }
+        closure.needed.extend(listed.iter().chain([&saved.target]));
+        closure.needed.sort_unstable();
+        closure.needed.dedup();
+        closure.blobs.extend(listed);
+        Ok(closure)
+    }
+
+    /// Begins with the target, and with what it names if it is a record of BuildStream.
+    fn begin_walk(&self, saved: &SavedRef, closure: &mut Closure) -> anyhow::Result<ClosureWalk> {
+        let (target, config) = (saved.target, ApiConfig::default());
+        let mut walk = ClosureWalk::new(ClosureLimits {
+            digests: MAX_CLOSURE_DIGESTS,
+            directory_bytes: config.closure_directory_bytes,
+            depth: config.closure_depth,
+        });
+        if saved.kind != RefKind::Blob {
+            walk.add_directory(target, ArtifactParts::OTHER)?;
+            return Ok(walk);
+        }
+        walk.add_blob(target, ArtifactParts::OTHER)?;
+        let is_source = saved.uri.starts_with(SOURCE_PREFIX);
+        let may_name_others = is_source || saved.uri.starts_with(artifact_name::PREFIX);
+        if !may_name_others || target.size > SMALL_BLOB_BYTES {
+            return Ok(walk);
+        }
+        let path = saved.target_file.clone();
+        let Some(bytes) = read(&path.unwrap_or_else(|| self.path(&target)), &target)? else {
+            closure.unreadable = Some(target);
+            return Ok(walk);
+        };
+        let (blobs, directories) = match is_source {
+            true => {
+                let files = SourceRecord::decode(&*bytes).unwrap_or_default().files;
+                (Vec::new(), Vec::from_iter(files))
+            }
+            false => artifact::references(&bytes).unwrap_or_default(),
+        };
+        let parse = |wires: Vec<reapi::Digest>| {
+            let digests = wires.iter().filter_map(|it| reapi_digest::parse(it).ok());
+            Vec::from_iter(digests.map(|digest| digest.within(target.space)))
+        };
+        (closure.blobs, closure.directories) = (parse(blobs), parse(directories));
+        let parts = artifact::parts(target.space, &bytes);
+        let parts = |blob| parts.get(blob).copied().unwrap_or(ArtifactParts::OTHER);
+        for blob in &closure.blobs {
+            walk.add_blob(*blob, parts(blob))?;
+        }
+        for directory in &closure.directories {
+            walk.add_directory(*directory, parts(directory))?;
+        }
+        Ok(walk)
+    }
+}
+
+/// The bytes of a blob; none if its file is missing or damaged.
+fn read(path: &Path, blob: &Digest) -> anyhow::Result<Option<Vec<u8>>> {
+    if !has_size(path, blob)? {
+        return Ok(None);
+    }
+    let bytes = fs::read(path).with_context(|| path.display().to_string())?;
+    Ok((blob.space.function.hash(&bytes) == blob.hash).then_some(bytes))
+}
+
+fn has_size(path: &Path, blob: &Digest) -> anyhow::Result<bool> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        file => Ok(file.with_context(|| path.display().to_string())?.len() == blob.size),
+    }
+}

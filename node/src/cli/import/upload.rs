@@ -1,0 +1,284 @@
+//! Uploads the files of blobs that the cluster lacks.
+
+use std::{
+    collections::{HashMap, HashSet},
+    fs::File,
+    io::{self, Read},
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+use weir_cluster::{Digest, DigestFunction, task::spawn_blocking};
+use weir_proto::{
+    bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
+    reapi::{
+        BatchUpdateBlobsRequest, FindMissingBlobsRequest, batch_update_blobs_request,
+        content_addressable_storage_client::ContentAddressableStorageClient,
+    },
+};
+
+use super::{layout::BlobFile, totals::Sum};
+use crate::{
+    cli::{
+        admin_client,
+        connection::{Address, Connection, explain},
+        terminal::{ProgressLine, note},
+    },
+    service::reapi_digest::to_wire,
+};
+
+/// Digests in one FindMissingBlobs call: less than 1 MiB.
+const ASKED_AT_ONCE: usize = 10_000;
+
+/// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
+/// [`GROUP_BLOBS`] of them.
+const SMALL_BYTES: u64 = 1 << 20;
+const GROUP_BYTES: u64 = 3 << 20;
+const GROUP_BLOBS: usize = 500;
+
+/// Groups that are under way at once.
+const GROUPS: usize = 8;
+
+/// Bytes of a message of an upload.
+const MESSAGE_BYTES: usize = 1 << 20;
+
+/// Blobs that are uploaded together: many small ones, or a large one.
+struct Groups<I: Iterator> {
+    blobs: std::iter::Peekable<I>,
+}
+
+impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
+    type Item = io::Result<Vec<BlobFile>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let first = match self.blobs.next()? {
+            Ok(first) => first,
+            Err(error) => return Some(Err(error)),
+        };
+        let mut bytes = first.digest.size;
+        let mut group = vec![first];
+        let is_small = bytes <= SMALL_BYTES;
+        while is_small && group.len() < GROUP_BLOBS {
+            let fits = |next: &io::Result<BlobFile>| {
+                next.as_ref().is_ok_and(|next| {
+                    next.digest.size <= SMALL_BYTES && bytes + next.digest.size <= GROUP_BYTES
+                })
+            };
+            match self.blobs.next_if(fits) {
+                Some(Ok(next)) => {
+                    bytes += next.digest.size;
+                    group.push(next);
+                }
+                _ => break,
+            }
+        }
+        Some(Ok(group))
+    }
+}
+
+/// Outcome of an upload; none if the file has gone meanwhile.
+type Outcome = Option<Result<(), Status>>;
+
+#[derive(Clone)]
+pub(super) struct Uploader {
+    pub(super) connection: Connection,
+    pub(super) url: Address,
+    pub(super) instance: String,
+    /// Of the blobs; none for the default of the instance.
+    pub(super) function: Option<DigestFunction>,
+}
+
+impl Uploader {
+    /// Uploads the blobs that the cluster lacks, and adds them to the sum.
+    pub(super) async fn upload_all(
+        &self,
+        blobs: impl Iterator<Item = io::Result<BlobFile>>,
+        sum: &mut Sum,
+        progress: &mut ProgressLine,
+    ) -> anyhow::Result<()> {
+        let groups = stream::iter(Groups {
+            blobs: blobs.peekable(),
+        });
+        let mut done = groups
+            .map(async |group| self.upload(group?).await)
+            .buffer_unordered(GROUPS);
+        while let Some(more) = done.try_next().await? {
+            sum.add(more);
+            progress.show(&sum.text());
+        }
+        Ok(())
+    }
+
+    /// Those of the blobs that the cluster lacks.
+    pub(super) async fn find_missing(&self, blobs: &[Digest]) -> anyhow::Result<HashSet<Digest>> {
+        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
+        let mut missing = HashSet::new();
+        for blobs in blobs.chunks(ASKED_AT_ONCE) {
+            let request = FindMissingBlobsRequest {
+                instance_name: self.instance.clone(),
+                blob_digests: blobs.iter().copied().map(to_wire).collect(),
+                digest_function: self.function.map_or(0, |function| function as i32),
+            };
+            let response = cas.find_missing_blobs(request).await;
+            let response = response.map_err(|status| explain(&self.url, status))?;
+            let digests = response.into_inner().missing_blob_digests.into_iter();
+            let hashes: HashSet<String> = digests.map(|digest| digest.hash).collect();
+            missing.extend(blobs.iter().filter(|it| hashes.contains(&it.hash_hex())));
+        }
+        Ok(missing)
+    }
+
+    /// Uploads the blobs of a group that the cluster lacks.
+    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
+        let mut sum = Sum {
+            blobs: group.len() as u64,
+            bytes: group.iter().map(|blob| blob.digest.size).sum(),
+            ..Sum::default()
+        };
+        let digests: Vec<_> = group.iter().map(|blob| blob.digest).collect();
+        let missing = self.find_missing(&digests).await?;
+        let is_missing = |blob: &BlobFile| missing.contains(&blob.digest);
+        let group: Vec<BlobFile> = group.into_iter().filter(is_missing).collect();
+        let outcomes = match &group[..] {
+            [] => Vec::new(),
+            [large] if large.digest.size > SMALL_BYTES => vec![self.stream(large).await?],
+            _ => self.batch(&group).await?,
+        };
+        for (blob, outcome) in group.iter().zip(outcomes) {
+            match outcome {
+                None => {}
+                Some(Ok(())) => {
+                    sum.uploaded += 1;
+                    sum.uploaded_bytes += blob.digest.size;
+                }
+                // Its bytes are not those of its name.
+                Some(Err(why)) if why.code() == Code::InvalidArgument => {
+                    sum.damaged += 1;
+                    note(&format!("{}: {}", blob.path.display(), why.message()));
+                }
+                Some(Err(why)) => return Err(admin_client::explain(why)),
+            }
+        }
+        Ok(sum)
+    }
+
+    async fn batch(&self, group: &[BlobFile]) -> anyhow::Result<Vec<Outcome>> {
+        let blobs = group.to_vec();
+        let reading = spawn_blocking(move || {
+            let requests = blobs.iter().filter_map(|blob| {
+                let mut data = Vec::new();
+                match blob.open().and_then(|mut file| file.read_to_end(&mut data)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                    Err(error) => Some(Err(error)),
+                    Ok(_) => Some(Ok(batch_update_blobs_request::Request {
+                        digest: Some(to_wire(blob.digest)),
+                        data: data.into(),
+                        ..batch_update_blobs_request::Request::default()
+                    })),
+                }
+            });
+            requests.collect::<io::Result<Vec<_>>>()
+        });
+        let request = BatchUpdateBlobsRequest {
+            instance_name: self.instance.clone(),
+            requests: reading.await??,
+            digest_function: self.function.map_or(0, |function| function as i32),
+        };
+        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
+        let answer = cas.batch_update_blobs(request).await;
+        let answers = answer.map_err(admin_client::explain)?.into_inner();
+        let answers = answers.responses.into_iter().map(|answer| {
+            let status = answer.status.unwrap_or_default();
+            let outcome = match status.code {
+                0 => Ok(()),
+                code => Err(Status::new(Code::from(code), status.message)),
+            };
+            (answer.digest.unwrap_or_default().hash, outcome)
+        });
+        let mut answers: HashMap<String, _> = answers.collect();
+        let hashes = group.iter().map(|blob| blob.digest.hash_hex());
+        Ok(hashes.map(|hash| answers.remove(&hash)).collect())
+    }
+
+    async fn stream(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
+        let digest = &blob.digest;
+        let prefix = match &*self.instance {
+            "" => String::new(),
+            instance => format!("{instance}/"),
+        };
+        let function = self
+            .function
+            .map_or_else(String::new, |it| format!("{}/", it.name()));
+        let upload: u64 = rand::random();
+        let name = format!(
+            "{prefix}uploads/{upload:x}/blobs/{function}{}/{}",
+            digest.hash_hex(),
+            digest.size
+        );
+        let (messages, received) = mpsc::channel(2);
+        let blob = blob.clone();
+        let reading = spawn_blocking(move || send(&blob, &name, &messages));
+        let mut client = ByteStreamClient::new(self.connection.clone());
+        let written = client.write(ReceiverStream::new(received)).await;
+        match reading.await? {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            // Nobody has listened to the end: the answer says why.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+            _ => Ok(Some(written.map(drop))),
+        }
+    }
+}
+
+impl BlobFile {
+    /// Reads the blob's own bytes.
+    fn open(&self) -> io::Result<Box<dyn Read>> {
+        let file = File::open(&self.path)?;
+        Ok(match self.is_compressed {
+            true => Box::new(UntilDamage(zstd::Decoder::new(file)?)),
+            false => Box::new(file),
+        })
+    }
+}
+
+/// A decoder that ends where its input is damaged. The blob is too short then, and the node
+/// refuses it like any other damaged one.
+struct UntilDamage<R>(R);
+
+impl<R: Read> Read for UntilDamage<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer) {
+            Err(error) if error.raw_os_error().is_none() => Ok(0),
+            read => read,
+        }
+    }
+}
+
+/// Sends the messages of an upload.
+fn send(blob: &BlobFile, name: &str, messages: &mpsc::Sender<WriteRequest>) -> io::Result<()> {
+    let mut file = blob.open()?;
+    let (mut offset, mut is_first) = (0, true);
+    while is_first || offset < blob.digest.size {
+        let mut data = Vec::with_capacity(MESSAGE_BYTES);
+        let read = Read::by_ref(&mut file).take(MESSAGE_BYTES as u64);
+        let count = { read }.read_to_end(&mut data)? as u64;
+        let end = offset + count;
+        let message = WriteRequest {
+            resource_name: if is_first { name.into() } else { String::new() },
+            write_offset: offset as i64,
+            // A file that is too short ends here, and is refused.
+            finish_write: end >= blob.digest.size || count == 0,
+            data: Bytes::from(data),
+        };
+        let is_last = message.finish_write;
+        let sent = messages.blocking_send(message);
+        sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        if is_last {
+            break;
+        }
+        (offset, is_first) = (end, false);
+    }
+    Ok(())
+}
