@@ -4,6 +4,10 @@
 //! back from a file, and the blobs are where they were; a backup needs no quorum; a restore
 //! neither opens the cluster nor drops a pin silently.
 
+mod recorded_bucket;
+mod release;
+mod revocations;
+
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
@@ -13,6 +17,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
+        object_storage::ObjectStorage,
         process::run,
         program,
         support::{ask, one_node, sample, says},
@@ -39,6 +44,18 @@ fn ids(fleet: &Fleet) -> Result<BTreeSet<String>> {
     let nodes = status["nodes"].as_array().context("a status has nodes")?;
     let ids = nodes.iter().filter_map(|node| node["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
+}
+
+/// Runs a command with the URL and the options of a bucket.
+fn ask_with_bucket(
+    fleet: &Fleet,
+    bucket: &ObjectStorage,
+    command: &[&str],
+    flags: &[&str],
+) -> Result<String> {
+    let (url, args) = (bucket.url(), bucket.args());
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
+    ask(fleet, 0, &[command, &[&url], &args, flags].concat())
 }
 
 /// As of a volume, or of a file system that can make them: the state of one moment.

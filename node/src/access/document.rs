@@ -24,7 +24,7 @@ const TWICE: &str = "there are two of this name";
 pub struct Access {
     pub(super) rules: Vec<Rule>,
     /// Names of tokens by their SHA-256.
-    tokens: HashMap<[u8; 32], String>,
+    pub(super) tokens: HashMap<[u8; 32], String>,
     /// Services that sign tokens.
     pub(super) issuers: Vec<Issuer>,
     /// Instances that say whether their blobs are shared.

@@ -8,6 +8,7 @@
 //! - arguments are checked before rights, and rights before anything is done;
 //! - an upload or push needs a connection that nobody can change on its way.
 
+mod changes;
 mod credentials;
 mod decision;
 mod document;
@@ -21,6 +22,7 @@ mod source;
 mod tests;
 mod warnings;
 
+pub(crate) use changes::AccessChanges;
 pub(crate) use decision::{Denied, Permit, Verdict};
 use document::is_label;
 pub(crate) use document::token_hash;

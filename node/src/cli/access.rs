@@ -197,8 +197,8 @@ impl Set {
             (Err(status), _) => return Err(admin_client::explain(status)),
         };
         let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
-        if let (None, Some(new)) = (printed, &new) {
-            warnings.extend(lost_tokens(&current.text, new));
+        if printed.is_none() {
+            warnings.extend(lost_tokens(&current.text, &document));
         }
         report(&message, warnings, json);
         Ok(())
@@ -206,13 +206,10 @@ impl Set {
 }
 
 /// Names the tokens that a document without a revision has removed: its author may not know them.
-fn lost_tokens(old: &str, new: &access::Access) -> Option<String> {
-    let old = access::Access::parse(old).ok()?;
-    let mut lost: Vec<_> = old
-        .token_names()
-        .filter(|name| !new.has_token(name))
-        .collect();
-    lost.sort_unstable();
+fn lost_tokens(old: &str, new: &str) -> Option<String> {
+    let lost = access::AccessChanges::between(old, new)
+        .ok()?
+        .revoked_tokens;
     (!lost.is_empty()).then(|| {
         format!(
             "these tokens are revoked, since the document does not have them: {}. It has no line \

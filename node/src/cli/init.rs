@@ -70,7 +70,8 @@ pub(super) struct Init {
     /// Start with the refs, settings and rules from a `weir backup` file (- is standard input), or
     /// from the archive at s3://BUCKET/PREFIX
     ///
-    /// Its access rules apply from the first request. From an archive, the newest backup is
+    /// Its access rules and purges apply from the first request; purges and revocations made
+    /// after it are undone. From an archive, the newest backup is
     /// used unless the URL names one, and the node serves archived refs at once. If other
     /// nodes still have their volumes, add --setting initial_nodes=NUMBER to wait for them.
     #[arg(long, value_name = "FILE|URL")]
@@ -159,6 +160,7 @@ impl Init {
         };
         let node = id_for(&config, self.keep_blobs)?;
         let summary = backup.as_ref().map(Restorable::summary);
+        let caveats = backup.as_ref().map(Restorable::caveats);
         let archive_hints = backup.as_ref().map(Restorable::archive_hints);
         let cluster = match backup {
             Some(backup) => backup.create(&config, founding, node, &ca)?,
@@ -172,14 +174,19 @@ impl Init {
                     "Anyone may pull. The token for pushes: weir push-token --config {file}"
                 ));
             }
-        } else if summary.is_none() {
-            note(
+        } else if caveats.as_ref().is_none_or(|it| it.is_open) {
+            let alternative = match caveats {
+                Some(_) => "",
+                None => ", or create it with --secure",
+            };
+            note(&format!(
                 "warning: the cluster has no access rules, so anyone who reaches it over TLS may \
-                 push. Set some with `weir access set`, or create it with --secure",
-            );
+                 push. Set some with `weir access set`{alternative}"
+            ));
         }
         if let Some(summary) = summary {
             lines.push(summary);
+            lines.extend(caveats.iter().flat_map(|it| it.lines(self.keep_blobs)));
             if nodes > 1 {
                 lines.push(format!(
                     "It serves blobs once it has {nodes} nodes; let those that have their volumes \
@@ -192,9 +199,12 @@ impl Init {
             lines.push("Add nodes: weir token create, then weir join on each".into());
             lines.extend(hints);
         }
-        let document = serde_json::json!({
+        let mut document = serde_json::json!({
             "cluster": cluster.to_string(), "node": node.to_string(), "data": data.to_string(),
         });
+        if let Some(caveats) = caveats {
+            document["restore"] = serde_json::to_value(caveats)?;
+        }
         self.output.report(lines.join("\n"), &document);
         Ok(ExitCode::SUCCESS)
     }

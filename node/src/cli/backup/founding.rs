@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io};
 
 use anyhow::{Context, anyhow};
+use serde::Serialize;
 use weir_cluster::{
     BlobHash, ClusterId, NodeId,
     raft::recovery::{self, RefCounts},
@@ -14,7 +15,7 @@ use weir_cluster::{
     },
 };
 
-use super::{ONLY_AT_FIRST, Source};
+use super::{ONLY_AT_FIRST, Source, unknown_history};
 use crate::{
     access::Access,
     admin::ref_of_row,
@@ -32,16 +33,66 @@ const REVISION: u64 = 1;
 pub(in crate::cli) struct Restorable {
     backup: Verified,
     is_from_bucket: bool,
+    /// `true` without access rules.
+    is_open: bool,
     counts: RefCounts,
+    /// Pinned refs whose blobs are not in the archive.
+    unarchived_pins: u64,
     purges: BlobPurges,
     /// Refs that the file has out of order. A snapshot needs them sorted.
     misplaced: BTreeMap<RefKey, Option<Ref>>,
 }
 
+/// The limits of a restore into a new cluster.
+#[derive(Serialize)]
+pub(in crate::cli) struct Caveats {
+    /// Purges of blobs that stay in force.
+    purges: usize,
+    unknown_history: String,
+    unarchived_pins: u64,
+    #[serde(skip)]
+    pub(in crate::cli) is_open: bool,
+}
+
+impl Caveats {
+    pub(in crate::cli) fn lines(&self, keeps_blobs: bool) -> Vec<String> {
+        let mut lines = Vec::new();
+        if self.purges > 0 {
+            lines.push(format!(
+                "Its {} purges of blobs stay in force.",
+                self.purges
+            ));
+        }
+        lines.push(self.unknown_history.clone());
+        if keeps_blobs {
+            lines.push(
+                "Backups do not record `weir ac purge`, `weir ac rm` and `weir kv clear`: what \
+                 they removed may be served again from the kept blobs, and repeating them may \
+                 miss results and values of the old cluster."
+                    .into(),
+            );
+        }
+        lines.push(
+            "A backup has no blobs, and none were checked: a ref is a miss unless a node or the \
+             archive has its blobs."
+                .into(),
+        );
+        if self.unarchived_pins > 0 {
+            lines.push(format!(
+                "{} pinned refs are not archived, and need the old volumes. Once the nodes run: \
+                 weir ref verify --pinned",
+                self.unarchived_pins
+            ));
+        }
+        lines
+    }
+}
+
 impl Restorable {
     pub(in crate::cli) fn open(source: &Source) -> anyhow::Result<Self> {
         let backup = source.open()?;
-        Access::parse(&backup.head.access).context("the access rules of the backup")?;
+        let access = Access::parse(&backup.head.access);
+        let is_open = access.context("the access rules of the backup")?.is_open();
         let mut purges = BlobPurges::default();
         for purge in &backup.head.purges {
             let hashes = purge.hashes.iter();
@@ -50,8 +101,11 @@ impl Restorable {
             added.map_err(|why| anyhow!("a purge of the backup: {why}"))?;
         }
         let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
+        let mut unarchived_pins = 0;
         for found in refs(&backup)? {
             let (key, row, is_in_order) = found?;
+            let needs_nodes = row.archive.is_none() && !row.value.index_only;
+            unarchived_pins += u64::from(row.has_pins() && needs_nodes);
             counts.add(row.value.pushed_at, row.has_pins());
             if !is_in_order {
                 misplaced.insert(key, Some(row));
@@ -60,7 +114,9 @@ impl Restorable {
         Ok(Self {
             backup,
             is_from_bucket: matches!(source, Source::Bucket { .. }),
+            is_open,
             counts,
+            unarchived_pins,
             purges,
             misplaced,
         })
@@ -100,6 +156,17 @@ impl Restorable {
             at => format!(" of {}", time_text(at)),
         };
         format!("It starts from the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
+    }
+
+    /// What the new cluster keeps of the old one's protections, and what nobody can vouch for.
+    pub(in crate::cli) fn caveats(&self) -> Caveats {
+        let head = &self.backup.head;
+        Caveats {
+            purges: head.purges.len(),
+            unknown_history: unknown_history(head),
+            unarchived_pins: self.unarchived_pins,
+            is_open: self.is_open,
+        }
     }
 
     /// What the operator has to know about the archive, if the backup has one.

@@ -1,6 +1,8 @@
 //! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
 
 mod founding;
+mod release;
+mod report;
 mod restore;
 mod source;
 
@@ -266,6 +268,18 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
         saving.add(row_of_ref(key, row))?;
     }
     saving.finish()
+}
+
+/// The warning for a cluster that has nothing but this backup of its predecessor.
+fn unknown_history(head: &Head) -> String {
+    let time = match head.taken_at {
+        0 => String::new(),
+        at => format!(" ({})", time_text(at)),
+    };
+    format!(
+        "Weir cannot know of purges and revocations that the old cluster made after the \
+         backup{time}. They are not in force here: repeat them."
+    )
 }
 
 /// What a state that no majority has confirmed may lack. It is no older than its newest push.

@@ -3,19 +3,22 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::ensure;
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use futures::stream;
-use serde_json::json;
-use weir_cluster::{
-    ring::WEIGHT_LIMIT, state::archive::ArchiveConfig, types::printable::printable,
-};
+use weir_cluster::{ring::WEIGHT_LIMIT, state::archive::ArchiveConfig};
 use weir_proto::cluster::{
-    AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, RelabelRequest, RestoreRefsResponse,
-    Rules, SetArchiveRequest, SettleRequest,
+    AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules,
+    SetArchiveRequest, SettleRequest,
 };
 
-use super::{ONLY_AT_FIRST, Source, purges};
+use super::{
+    ONLY_AT_FIRST, Source, purges,
+    release::Release,
+    report::{Report, warn_of_access_changes},
+    unknown_history,
+};
 use crate::{
+    access::AccessChanges,
     admin::{archive, upstreams},
     backup::{BackupNode, Head, Verified},
     cli::{
@@ -23,7 +26,7 @@ use crate::{
         admin_client::{self, Client},
         archive::{BucketArgs, current_config},
         block_on, say,
-        terminal::{ProgressLine, note, say_json},
+        terminal::{ProgressLine, note},
     },
     config::check_label,
 };
@@ -38,8 +41,11 @@ const PINNED_WEIGHT: usize = 25;
 ///
 /// Replaces the settings, and the access and retention rules if the backup has any.
 /// Adds its upstreams, and its archive if the cluster has none.
-/// Existing refs remain, unless the backup has a pin for them. Pins that cannot be
-/// restored are listed, and the exit code is then 1.
+/// Existing refs remain, unless the backup has a pin for them. Pinned refs that cannot
+/// be restored or pulled are listed, and the exit code is then 1.
+///
+/// Names the tokens that it revokes, the revocations that it undoes, and the purges
+/// of the backup that are not in force.
 ///
 /// For a new cluster, use `weir init --restore`, which enforces the access rules from
 /// the start.
@@ -48,6 +54,7 @@ const PINNED_WEIGHT: usize = 25;
 ///   weir restore weir-backup.json
 ///   zstdcat weir-backup.json.zst | weir restore -
 ///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini
+///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini --release 4.2
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(in crate::cli) struct Restore {
@@ -56,6 +63,12 @@ pub(in crate::cli) struct Restore {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+    /// Restore only the refs with a pin of this name, or the archived ref with this URI
+    ///
+    /// Searches every backup in an archive. The refs get that pin alone. Settings, rules
+    /// and upstreams stay as they are.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    release: Option<String>,
     /// File written by `weir backup`, - for standard input, or an archive as s3://BUCKET/PREFIX
     #[arg(value_name = "FILE|URL")]
     file: PathBuf,
@@ -65,19 +78,24 @@ pub(in crate::cli) struct Restore {
 
 impl Restore {
     pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
-        let backup = Source::parse(&self.file, &self.bucket)?.open()?;
-        block_on(self.restore(&backup))?
+        let source = Source::parse(&self.file, &self.bucket)?;
+        let report = match &self.release {
+            None => block_on(self.restore(&source.open()?))??,
+            Some(name) => block_on(self.restore_release(Release::find(&source, name)?))??,
+        };
+        Ok(report.print(self.json))
     }
 
-    async fn restore(&self, backup: &Verified) -> anyhow::Result<ExitCode> {
+    async fn restore(&self, backup: &Verified) -> anyhow::Result<Report> {
         let head = &backup.head;
         let mut admin = admin_client::connect(&self.node).await?;
+        let mut report = self.begin_report(&mut admin, head).await?;
         // The access rules come first, unless they might lock the caller out: one on loopback
         // without a token may always administer the node.
         let target = self.node.target()?;
         let is_local = target.token.is_none() && target.endpoint.is_loopback();
         if is_local {
-            set_access(&mut admin, &head.access).await?;
+            report.access = set_access(&mut admin, &head.access).await?;
         }
         let settings = head.settings.iter();
         let settings = settings.filter(|(name, _)| *name != ONLY_AT_FIRST);
@@ -85,13 +103,16 @@ impl Restore {
         let settings = settings.collect();
         let settled = admin.settle(SettleRequest { settings }).await;
         settled.map_err(admin_client::explain)?;
-        let node_warnings = self.relabel(&mut admin, &head.nodes).await?;
+        report.node_warnings = self.relabel(&mut admin, &head.nodes).await?;
         if !self.json {
-            node_warnings.iter().for_each(say);
+            report.node_warnings.iter().for_each(say);
         }
         // Before the refs, whose blobs may be in the archive alone.
-        restore_sources(&mut admin, head).await;
-        let done = restore_refs(&mut admin, backup).await?;
+        restore_upstreams(&mut admin, head).await;
+        restore_archive(&mut admin, head).await;
+        let (rows, count) = (backup.refs()?, backup.count);
+        self.restore_refs(&mut admin, rows, count, &mut report)
+            .await?;
         if !head.retention.is_empty() {
             let now = admin.get_retention(GetRetentionRequest {}).await;
             let revision = now.map_err(admin_client::explain)?.into_inner().revision;
@@ -100,45 +121,71 @@ impl Restore {
             set.map_err(admin_client::explain)?;
         }
         if !is_local {
-            set_access(&mut admin, &head.access).await?;
+            report.access = set_access(&mut admin, &head.access).await?;
         }
-        // A purge may have been lifted since, and it would remove refs that are newer.
-        let in_force = purges(&mut admin).await?;
-        let mut missing_purges = Vec::new();
-        for hash in head.purges.iter().filter_map(|purge| purge.hashes.first()) {
-            if !in_force.iter().any(|purge| purge.hashes.contains(hash)) {
-                missing_purges.push(hash);
-                note(&format!(
-                    "The backup has a purge that is not active here: weir blob purge {}",
-                    hash.escape_debug()
-                ));
+        Ok(report)
+    }
+
+    async fn restore_release(&self, release: Release) -> anyhow::Result<Report> {
+        let mut admin = admin_client::connect(&self.node).await?;
+        let mut report = self.begin_report(&mut admin, &release.head).await?;
+        report.ended_pins = release.ended_pins(admin_client::cluster_time(&self.node).await?);
+        if release.rows.iter().any(|row| row.archive != 0) {
+            restore_archive(&mut admin, &release.head).await;
+        }
+        let (count, rows) = (release.rows.len() as u64, release.rows.into_iter().map(Ok));
+        self.restore_refs(&mut admin, rows, count, &mut report)
+            .await?;
+        Ok(report)
+    }
+
+    /// Compares the purges of the backup and the cluster. None is reapplied: it may have been
+    /// lifted since, and it would remove refs that are newer.
+    async fn begin_report(&self, admin: &mut Client, head: &Head) -> anyhow::Result<Report> {
+        let (_, status) = admin_client::status(&self.node).await?;
+        let in_force = purges(admin).await?;
+        let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
+        let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
+        Ok(Report {
+            missing_purges: missing.cloned().collect(),
+            unknown_history: (status.cluster != head.cluster).then(|| unknown_history(head)),
+            ..Report::default()
+        })
+    }
+
+    /// Restores `count` refs in many short calls, each of which can be repeated.
+    async fn restore_refs(
+        &self,
+        admin: &mut Client,
+        mut rows: impl Iterator<Item = anyhow::Result<RefRow>>,
+        count: u64,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        let now = admin_client::cluster_time(&self.node).await?;
+        let archive = current_config(admin).await?.map(|config| config.id.0);
+        let is_checked = |row: &RefRow| {
+            let holds = |pin: &Pin| pin.until == 0 || pin.until > now;
+            row.pin.as_ref().is_some_and(holds) || archive == Some(row.archive)
+        };
+        let mut progress = ProgressLine::default();
+        loop {
+            let (mut call, mut weight) = (Vec::new(), 0);
+            while weight < CALL_REFS
+                && let Some(row) = rows.next().transpose()?
+            {
+                weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();
+                report.unchecked_refs += u64::from(!is_checked(&row));
+                call.push(row);
             }
+            if call.is_empty() {
+                progress.end();
+                return Ok(());
+            }
+            let done = admin.restore_refs(stream::iter(call)).await;
+            report.add(done.map_err(admin_client::explain)?.into_inner());
+            let so_far = report.restored + report.kept;
+            progress.show(&format!("{so_far} of {count} refs"));
         }
-        let (restored, kept) = (done.restored, done.kept);
-        if self.json {
-            let lost = done.lost_pins.iter();
-            let lost =
-                lost.map(|it| json!({"instance": it.instance, "uri": it.uri, "why": it.why}));
-            say_json(&json!({
-                "restored": restored,
-                "kept": kept,
-                "lost_pins": lost.collect::<Vec<_>>(),
-                "missing_purges": missing_purges,
-                "node_warnings": node_warnings,
-            }));
-        } else {
-            say(format_args!(
-                "{restored} refs were restored, and {kept} already existed"
-            ));
-        }
-        if done.lost_pins.is_empty() {
-            return Ok(ExitCode::SUCCESS);
-        }
-        for lost in &done.lost_pins {
-            note(&format!("{}: {}", printable(&lost.uri), lost.why));
-        }
-        note(&format!("{} pins were not restored", done.lost_pins.len()));
-        Ok(ExitCode::FAILURE)
     }
 
     /// Gives nodes that have kept their ids the labels that they had. Returns warnings about the
@@ -187,9 +234,8 @@ impl Restore {
     }
 }
 
-/// Restores the upstreams and the archive. Failures are warnings, since refs are useful without
-/// them.
-async fn restore_sources(admin: &mut Client, head: &Head) {
+/// Failures are warnings, since refs are useful without upstreams.
+async fn restore_upstreams(admin: &mut Client, head: &Head) {
     for (name, upstream) in &head.upstreams {
         let added = admin.add_upstream(AddUpstreamRequest {
             upstream: Some(upstreams::to_message(name.clone(), upstream.clone())),
@@ -202,8 +248,12 @@ async fn restore_sources(admin: &mut Client, head: &Head) {
             ));
         }
     }
+}
+
+/// A failure is a warning: the pinned refs that need the archive are reported as lost.
+async fn restore_archive(admin: &mut Client, head: &Head) {
     if let Some(config) = &head.archive
-        && let Err(error) = restore_archive(admin, config).await
+        && let Err(error) = set_archive(admin, config).await
     {
         let url = &config.bucket.url;
         note(&format!(
@@ -212,7 +262,7 @@ async fn restore_sources(admin: &mut Client, head: &Head) {
     }
 }
 
-async fn restore_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Result<()> {
+async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Result<()> {
     if let Some(current) = current_config(admin).await? {
         let url = current.bucket.url;
         ensure!(
@@ -231,43 +281,28 @@ async fn restore_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::
     Ok(())
 }
 
-/// Restores all refs in many short calls, each of which can be repeated.
-async fn restore_refs(
-    admin: &mut Client,
-    backup: &Verified,
-) -> anyhow::Result<RestoreRefsResponse> {
-    let (mut sum, mut progress) = (RestoreRefsResponse::default(), ProgressLine::default());
-    let mut rows = backup.refs()?;
-    loop {
-        let (mut call, mut weight) = (Vec::new(), 0);
-        while weight < CALL_REFS
-            && let Some(row) = rows.next().transpose()?
-        {
-            weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();
-            call.push(row);
-        }
-        if call.is_empty() {
-            progress.end();
-            return Ok(sum);
-        }
-        let done = admin.restore_refs(stream::iter(call)).await;
-        let done = done.map_err(admin_client::explain)?.into_inner();
-        sum.restored += done.restored;
-        sum.kept += done.kept;
-        sum.lost_pins.extend(done.lost_pins);
-        let (so_far, count) = (sum.restored + sum.kept, backup.count);
-        progress.show(&format!("{so_far} of {count} refs"));
-    }
-}
-
 /// Sets the access rules. A backup without any leaves those of the cluster in force.
-async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<()> {
-    if !text.is_empty() {
-        let now = admin.get_access(GetAccessRequest {}).await;
-        let revision = now.map_err(admin_client::explain)?.into_inner().revision;
-        let text = text.to_owned();
-        let set = admin.set_access(Rules { text, revision }).await;
-        set.map_err(admin_client::explain)?;
+///
+/// Warns at once of what has changed, since a later step may fail.
+async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<AccessChanges> {
+    if text.is_empty() {
+        return Ok(AccessChanges::default());
     }
-    Ok(())
+    let current = admin.get_access(GetAccessRequest {}).await;
+    let current = current.map_err(admin_client::explain)?.into_inner();
+    let rules = Rules {
+        text: text.to_owned(),
+        revision: current.revision,
+    };
+    let set = admin.set_access(rules).await;
+    set.map_err(admin_client::explain)?;
+    let changes = AccessChanges::between(&current.text, text).unwrap_or_else(|error| {
+        note(&format!(
+            "warning: this weir cannot read the access rules, so it cannot know which \
+             revocations are undone: {error}"
+        ));
+        AccessChanges::default()
+    });
+    warn_of_access_changes(&changes);
+    Ok(changes)
 }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use futures::TryStreamExt;
 use weir_cluster::state::archive::BucketConfig;
 
@@ -14,13 +14,19 @@ use super::STANDARD;
 use crate::{
     archive::{
         backups,
-        bucket::{Bucket, Location},
+        bucket::{Bucket, BucketError, Location},
     },
     backup::Verified,
-    cli::{archive::BucketArgs, block_on, terminal::note},
+    cli::{
+        archive::BucketArgs,
+        block_on,
+        terminal::{ProgressLine, note},
+    },
 };
 
 const NO_TEMPORARY_FILE: &str = "cannot copy it to a temporary file (TMPDIR)";
+
+type Visitor<'a> = &'a mut dyn FnMut(&Verified) -> anyhow::Result<()>;
 
 pub(in crate::cli) enum Source<'a> {
     /// `-` is standard input.
@@ -48,19 +54,31 @@ impl<'a> Source<'a> {
         })
     }
 
+    /// The newest intact backup.
     pub(super) fn open(&self) -> anyhow::Result<Verified> {
+        self.read(None)
+    }
+
+    /// Like [`Self::open`], but also shows every intact backup to `visit`, the newest first.
+    pub(super) fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Verified> {
+        self.read(Some(visit))
+    }
+
+    fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Verified> {
         match self {
             Self::File(path) => {
                 let name = match *path == Path::new(STANDARD) {
                     true => "standard input".to_owned(),
                     false => path.display().to_string(),
                 };
-                seekable(path).and_then(Verified::read).context(name)
+                let backup = seekable(path).and_then(Verified::read).context(name)?;
+                visit.map_or(Ok(()), |visit| visit(&backup))?;
+                Ok(backup)
             }
             Self::Bucket { config, object } => {
                 let found = block_on(async {
                     let bucket = Bucket::open(config).await?;
-                    newest_intact(&bucket, object.as_deref()).await
+                    newest_intact(&bucket, object.as_deref(), visit).await
                 })?;
                 let mut backup = found.with_context(|| config.url.clone())?;
                 // The bucket may be a copy, and the old credentials may be gone with the cluster.
@@ -74,7 +92,12 @@ impl<'a> Source<'a> {
 }
 
 /// Skips damaged backups, but none that it cannot download: an older one would lose changes.
-async fn newest_intact(bucket: &Bucket, only: Option<&str>) -> anyhow::Result<Verified> {
+/// With a visitor it goes on to the oldest.
+async fn newest_intact(
+    bucket: &Bucket,
+    only: Option<&str>,
+    mut visit: Option<Visitor<'_>>,
+) -> anyhow::Result<Verified> {
     let names = match only {
         Some(name) => vec![name.to_owned()],
         None => backups::newest_first(bucket).await?,
@@ -83,21 +106,31 @@ async fn newest_intact(bucket: &Bucket, only: Option<&str>) -> anyhow::Result<Ve
         !names.is_empty(),
         "there is no backup; use the URL that `weir archive set` was given"
     );
-    for name in names {
+    let (mut newest, mut progress) = (None, ProgressLine::default());
+    for (number, name) in (1..).zip(&names) {
+        let mut object = match bucket.get(name, None).await {
+            // A running cluster thins out its older backups.
+            Err(BucketError::NotFound(_)) if newest.is_some() => continue,
+            object => object?,
+        };
         let mut file = tempfile::tempfile().context(NO_TEMPORARY_FILE)?;
-        let mut object = bucket.get(&name, None).await?;
         while let Some(bytes) = object.try_next().await? {
             file.write_all(&bytes).context(NO_TEMPORARY_FILE)?;
         }
-        match Verified::read(file) {
-            Ok(backup) => {
+        match (Verified::read(file), &mut visit) {
+            (Err(error), _) => note(&format!("warning: skipping {name}: {error:#}")),
+            (Ok(backup), None) => {
                 note(&format!("Using {name}"));
                 return Ok(backup);
             }
-            Err(error) => note(&format!("warning: skipping {name}: {error:#}")),
+            (Ok(backup), Some(visit)) => {
+                visit(&backup)?;
+                newest.get_or_insert(backup);
+                progress.show(&format!("{number} of {} backups", names.len()));
+            }
         }
     }
-    bail!("there is no intact backup")
+    newest.context("there is no intact backup")
 }
 
 /// Opens a file, or copies a pipe to a temporary one: it is read more than once.
@@ -142,7 +175,7 @@ mod tests {
             bucket.put(&name(second), vec![bytes.into()]).await.unwrap();
         }
         for (named, expected) in [(None, Some(2)), (Some(1), Some(1)), (Some(3), None)] {
-            let found = newest_intact(&bucket, named.map(name).as_deref()).await;
+            let found = newest_intact(&bucket, named.map(name).as_deref(), None).await;
             assert_eq!(found.ok().map(|it| it.head.taken_at), expected, "{named:?}");
         }
     }

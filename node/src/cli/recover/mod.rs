@@ -29,6 +29,9 @@ use crate::{
 /// Most former clusters whose members a node recognizes.
 const FORMER_CLUSTERS: usize = 8;
 
+const UNKNOWN_HISTORY: &str = "Weir cannot know of purges and revocations that did not reach this \
+                               node. They are undone: repeat any that are recent.";
+
 /// Turn this stopped node into a working cluster, after the majority is permanently lost
 ///
 /// Keeps refs, pins, settings, rules, tokens and the CA, and moves no blob. Without
@@ -111,6 +114,7 @@ impl Recover {
             "pinned": salvage.counts.pinned,
             "survivors": names(&salvage.state, survivors.iter()),
             "warnings": objections,
+            "unknown_history": UNKNOWN_HISTORY,
         });
         let is_blocked = !objections.is_empty() && !self.force_lose;
         let outcome = match (self.yes, is_blocked) {
@@ -197,6 +201,7 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
             counts.refs, counts.pinned,
         ),
         format!("May be lost: {}.", age_text(counts)),
+        UNKNOWN_HISTORY.to_owned(),
     ];
     for damage in &salvage.damages {
         lines.push(format!("Damaged: {damage}"));
@@ -250,7 +255,7 @@ fn objections(
     if slots > 0 {
         let lost = state.members.keys().filter(|id| !survivors.contains(id));
         objections.push(format!(
-            "{} may be on no survivor, and refs that need them will be removed, pinned or not. If \
+            "{} may be on no survivor, and refs that need them cannot be pulled, pinned or not. If \
              the volume of any of {} is left, start that node or name it with --survivor.",
             share_text(slots),
             names_text(names(&state, lost))

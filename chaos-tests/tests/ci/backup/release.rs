@@ -1,0 +1,125 @@
+//! Protects: `weir restore --release` brings one release back from any backup, and nothing else.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::ObjectStorage,
+        support::{ask, one_node, refused, report, sample, says},
+    },
+    workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
+};
+
+use super::{LIMIT, ask_with_bucket};
+
+/// A bound for a hang, with the installation of the S3 server.
+const BUCKET_LIMIT: Duration = Duration::from_secs(900);
+
+/// The URI of each ref, with the names of its pins.
+fn pins(fleet: &Fleet) -> Result<Vec<String>> {
+    let rows = fleet.refs(0)?.into_iter().map(|row| {
+        let names: Vec<_> = row.pins.iter().map(|pin| &*pin.name).collect();
+        format!("{} {}", row.uri, names.join(","))
+    });
+    Ok(rows.collect())
+}
+
+#[test]
+fn a_release_comes_back_from_a_file_with_its_pin_alone() {
+    Trial::run("release-from-file", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        for (seed, uri) in (1..).zip(["urn:both", "urn:second", "urn:unpinned"]) {
+            client.push(uri, client.upload(sample(seed, 100))?)?;
+        }
+        for (uri, name) in [
+            ("urn:both", "1.0"),
+            ("urn:both", "2.0"),
+            ("urn:second", "2.0"),
+        ] {
+            ask(&fleet, 0, &["ref", "pin", uri, "--name", name])?;
+        }
+        fleet.set("lease=7h")?;
+        let file = trial.dir().join("backup.json").display().to_string();
+        ask(&fleet, 0, &["backup", &file])?;
+        ask(&fleet, 0, &["ref", "unpin", "*", "--name", "*"])?;
+        ask(&fleet, 0, &["ref", "rm", "*"])?;
+        fleet.set("lease=9h")?;
+
+        for unknown in ["3.0", "urn:unpinned"] {
+            let restore = ["restore", &file, "--release", unknown];
+            refused(&fleet, 0, &restore, "these pins: 1.0, 2.0")?;
+        }
+        ask(&fleet, 0, &["restore", &file, "--release", "1.0"])?;
+        ensure!(pins(&fleet)? == ["urn:both 1.0"], "{:?}", pins(&fleet)?);
+        says(&ask(&fleet, 0, &["settings"])?, "9h")
+    });
+}
+
+#[test]
+fn a_release_comes_back_from_the_backups_in_a_bucket() {
+    Trial::run("release-from-bucket", BUCKET_LIMIT, |trial| {
+        let mut bucket = ObjectStorage::spawn(trial)?;
+        let old = Fleet::on_loopback(trial, one_node(false))?;
+        old.set_retention(
+            "[[rule]]\nname = 'r'\nuri = 'urn:ruled'\nkeep = '9d'\narchive = true\n",
+        )?;
+        bucket.wait_ready()?;
+        ask_with_bucket(&old, &bucket, &["archive", "set"], &[])?;
+        let client = BlockingClient::of(old.node(0))?;
+        let artifact = |uri, seed| SyntheticArtifact::new(uri, [sample(seed, 1_000)]);
+        // The cluster thins out its backups, so these are put back afterwards.
+        let mut saved = Vec::new();
+        let mut sync = || {
+            ask(&old, 0, &["archive", "sync"])?;
+            for (name, _) in bucket.list("backups/")? {
+                saved.extend(bucket.read(&name).map(|bytes| (name, bytes)));
+            }
+            anyhow::Ok(())
+        };
+        let release = |artifact: &SyntheticArtifact| {
+            artifact.push(&client)?;
+            ask(&old, 0, &["ref", "pin", &artifact.uri, "--name", "1.0"])
+        };
+        let unpin = || ask(&old, 0, &["ref", "unpin", "*", "--name", "1.0"]);
+        let (library, ruled) = (artifact("urn:library", 1), artifact("urn:ruled", 2));
+        ruled.push(&client)?;
+        release(&library)?;
+        release(&artifact("urn:app", 3))?;
+        sync()?;
+        unpin()?;
+        let corrected = artifact("urn:app", 4);
+        release(&corrected)?;
+        sync()?;
+        unpin()?;
+        artifact("urn:app", 5).push(&client)?;
+        sync()?;
+        drop((client, old));
+        for (name, bytes) in &saved {
+            bucket.write(name, bytes)?;
+        }
+        let (damaged, _) = saved.last().context("there is no backup")?;
+        bucket.write(damaged, b"damaged")?;
+
+        let options = Options {
+            folder: "new",
+            ..one_node(false)
+        };
+        let new = Fleet::on_loopback(trial, options)?;
+        let restore = |name| ask_with_bucket(&new, &bucket, &["restore"], &["--release", name]);
+        says(&restore("1.0")?, &format!("warning: skipping {damaged}"))?;
+        let expected = ["urn:app 1.0", "urn:library 1.0"];
+        ensure!(pins(&new)? == expected, "{:?}", pins(&new)?);
+        says(&restore("urn:ruled")?, "1 refs were restored")?;
+        let client = BlockingClient::of(new.node(0))?;
+        for artifact in [&library, &corrected, &ruled] {
+            artifact.pull(&client)?;
+        }
+        let rules = report(&new, 0, &["retention"])?.1.to_string();
+        ensure!(!rules.contains("urn:ruled"), "rules were restored: {rules}");
+        Ok(())
+    });
+}

@@ -1,0 +1,156 @@
+//! Protects: a restore names the revocations and purges that it undoes, or says that it cannot know.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, one_node, put_and_get, report, sample, says, write_file},
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+
+use super::{COMMAND_LIMIT, LIMIT};
+
+const CANNOT_KNOW: &str = "cannot know of purges and revocations";
+
+/// Returns the secret.
+fn create_token(fleet: &Fleet, words: &[&str]) -> Result<String> {
+    let printed = ask(fleet, 0, &[&["access", "token", "create"], words].concat())?;
+    let secret = printed.split_whitespace().max_by_key(|word| word.len());
+    Ok(secret.context("no token was printed")?.to_owned())
+}
+
+fn add_first_rule(fleet: &Fleet, rule: &str) -> Result<()> {
+    let (_, rules) = report(fleet, 0, &["access"])?;
+    let rules = rules["text"].as_str().context("no rules were printed")?;
+    let file = write_file(
+        fleet.trial(),
+        "rules",
+        &format!("[[rule]]\n{rule}\n{rules}"),
+    )?;
+    ask(fleet, 0, &["access", "set", &file]).map(drop)
+}
+
+#[test]
+fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes() {
+    Trial::run("backup-revocations", LIMIT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let leaked = create_token(&fleet, &["leaked", "--may", "push", "--others", "pull"])?;
+        create_token(&fleet, &["rotated"])?;
+        create_token(&fleet, &["unchanged"])?;
+        add_first_rule(&fleet, "who = 'certificate:*'\nmay = 'push'")?;
+        let file = trial.dir().join("backup.json").display().to_string();
+        ask(&fleet, 0, &["backup", &file])?;
+        let revoke = || {
+            ask(&fleet, 0, &["access", "token", "revoke", "leaked"])?;
+            create_token(&fleet, &["rotated", "--replace"])?;
+            create_token(&fleet, &["successor"])?;
+            add_first_rule(&fleet, "who = 'certificate:stolen'\nmay = 'nothing'")
+        };
+
+        revoke()?;
+        let printed = ask(&fleet, 0, &["restore", &file])?;
+        says(&printed, "does not have them: rotated, successor")?;
+        says(&printed, "revoked or replaced: leaked, rotated")?;
+        says(&printed, "certificate:stolen may push")?;
+        ensure!(!printed.contains(CANNOT_KNOW), "{printed}");
+        ensure!(put_and_get(&fleet, &leaked)? == [200, 200]);
+
+        revoke()?;
+        for expected in [
+            json!([
+                ["rotated", "successor"],
+                ["leaked", "rotated"],
+                ["certificate:stolen may push", "token:leaked may push"]
+            ]),
+            json!([[], [], []]),
+        ] {
+            let (exit, done) = report(&fleet, 0, &["restore", &file])?;
+            let lists = ["revoked_tokens", "revived_tokens", "regained_access"];
+            let lists = json!(lists.map(|name| &done[name]));
+            ensure!(exit.success() && lists == expected, "{exit}: {done}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_ones() {
+    Trial::run("backup-purges", LIMIT, |trial| {
+        let old = Fleet::on_loopback(trial, one_node(false))?;
+        let client = BlockingClient::of(old.node(0))?;
+        client.push("urn:nightly", client.upload(sample(1, 100))?)?;
+        let secret = sample(2, 100);
+        let hash = Digest::of(&secret).hex();
+        ask(&old, 0, &["blob", "purge", &hash, "--yes"])?;
+        let backup = |name: &str| {
+            let file = trial.dir().join(name).display().to_string();
+            ask(&old, 0, &["backup", &file]).map(|_| file)
+        };
+        let unpinned = backup("unpinned.json")?;
+        ask(&old, 0, &["ref", "pin", "urn:nightly"])?;
+        let pinned = backup("pinned.json")?;
+
+        trial.step("a restore into a running cluster");
+        let options = |folder, nodes| Options {
+            folder,
+            nodes,
+            ..Options::plain()
+        };
+        let merged = Fleet::on_loopback(trial, options("merged", 1))?;
+        let printed = ask(&merged, 0, &["restore", &unpinned])?;
+        says(&printed, &format!("weir blob purge {hash}"))?;
+        says(&printed, CANNOT_KNOW)?;
+        says(&printed, "The blobs of 1 unpinned refs were not checked")?;
+        let (exit, done) = report(&merged, 0, &["restore", &pinned])?;
+        ensure!(exit.code() == Some(1), "{exit}: {done}");
+        says(&done["lost_pins"].to_string(), "urn:nightly")?;
+        says(&done["missing_purges"].to_string(), &hash)?;
+        says(&done["unknown_history"].to_string(), CANNOT_KNOW)?;
+
+        trial.step("a cluster that begins with the backup");
+        let mut founded = Fleet::on_loopback(trial, options("founded", 0))?;
+        let mut init = |flags: &[&str]| {
+            let node = founded.make()?;
+            let mut words = founded.with_config("init", node);
+            words.extend(flags.iter().copied().map(String::from));
+            founded.weir(node, &words, COMMAND_LIMIT)
+        };
+        let printed = init(&["--restore", &pinned])?;
+        for expected in [
+            CANNOT_KNOW,
+            "1 purges",
+            "1 pinned refs",
+            "no access rules, so",
+        ] {
+            says(&printed, expected)?;
+        }
+        let printed = init(&["--restore", &pinned, "--json"])?;
+        says(&printed, "\"unarchived_pins\":1")?;
+        says(&printed, CANNOT_KNOW)?;
+        let restored = Fleet::restored(trial, options("restored", 1), &["--restore", &unpinned])?;
+        let client = BlockingClient::of(restored.node(0))?;
+        client.read(client.upload(sample(3, 100))?)?;
+        // Whether it is acknowledged or not, it must not be served.
+        let _ = client.upload(secret.clone());
+        ensure!(client.read(Digest::of(&secret)).is_err(), "it is back");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_recovery_says_that_it_cannot_know_later_purges() {
+    Trial::run("recover-purges", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        fleet.kill_all(&[0, 1, 2])?;
+        let mut words = fleet.with_config("recover", 0);
+        says(&fleet.weir(0, &words, COMMAND_LIMIT)?, CANNOT_KNOW)?;
+        words.push("--json".into());
+        says(
+            &fleet.weir(0, &words, COMMAND_LIMIT)?,
+            "\"unknown_history\"",
+        )
+    });
+}

@@ -1,0 +1,121 @@
+//! What `weir restore` reports.
+
+use std::process::ExitCode;
+
+use serde::Serialize;
+use weir_cluster::types::printable::printable;
+use weir_proto::cluster::RestoreRefsResponse;
+
+use crate::{
+    access::AccessChanges,
+    cli::{
+        say,
+        terminal::{note, say_json},
+    },
+};
+
+#[derive(Default, Serialize)]
+pub(super) struct Report {
+    pub(super) restored: u64,
+    pub(super) kept: u64,
+    /// Refs that are neither pinned nor archived, so that nobody has looked for their blobs.
+    pub(super) unchecked_refs: u64,
+    pub(super) lost_pins: Vec<LostPin>,
+    /// Refs of a release whose pin has expired.
+    pub(super) ended_pins: u64,
+    /// Hashes of the backup's purges that are not in force.
+    pub(super) missing_purges: Vec<String>,
+    /// The warning for a backup of another cluster.
+    pub(super) unknown_history: Option<String>,
+    #[serde(flatten)]
+    pub(super) access: AccessChanges,
+    pub(super) node_warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct LostPin {
+    instance: String,
+    uri: String,
+    why: String,
+}
+
+impl Report {
+    pub(super) fn add(&mut self, done: RestoreRefsResponse) {
+        self.restored += done.restored;
+        self.kept += done.kept;
+        let lost = done.lost_pins.into_iter().map(|lost| LostPin {
+            instance: lost.instance,
+            uri: lost.uri,
+            why: lost.why,
+        });
+        self.lost_pins.extend(lost);
+    }
+
+    /// Returns the exit code of the command.
+    pub(super) fn print(&self, json: bool) -> ExitCode {
+        for hash in &self.missing_purges {
+            note(&format!(
+                "The backup has a purge that is not active here: weir blob purge {}",
+                hash.escape_debug()
+            ));
+        }
+        if let Some(warning) = &self.unknown_history {
+            note(warning);
+        }
+        match json {
+            true => say_json(self),
+            false => say(self.text()),
+        }
+        if self.lost_pins.is_empty() {
+            return ExitCode::SUCCESS;
+        }
+        for lost in &self.lost_pins {
+            note(&format!("{}: {}", printable(&lost.uri), lost.why));
+        }
+        note(&format!("{} pins were not restored", self.lost_pins.len()));
+        ExitCode::FAILURE
+    }
+
+    fn text(&self) -> String {
+        let (restored, kept) = (self.restored, self.kept);
+        let mut text = format!("{restored} refs were restored, and {kept} already existed");
+        if self.unchecked_refs > 0 {
+            text += &format!(
+                "\nThe blobs of {} unpinned refs were not checked. A backup has none: a ref \
+                 without its blobs is a miss until a build pushes it again.",
+                self.unchecked_refs
+            );
+        }
+        if self.ended_pins > 0 {
+            text += &format!(
+                "\nThe pin of {} refs has expired, so it does not keep them: see `weir ref pin`",
+                self.ended_pins
+            );
+        }
+        text
+    }
+}
+
+pub(super) fn warn_of_access_changes(changes: &AccessChanges) {
+    let warnings = [
+        (
+            &changes.revoked_tokens,
+            "these tokens are revoked, since the backup does not have them",
+        ),
+        (
+            &changes.revived_tokens,
+            "these tokens of the backup are valid again, even if they were revoked or replaced",
+        ),
+        (
+            &changes.revived_issuers,
+            "these token issuers are trusted again, with the keys of the backup",
+        ),
+        (
+            &changes.regained_access,
+            "the rules of the backup allow more than those that they replace",
+        ),
+    ];
+    for (names, what) in warnings.iter().filter(|(names, _)| !names.is_empty()) {
+        note(&format!("warning: {what}: {}", names.join(", ")));
+    }
+}
