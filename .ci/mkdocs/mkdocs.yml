@@ -109,3 +109,4 @@ nav:
     - adr/0031-reading-through.md
     - adr/0032-the-archive.md
     - adr/0033-browsing-without-an-index.md
+    - adr/0034-deletion-needs-proof.md

@@ -420,3 +420,21 @@ tests:
   - expr: *firing
     eval_time: 2m
     exp_samples: [{labels: '{alertname="WeirArchiveIsDamaged"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_archive_readable', values: 0x15}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 11m
+    exp_samples: [{labels: '{alertname="WeirArchiveIsUnreadable"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_damaged_refs', values: 1x5}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples: [{labels: '{alertname="WeirRefsAreDamaged"}', value: 1}]

@@ -293,6 +293,21 @@ groups:
       summary: "Archiving fails, or refs have waited for six hours"
       runbook_url: docs/operations/alerts.md#weirarchivefallsbehind
 
+  - alert: WeirArchiveIsUnreadable
+    expr: weir_archive_readable == 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} cannot read the archive's bucket"
+      runbook_url: docs/operations/alerts.md#weirarchiveisunreadable
+
+  - alert: WeirRefsAreDamaged
+    expr: max by (cluster) (weir_damaged_refs) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value }} pinned or archived refs have lost blobs"
+      runbook_url: docs/operations/alerts.md#weirrefsaredamaged
+
   - alert: WeirArchiveIsDamaged
     expr: max by (cluster) (weir_archive_refs{state="damaged"}) > 0
     labels: {severity: critical}

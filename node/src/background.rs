@@ -1,6 +1,7 @@
 //! Background tasks of a node: repair, scrubbing as the cluster's settings say, erasure of purged
-//! blobs, and requests for retention passes.
+//! blobs, catching up with retention marks, and requests for retention passes.
 
+pub(crate) mod marks;
 mod purges;
 
 use std::{sync::Arc, time::Duration};
@@ -9,17 +10,22 @@ use tokio::sync::{mpsc, watch};
 use weir_cluster::{
     Digest, NodeId,
     blob::Lease,
+    chunking::{Chunked, purge::ChunkPurger},
     disk::Disk,
     peer::{Peers, VolumeState},
     placement::view::View,
     raft::Consensus,
     repair::{INTERVAL, Repair, RepairParts},
     replication::Replicated,
+    retention::RetentionAdmin,
     state::{ClusterVersion, Command},
     task::spawn,
 };
 
-use crate::{access::Access, clock::unix_now, status::kept_text, store::LocalStore};
+use crate::{
+    access::Access, chunk_search::ChunkSearch, clock::unix_now, status::kept_text,
+    store::LocalStore,
+};
 
 /// Most offered blobs whose slots wait for the next round of repair; later rounds find
 /// the others.
@@ -35,6 +41,7 @@ const STALL_CHECK: Duration = Duration::from_secs(1);
 pub(crate) struct BackgroundParts {
     pub(crate) me: NodeId,
     pub(crate) store: Arc<LocalStore>,
+    pub(crate) chunked: Chunked,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) view: watch::Receiver<Arc<View>>,
@@ -53,12 +60,20 @@ pub(crate) fn start(
     let lists = purges::ChunkLists {
         blobs: replicated.clone(),
         directory: parts.purges_directory,
+        saved_all: Arc::default(),
+    };
+    let search = ChunkSearch {
+        consensus: Arc::clone(&consensus),
+        chunks: ChunkPurger::new(replicated.clone()),
+        retention: RetentionAdmin::new(Arc::new(parts.chunked.clone()), consensus.state()),
     };
     purges::start(
         parts.me,
         Arc::clone(&parts.store),
         Arc::clone(&consensus),
         lists,
+        parts.chunked,
+        search,
     );
     // Taken once, here; a second call for the same gateway would receive nothing.
     let lacking = replicated
@@ -79,6 +94,7 @@ pub(crate) fn start(
     spawn(refetch_damaged(
         Arc::clone(&parts.store),
         Arc::clone(&repair),
+        Arc::clone(&consensus),
     ));
     spawn(catch_up_after_stalls(
         Arc::clone(&parts.store),
@@ -93,13 +109,26 @@ pub(crate) fn start(
 }
 
 /// Wakes repair when a replica was found damaged, so that it is fetched again at
-/// once.
-async fn refetch_damaged(store: Arc<LocalStore>, repair: Arc<Repair>) {
-    let damaged = store.damage_notify();
+/// once. It may have been the last copy of a pinned blob, which a retention pass finds out.
+async fn refetch_damaged(
+    store: Arc<LocalStore>,
+    repair: Arc<Repair>,
+    consensus: Arc<dyn Consensus>,
+) {
+    let (damaged, mut needs_pass) = (store.damage_notify(), false);
     drop(store);
     loop {
-        damaged.notified().await;
-        repair.wake();
+        tokio::select! {
+            () = damaged.notified() => {
+                repair.wake();
+                needs_pass = consensus.state().borrow().retention.pinned > 0;
+            }
+            () = tokio::time::sleep(RETRY), if needs_pass => {
+                if consensus.state().borrow().allows_pass_request(unix_now()) {
+                    needs_pass = consensus.propose(Command::RequestPass).await.is_err();
+                }
+            }
+        }
     }
 }
 

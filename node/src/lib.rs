@@ -11,6 +11,7 @@ mod background;
 mod backup;
 mod browse;
 mod builds;
+mod chunk_search;
 pub mod cli;
 mod client_config;
 mod clock;

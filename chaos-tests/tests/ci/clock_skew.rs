@@ -86,6 +86,13 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
         ensure!(served()? == 6, "a purge of old writes has taken new ones");
         ask(&fleet, 0, &["ac", "purge", "--since", "1h", "--yes"])?;
         ensure!(served()? == 0, "a purge has missed recent writes");
+
+        client.push("urn:recent", client.upload(sample(2, 100))?)?;
+        ask(&fleet, 0, &["ref", "rm", "--since", "1h"])?;
+        ensure!(
+            fleet.refs(0)?.is_empty(),
+            "a removal has missed a recent push"
+        );
         Ok(())
     });
 }

@@ -80,6 +80,8 @@ pub struct ChunkCounters {
 
 struct Resources {
     lists: ListCache,
+    /// See [`Chunked::set_erased_chunks`]. A blocking mutex: held to take or put a pointer.
+    erased: parking_lot::Mutex<Arc<std::collections::BTreeSet<[u8; 32]>>>,
     /// One permit for each upload.
     uploads: Arc<Semaphore>,
     /// One permit for each MiB that uploads and reads hold to work ahead. Nobody waits for these.
@@ -107,6 +109,7 @@ impl Chunked {
         let permits = |count: u64| Arc::new(Semaphore::new(count.max(1) as usize));
         let shared = Arc::new(Resources {
             lists: ListCache::default(),
+            erased: parking_lot::Mutex::default(),
             uploads: permits(config.memory_bytes / upload::MEMORY_BYTES),
             spare_mib: permits((config.memory_bytes / 4) >> 20),
             uploaded_bytes: AtomicU64::new(0),

@@ -36,9 +36,11 @@ const CONCURRENT_TABLES: usize = 4;
 /// The effect of a purge on chunked blobs.
 #[derive(Default, Debug)]
 pub struct ChunkSurvey {
-    /// The hashes to erase: the tables of the purged blobs, and the chunks that only they use.
+    /// The hashes to erase: those of `all` that no other chunked blob uses.
     pub erased: BTreeSet<[u8; 32]>,
-    /// Number of the chunks in `erased`.
+    /// The tables and chunks of these and all earlier purged blobs, shared ones included.
+    pub all: BTreeSet<[u8; 32]>,
+    /// Number of the chunks of these blobs in `erased`.
     pub exclusive_chunks: u64,
     /// Number of the chunks that stay for other blobs.
     pub shared_chunks: u64,
@@ -65,7 +67,17 @@ impl ChunkPurger {
         hashes: &BTreeSet<ContentHash>,
         purges: &BlobPurges,
     ) -> Result<ChunkSurvey, Error> {
-        survey(&self.0, hashes, purges).await
+        let earlier = self.read_hashes(purges.purged_chunks()).await?;
+        survey(&self.0, hashes, purges, earlier).await
+    }
+
+    /// The hashes of a list; none if it is lost.
+    async fn read_hashes(&self, list: Option<Digest>) -> Result<BTreeSet<[u8; 32]>, Error> {
+        let Some(list) = list else {
+            return Ok(BTreeSet::new());
+        };
+        let bytes = read_part(&self.0, list).await?;
+        Ok(erasure_list::decode(&bytes.unwrap_or_default()))
     }
 
     /// Stores a list of the hashes to erase, together with those of an earlier list.
@@ -82,6 +94,7 @@ async fn survey(
     blobs: &Replicated,
     hashes: &BTreeSet<ContentHash>,
     purges: &BlobPurges,
+    mut earlier: BTreeSet<[u8; 32]>,
 ) -> Result<ChunkSurvey, Error> {
     let is_named = |hash: &[u8; 32]| hashes.contains(&ContentHash(*hash));
     let records = complete_records(blobs).await?.into_iter();
@@ -98,10 +111,19 @@ async fn survey(
     }
 
     let (mut survey, mut shared) = (ChunkSurvey::default(), HashSet::new());
+    survey.all = chunks
+        .iter()
+        .chain(&tables)
+        .chain(&earlier)
+        .copied()
+        .collect();
     let lists = stream::iter(others).map(|record| read_list(blobs, record));
     let mut lists = lists.buffered(CONCURRENT_TABLES);
     while let Some(list) = lists.try_next().await? {
         let Some(list) = list else { continue };
+        if !earlier.is_empty() {
+            list.parts().for_each(|part| _ = earlier.remove(&part.hash));
+        }
         let used = list.chunks().iter().map(|chunk| chunk.hash);
         let used = used.filter(|hash| is_named(hash) || chunks.contains(hash));
         let (purged, kept): (HashSet<_>, HashSet<_>) = used.partition(is_named);
@@ -119,6 +141,7 @@ async fn survey(
     survey.exclusive_chunks = chunks.len() as u64;
     survey.erased = chunks;
     survey.erased.append(&mut tables);
+    survey.erased.append(&mut earlier);
     Ok(survey)
 }
 

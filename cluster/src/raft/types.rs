@@ -51,9 +51,12 @@ impl fmt::Display for Proposal {
             Command::ChangeArchive { .. } => "change the archive",
             Command::ArchiveRefs { .. } => "archive refs",
             Command::UnarchiveRefs { .. } => "unarchive refs",
+            Command::ReportDamage { .. } => "report damaged refs",
             Command::RequestPass => "request a retention pass",
             Command::EndPass { .. } => "end a retention pass",
-            Command::PurgeResults { .. } => "remove action results",
+            Command::PurgeResults { .. } | Command::PurgeResultsAt { .. } => {
+                "remove action results"
+            }
             Command::PurgeBlob { .. } => "purge a blob",
             Command::LiftPurges { .. } => "lift purges",
             Command::BlobsErased { .. } => "blobs erased",

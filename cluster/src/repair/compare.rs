@@ -61,7 +61,12 @@ impl Worker {
                 .observe_sizes(list.iter().map(|blob| blob.digest.size));
         }
         let local = Arc::clone(&self.local);
-        let found = plan::compare_lists(view, batch, &own, &lists, |blob| local.declines(blob));
+        let mut found = plan::compare_lists(view, batch, &own, &lists, |blob| local.declines(blob));
+        // A pass may mark the source between the list and the copy, and then end.
+        let pass = self.consensus.state().borrow().retention.next_pass();
+        for wanted in found.wanted.iter_mut().filter(|it| it.blob.pass > 0) {
+            wanted.blob.pass = wanted.blob.pass.max(pass);
+        }
         let is_listed = |members: &[NodeId]| members.iter().all(|id| lists.contains_key(id));
         let listed = batch.iter().filter(|slot| is_listed(&slot.members));
         self.progress.listed(

@@ -74,7 +74,7 @@ pub(super) struct Worker {
     pub(super) me: NodeId,
     pub(super) local: Arc<dyn Inventory>,
     pub(super) peers: Arc<dyn Peers>,
-    consensus: Arc<dyn Consensus>,
+    pub(super) consensus: Arc<dyn Consensus>,
     triggers: Triggers,
     pub(super) interval: Duration,
     pub(super) throttle: Throttle,

@@ -20,10 +20,42 @@ use super::{
 };
 use crate::{
     Digest, Error,
-    blob::{BlobStream, ClusterBlobs, CopyStatus},
+    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Presence},
     raft::Consensus,
-    state::{ClusterState, ContentHash, Ref, RefKey, refs::manifest::ArtifactParts},
+    state::{
+        ClusterState, Command, ContentHash, Ref, RefKey, damage::Damage,
+        refs::manifest::ArtifactParts,
+    },
 };
+
+/// Refs in one report: with the longest keys 2 MiB.
+const REPORTED_AT_ONCE: usize = 128;
+
+/// Records damaged refs in the cluster state, as far as they are new and it has a place for them.
+pub async fn report_damage(
+    consensus: &dyn Consensus,
+    damaged: Vec<(RefKey, Damage)>,
+) -> Result<(), Error> {
+    let states = consensus.state();
+    for refs in damaged.chunks(REPORTED_AT_ONCE) {
+        let (state, mut damaged) = (states.borrow().clone(), refs.to_vec());
+        let known = &state.retention.damaged;
+        damaged.retain(|(key, damage)| {
+            let recorded = known.refs.get(key);
+            recorded.map_or(!known.has_more, |it| it.revision != damage.revision)
+        });
+        for (key, Damage { blob, .. }) in &damaged {
+            tracing::error!(uri = ?key.uri, %blob, "a pinned or archived ref has lost a blob");
+        }
+        if state.has_deletion_proofs() && !damaged.is_empty() {
+            let healed = Vec::new();
+            consensus
+                .propose(Command::ReportDamage { damaged, healed })
+                .await?;
+        }
+    }
+    Ok(())
+}
 
 /// The retention operations that admin commands run on demand. Cheap to clone.
 #[derive(Clone)]
@@ -39,7 +71,7 @@ impl RetentionAdmin {
     }
 
     /// Marks the closure of a ref for a retention pass. Returns one of its blobs that no node
-    /// holds, if there is any. An archived ref needs no marks.
+    /// holds, if there is any. An archived ref is neither marked nor checked.
     ///
     /// Fails if a blob was not found and a node did not respond.
     pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
@@ -61,6 +93,24 @@ impl RetentionAdmin {
             (Some(_), Some(error)) => Err(error),
             (absent, _) => Ok(absent.copied()),
         }
+    }
+
+    /// See [`ClusterBlobs::peek_batch`].
+    pub async fn read_batch(&self, blobs: &[Digest]) -> HashMap<Digest, bytes::Bytes> {
+        self.blobs.peek_batch(blobs).await
+    }
+
+    /// See [`ClusterBlobs::presence`].
+    pub async fn presence(&self, blobs: BTreeSet<Digest>) -> Presence {
+        self.blobs.presence(blobs).await
+    }
+
+    /// See [`ClusterBlobs::stored_as`].
+    pub async fn stored_as(
+        &self,
+        blobs: &[Digest],
+    ) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
+        self.blobs.stored_as(blobs).await
     }
 
     /// The blobs that a ref needs. [`Error::NotFound`] if its manifest is certainly absent.

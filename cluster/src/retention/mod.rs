@@ -18,9 +18,9 @@
 //!
 //! - a blob of a ref that a rule or a pin keeps is not evicted. A mark needs no renewal: it
 //!   holds until a later pass has ended that did not renew it. A node that a pass has not
-//!   reached keeps what it kept before;
-//! - of an archived ref only the manifest and a small target are marked, and it is never removed
-//!   for a missing blob;
+//!   reached keeps what it kept before, and derives the new marks itself ([`MarkCatchUp`]);
+//! - a pinned or archived ref is never removed for a missing blob: it is reported as damaged;
+//! - of an archived ref only the manifest and a small target are marked;
 //! - a push or fetch marks the closure of its ref itself ([`RulesSource::lease`]);
 //! - a ref is removed only when every node that may hold one of its blobs has
 //!   reported it missing, or when it has expired. If the result is indeterminate, the ref stays
@@ -40,6 +40,7 @@
 //! the moment in which it is removed.
 
 mod admin;
+mod catch_up;
 mod chunk_status;
 mod containing;
 mod distinct_bytes;
@@ -67,7 +68,8 @@ use tokio::{sync::mpsc, task::AbortHandle};
 #[doc(hidden)]
 pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
 pub use self::{
-    admin::RetentionAdmin,
+    admin::{RetentionAdmin, report_damage},
+    catch_up::{MarkCatchUp, Missed},
     chunk_status::ChunkStatus,
     distinct_bytes::{DistinctBytes, is_sampled},
     pass::closure_batch_len,

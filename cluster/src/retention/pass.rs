@@ -168,12 +168,9 @@ impl Pass {
         presence: &Presence,
         outcome: &mut Outcome,
     ) -> Result<(), Error> {
-        let manifests: BTreeSet<Digest> = refs
-            .iter()
-            .filter_map(|(_, found, _)| found.value.manifest)
-            .collect();
-        let manifests: Vec<_> = manifests.into_iter().collect();
-        let mut read = blobs.peek_batch(&manifests).await;
+        let rows = refs.iter();
+        let rows = rows.map(|(key, found, kept)| (*key, *found, !kept.by.is_empty()));
+        let read = read_manifests(blobs, &self.begun, rows, presence).await?;
         let mut marks = BTreeSet::new();
         let mut needed = Vec::new();
         for (key, found, kept) in refs {
@@ -183,19 +180,12 @@ impl Pass {
                 false => ArtifactParts::empty(),
             };
             let parts = found.parts() - trimmed;
-            if let Some(manifest) = found.value.manifest.filter(|_| is_kept)
-                && presence.idle.contains_key(&manifest)
-                && !read.contains_key(&manifest)
-            {
-                // Without it the pass would end, and leave the closure unmarked.
-                read.insert(manifest, blobs.peek_whole(manifest).await?);
-            }
             let closure = match closure(found, &read, parts) {
                 Ok(closure) => closure,
-                Err(error) if is_kept && presence.may_hide_blobs => return Err(error),
                 Err(Error::NotFound(manifest)) if is_kept => {
                     let incomplete = ((*key).clone(), found.revision, manifest);
                     outcome.incomplete.push(incomplete);
+                    marks.insert(found.value.digest);
                     continue;
                 }
                 Err(error) if is_kept => return Err(error),
@@ -207,16 +197,8 @@ impl Pass {
                 refs.push(((*key).clone(), found.revision));
             }
             if is_kept && self.number.is_some() {
-                let mut unmarked: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
-                if self.begun.is_archived(found) {
-                    // Purges and garbage collection read the manifest, and listings the target.
-                    let is_small_target = |blob: &Digest| {
-                        *blob == found.value.digest && blob.size <= SMALL_BLOB_BYTES
-                    };
-                    unmarked.retain(|blob| {
-                        Some(*blob) == found.value.manifest || is_small_target(blob)
-                    });
-                }
+                let all = closure.iter().map(|(digest, _)| *digest).collect();
+                let mut unmarked = protected(&self.begun, key, found, all);
                 unmarked.retain(|blob| self.marked.get(&cache_key(blob)).is_none());
                 marks.extend(unmarked.iter().copied());
                 needed.push((*key, found.revision, unmarked));
@@ -252,6 +234,61 @@ impl Pass {
         }
         Ok(())
     }
+}
+
+/// Reads the manifests of refs, each of which comes with `true` if it is kept. Fails if that of a
+/// kept ref cannot be read now and may be somewhere, since its closure would stay unmarked.
+pub(super) async fn read_manifests<'a>(
+    blobs: &dyn ClusterBlobs,
+    state: &ClusterState,
+    refs: impl Iterator<Item = (&'a RefKey, &'a Ref, bool)>,
+    presence: &Presence,
+) -> Result<HashMap<Digest, Bytes>, Error> {
+    let (mut manifests, mut required) = (BTreeSet::new(), BTreeSet::new());
+    for (key, found, is_kept) in refs {
+        let Some(manifest) = found.value.manifest else {
+            continue;
+        };
+        manifests.insert(manifest);
+        // A rule also matches refs that were evicted before it, so fewer copies than a write quorum
+        // count as none. A pin was complete, so only a loss that all nodes confirm does.
+        let was_complete = found.has_pins() && state.damage_of(key, found).is_none();
+        let may_be_hidden = (was_complete || presence.may_hide_blobs)
+            && !presence.lost.contains(&manifest)
+            && !state.is_archived(found);
+        if is_kept && (may_be_hidden || presence.idle.contains_key(&manifest)) {
+            required.insert(manifest);
+        }
+    }
+    let mut read = blobs.peek_batch(&Vec::from_iter(manifests)).await;
+    required.retain(|manifest| !read.contains_key(manifest));
+    for manifest in required {
+        read.insert(manifest, blobs.peek_whole(manifest).await?);
+    }
+    Ok(read)
+}
+
+/// The error for a blob that may be on a node that does not respond.
+pub(super) fn out_of_reach(blob: Digest) -> Error {
+    Error::Internal(format!(
+        "blob {blob} may be on a node that does not respond"
+    ))
+}
+
+/// The blobs of a kept ref's closure that the nodes must not evict.
+pub(super) fn protected(
+    state: &ClusterState,
+    key: &RefKey,
+    found: &Ref,
+    mut closure: Vec<Digest>,
+) -> Vec<Digest> {
+    if state.relies_on_archive(key, found) {
+        // Purges and garbage collection read the manifest, and listings the target.
+        let is_small_target =
+            |blob: &Digest| *blob == found.value.digest && blob.size <= SMALL_BLOB_BYTES;
+        closure.retain(|blob| Some(*blob) == found.value.manifest || is_small_target(blob));
+    }
+    closure
 }
 
 /// The blobs that every sweep checks: the targets and manifests of refs.

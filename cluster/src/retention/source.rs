@@ -53,7 +53,7 @@ impl RulesSource {
         let is_pinned = found.is_some_and(Ref::has_pins);
         let is_kept = is_pinned || self.rules().keep_new(key);
         let state = self.state.borrow();
-        let is_kept = is_kept && !found.is_some_and(|found| state.is_archived(found));
+        let is_kept = is_kept && !found.is_some_and(|found| state.relies_on_archive(key, found));
         Lease {
             seconds: state.settings.lease_seconds,
             pass: if is_kept {

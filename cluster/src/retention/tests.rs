@@ -1,6 +1,7 @@
 mod archived;
 mod chunks;
 mod clocks;
+mod damage;
 mod layers;
 mod marks;
 

@@ -2,7 +2,7 @@
 //! then rests.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -17,15 +17,18 @@ use tokio::{
 
 use super::{
     PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect,
+    admin::report_damage,
     majority_clock::MajorityClock,
     pass::{Pass, anchors_of},
     source::RulesSource,
 };
 use crate::{
-    Error, NodeId,
+    Digest, Error, NodeId,
     blob::ClusterBlobs,
     raft::Consensus,
-    state::{ClusterState, Command, Ref, RefKey, Response, refs::manifest::ArtifactParts},
+    state::{
+        ClusterState, Command, Ref, RefKey, Response, damage::Damage, refs::manifest::ArtifactParts,
+    },
 };
 
 /// The shortest rest after a page.
@@ -125,7 +128,11 @@ impl Worker {
             let begun = Instant::now();
             match is_due {
                 true => self.sweep().await,
-                false => self.check(suspects).await,
+                false => {
+                    if let Err(error) = self.check(suspects).await {
+                        tracing::debug!(%error, "incomplete refs wait for the next fetch");
+                    }
+                }
             }
             let rest = begun.elapsed() * TRANQUILITY;
             sleep(rest.clamp(REST, LONGEST_REST)).await;
@@ -202,15 +209,16 @@ impl Worker {
         let last = last.map(|(key, _)| key.clone());
         let presence = self.blobs.presence(anchors_of(&page)).await;
         let state = self.state.borrow().clone();
-        let is_lost = |of: &Ref| {
-            !state.is_archived(of) && of.value.anchors().any(|blob| presence.lost.contains(&blob))
-        };
         let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
         let (mut lost, mut over, mut left) = (Vec::new(), Vec::new(), Vec::new());
         for (key, of) in page {
+            let gone = of.value.anchors().find(|blob| presence.lost.contains(blob));
+            let gone = gone.filter(|_| !state.is_archived(&of));
+            lost.extend(gone.map(|blob| (key.clone(), of.clone(), blob)));
             match () {
-                () if is_lost(&of) => lost.push((key, of.revision)),
-                () if is_expired(&of) && !of.is_pinned_at(now) => over.push((key, of.revision)),
+                () if of.is_pinned_at(now) => left.push((key, of)),
+                () if gone.is_some() => {}
+                () if is_expired(&of) => over.push((key, of.revision)),
                 () => left.push((key, of)),
             }
         }
@@ -228,10 +236,10 @@ impl Worker {
                 revision,
                 blobs: vec![blob],
             });
-            self.check(suspects.collect()).await;
+            self.check(suspects.collect()).await?;
         }
-        self.remove_lost_refs(lost).await;
-        self.remove_refs(over, OVER, Some(now)).await;
+        self.settle_lost(lost).await?;
+        self.remove_refs(over, OVER, now).await;
         self.reached = last;
         Ok(self.reached.is_some())
     }
@@ -247,43 +255,63 @@ impl Worker {
         }
     }
 
-    /// Removes those of the refs that have lost a blob for certain.
-    async fn check(&self, mut suspects: Vec<Suspect>) {
+    /// Deals with those of the refs that have lost a blob for certain.
+    async fn check(&self, suspects: Vec<Suspect>) -> Result<(), Error> {
         let state = self.state.borrow().clone();
-        suspects.retain(|suspect| {
-            let found = self.consensus.applied_ref(&suspect.key);
-            matches!(found, Ok(Some(found)) if !state.is_archived(&found))
+        // A map: many fetches may have reported the same ref.
+        let mut refs = BTreeMap::new();
+        for Suspect {
+            key,
+            revision,
+            blobs,
+        } in suspects
+        {
+            let found = self.consensus.applied_ref(&key)?;
+            // Whether the bucket has the blob is the archive's to find out.
+            if let Some(found) =
+                found.filter(|it| it.revision == revision && !state.is_archived(it))
+            {
+                refs.entry(key)
+                    .or_insert((found, Vec::new()))
+                    .1
+                    .extend(blobs);
+            }
+        }
+        let blobs = refs.values().flat_map(|(_, blobs)| blobs);
+        let gone = self.blobs.presence(blobs.copied().collect()).await.lost;
+        let lost = refs.into_iter().filter_map(|(key, (found, blobs))| {
+            let blob = blobs.into_iter().find(|blob| gone.contains(blob))?;
+            Some((key, found, blob))
         });
-        let blobs = suspects.iter().flat_map(|suspect| &suspect.blobs);
-        let lost = self.blobs.presence(blobs.copied().collect()).await.lost;
-        let is_lost = |suspect: &Suspect| suspect.blobs.iter().any(|blob| lost.contains(blob));
-        // A set: many fetches may have reported the same ref.
-        let refs: BTreeSet<(RefKey, u64)> = suspects
-            .into_iter()
-            .filter(is_lost)
-            .map(|suspect| (suspect.key, suspect.revision))
-            .collect();
-        self.remove_lost_refs(refs.into_iter().collect()).await;
+        self.settle_lost(lost.collect()).await
     }
 
-    async fn remove_lost_refs(&self, refs: Vec<(RefKey, u64)>) {
+    /// Reports the pinned ones of refs with a lost blob as damaged, and removes the others.
+    async fn settle_lost(&self, refs: Vec<(RefKey, Ref, Digest)>) -> Result<(), Error> {
+        let now = match refs.iter().any(|(_, found, _)| found.has_pins()) {
+            true => self.clock.now(&self.consensus.roles().voters).await?,
+            // Spares every ref that gains a pin meanwhile.
+            false => 0,
+        };
         let rules = self.rules.rules();
-        let (lost, evicted) = refs.into_iter().partition(|(key, _)| rules.keep_new(key));
-        self.remove_refs(lost, LOST, None).await;
-        self.remove_refs(evicted, EVICTED, None).await;
+        let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());
+        for (key, found, blob) in refs {
+            let revision = found.revision;
+            match () {
+                () if found.is_pinned_at(now) => damaged.push((key, Damage { revision, blob })),
+                () if rules.keep_new(&key) => lost.push((key, revision)),
+                () => evicted.push((key, revision)),
+            }
+        }
+        self.remove_refs(lost, LOST, now).await;
+        self.remove_refs(evicted, EVICTED, now).await;
+        report_damage(&*self.consensus, damaged).await
     }
 
-    async fn remove_refs(
-        &self,
-        refs: Vec<(RefKey, u64)>,
-        why: &str,
-        unless_pinned_at: Option<u64>,
-    ) {
+    /// Removes refs, unless they are pinned at a Unix second.
+    async fn remove_refs(&self, refs: Vec<(RefKey, u64)>, why: &str, now: u64) {
         for refs in refs.chunks(REFS_AT_ONCE) {
-            let command = self
-                .state
-                .borrow()
-                .removal(refs.to_vec(), why, unless_pinned_at);
+            let command = self.state.borrow().removal(refs.to_vec(), why, Some(now));
             match self.consensus.propose(command).await {
                 Ok(Response::Done { .. }) => {
                     let count = refs.len() as u64;

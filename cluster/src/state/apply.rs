@@ -63,7 +63,12 @@ pub fn apply(
     if state.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
         return Ok(refused("the cluster is not initialized yet"));
     }
-    let done = match command {
+    let had_lost_owner = state.retention.damaged.is_unchecked && state.has_lost_owner();
+    let adds_pin = matches!(
+        command,
+        Command::AddPin { .. } | Command::PinRefs { pin: Some(_), .. }
+    );
+    let mut done = match command {
         Command::InitCluster {
             cluster,
             version,
@@ -121,7 +126,7 @@ pub fn apply(
         Command::SpendJoinToken { name, id } => join_tokens::spend(state, name, id),
         Command::RevokeJoinTokens => Ok(join_tokens::revoke(state)),
         Command::RotateCa { step } => super::authority::apply(state, step).map(|()| CHANGED),
-        Command::RaiseVersion { version } => raise_version(state, version),
+        Command::RaiseVersion { version } => raise_version(state, version, revision),
         Command::SetRetention { text, replaces } => {
             let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
             replace(rules, text, replaces, revision, limit).inspect(|_| {
@@ -147,7 +152,14 @@ pub fn apply(
             usage,
         } => retention::end_pass(state, pass, changed, &nodes, usage),
         Command::PurgeResults { results } => state.purges.add(revision, results).map(|()| CHANGED),
-        Command::PurgeBlob { hashes, at } => state.blob_purges.add(&hashes, at).map(|()| CHANGED),
+        Command::PurgeResultsAt { results, at } => {
+            state.purges.add_at(at, results).map(|()| CHANGED)
+        }
+        Command::PurgeBlob { hashes, at } => {
+            let is_small = state.has_deletion_proofs();
+            let added = state.blob_purges.add_sized(&hashes, at, is_small);
+            added.map(|()| CHANGED)
+        }
         Command::LiftPurges { hashes } => state.blob_purges.lift(&hashes).map(|()| CHANGED),
         Command::BlobsErased { id, number } => {
             super::blob_purges::mark_erased(state, id, number).map(|()| CHANGED)
@@ -164,8 +176,9 @@ pub fn apply(
             blobs,
             list,
             at,
+            proof,
         } => {
-            let added = state.blob_purges.add_chunked(search, &blobs, list, at);
+            let added = super::chunk_purges::purge(state, search, &blobs, list, at, proof);
             added.map(|()| CHANGED)
         }
         Command::SetUpstream { name, upstream } => {
@@ -183,10 +196,20 @@ pub fn apply(
         Command::UnarchiveRefs { refs, round, now } => {
             retention::unarchive(state, rows, refs, round, now)?
         }
+        Command::ReportDamage { damaged, healed } => {
+            super::damage::report(state, damaged, &healed, revision);
+            Ok(CHANGED)
+        }
     };
+    if let Ok(change) = &mut done
+        && adds_pin
+    {
+        retention::record_pin(state, change, revision);
+    }
     if matches!(done, Ok(Change { changed: true, .. })) {
         // A report, a lifted purge or the removal of a member may end it.
         super::chunk_purges::end_finished_erasure(state);
+        super::damage::follow_owners(state, had_lost_owner, revision);
     }
     Ok(match done {
         Ok(Change { changed, rows }) => Effects {
@@ -245,14 +268,26 @@ fn init_cluster(
     Ok(CHANGED)
 }
 
-fn raise_version(state: &mut ClusterState, version: ClusterVersion) -> Result<Change, Rejection> {
+fn raise_version(
+    state: &mut ClusterState,
+    version: ClusterVersion,
+    revision: u64,
+) -> Result<Change, Rejection> {
     let current = state.version;
     if version < current {
         return Err(format!(
             "the cluster has version {current} and cannot be downgraded to {version}"
         ));
     }
+    let had_proofs = state.has_deletion_proofs();
     state.version = version;
+    if state.has_deletion_proofs() && !had_proofs {
+        // There may be pins that were not recorded, and damage that was not reported.
+        (state.retention.pinned, state.retention.changed) = (revision, revision);
+        if let Some(archive) = &mut state.archive {
+            archive.requested += 1;
+        }
+    }
     Ok(if version == current {
         UNCHANGED
     } else {

@@ -5,7 +5,7 @@
 //! name the round that made them, and the beginning of a round invalidates all earlier ones
 //! (docs/adr/0032).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,14 @@ use super::{ClusterState, Ref, upstreams::MAX_CONFIG_BYTES};
 /// Most retired packs: 640 GiB of garbage in one grace period, and 150 KB of state.
 pub const MAX_RETIRED_PACKS: usize = 10_000;
 
-/// Longest [`ArchiveProgress::error`].
+/// Longest text in an [`ArchiveProgress`].
 pub const MAX_ERROR_BYTES: usize = 1_000;
+
+/// [`ArchiveConfig::scrub_bytes`] unless an operator sets it.
+pub const DEFAULT_SCRUB_BYTES: u64 = 1 << 30;
+
+/// Backups that [`History`] remembers one by one: far more than can be in flight.
+const OWN_BACKUPS: usize = 32;
 
 /// Id of an archive. It is stored in the bucket, so it follows a copy to another place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -60,6 +66,42 @@ pub struct ArchiveConfig {
     pub grace_seconds: u32,
     /// Longest time between two backups of the cluster's state.
     pub backup_seconds: u32,
+    /// Bytes that the scrub reads per day, 0 for none; by default [`DEFAULT_SCRUB_BYTES`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_bytes: Option<u64>,
+}
+
+/// Id of a backup in the bucket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupId {
+    /// Its place in the order of backups, from 1; 0 for all that earlier cluster versions wrote.
+    pub sequence: u64,
+    /// Random, since two copies of a cluster would choose the same sequence number.
+    pub token: u64,
+}
+
+/// The backups that hold nothing which this state does not know.
+///
+/// An id is recorded after its backup was composed and before it is written. So a state that has
+/// the id is at least as new as the backup, from whatever snapshot it was started.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct History {
+    /// All backups up to this sequence number.
+    settled: Option<u64>,
+    /// Later ones that this cluster has written, or may have.
+    own: BTreeSet<BackupId>,
+}
+
+/// The last pack that the scrub has read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScrubPosition {
+    pub pack: PackId,
+    /// Bytes that were read, and the Unix second. Together they decide when the next pack is due.
+    pub bytes: u64,
+    pub at: u64,
 }
 
 /// Agreed state of the archive.
@@ -74,6 +116,10 @@ pub struct Archive {
     /// Packs that nothing new may rely on, each with the Unix second since when.
     pub retired: BTreeMap<PackId, u64>,
     pub progress: ArchiveProgress,
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub history: History,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrubbed: Option<ScrubPosition>,
 }
 
 /// The latest report of the node that writes the archive. Times are Unix seconds, 0 for never.
@@ -99,6 +145,16 @@ pub struct ArchiveProgress {
     pub covered: u64,
     /// The reason why the last round failed, if it did.
     pub error: Option<String>,
+    /// [`Retention::pinned`](super::Retention::pinned) as of the last backup.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub pinned: u64,
+    /// Why the bucket has refused to delete garbage in the last collection, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undeleted: Option<String>,
+    /// The number of a purge, and what the bucket still holds of its blobs, and why. While
+    /// [`Self::erased_purge`] is behind that number, this is the obstacle.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub purge_remains: Option<(u64, String)>,
 }
 
 /// A change of [`Archive`].
@@ -114,7 +170,8 @@ pub enum ArchiveStep {
     Request,
     /// Begins a round.
     Begin,
-    /// Retires packs as of a Unix second, which never moves forward. Without a round, they were found damaged.
+    /// Retires packs as of a Unix second, which never moves forward. The second 0
+    /// allows their deletion. Without a round, they were found damaged.
     Retire {
         round: Option<u64>,
         packs: Vec<PackId>,
@@ -127,6 +184,77 @@ pub enum ArchiveStep {
         round: u64,
         progress: Box<ArchiveProgress>,
     },
+    /// Announces a backup.
+    Reserve { round: u64, backup: BackupId },
+    /// Records that the backups up to a sequence number are merged or discarded.
+    Settle { sequence: u64 },
+    /// Moves the scrub on.
+    Scrubbed { position: ScrubPosition },
+}
+
+impl ArchiveStep {
+    pub(super) fn needs_deletion_proofs(&self) -> bool {
+        match self {
+            Self::Reserve { .. } | Self::Settle { .. } | Self::Scrubbed { .. } => true,
+            Self::Configure { config } => config.scrub_bytes.is_some(),
+            Self::Report { progress, .. } => {
+                let has_text = progress.undeleted.is_some() || progress.purge_remains.is_some();
+                has_text || progress.pinned > 0
+            }
+            _ => false,
+        }
+    }
+}
+
+impl ArchiveProgress {
+    /// What the bucket holds of purged blobs after a collection for this purge.
+    #[must_use]
+    pub fn remains_of(&self, purge: u64) -> Option<&str> {
+        let remains = self
+            .purge_remains
+            .as_ref()
+            .filter(|(number, _)| *number == purge);
+        remains.map(|(_, text)| &**text)
+    }
+}
+
+impl History {
+    /// The history of a cluster that starts from this backup.
+    #[must_use]
+    pub fn up_to(sequence: u64) -> Self {
+        Self {
+            settled: Some(sequence),
+            own: BTreeSet::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn contains(&self, backup: BackupId) -> bool {
+        self.settled >= Some(backup.sequence) || self.own.contains(&backup)
+    }
+
+    /// The highest sequence number that may be in use.
+    #[must_use]
+    pub fn last(&self) -> u64 {
+        let own = self.own.last().map(|backup| backup.sequence);
+        own.max(self.settled).unwrap_or(0)
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn reserve(&mut self, backup: BackupId) {
+        self.own.insert(backup);
+        // A round has checked the bucket, so nothing from before sequence numbers is left out.
+        self.settle(backup.sequence.saturating_sub(OWN_BACKUPS as u64));
+    }
+
+    fn settle(&mut self, sequence: u64) {
+        self.settled = self.settled.max(Some(sequence));
+        self.own.retain(|backup| backup.sequence > sequence);
+    }
 }
 
 impl Archive {
@@ -139,6 +267,8 @@ impl Archive {
             requested: 1,
             retired: BTreeMap::new(),
             progress: ArchiveProgress::default(),
+            history: History::default(),
+            scrubbed: None,
         }
     }
 
@@ -219,11 +349,27 @@ pub(super) fn apply(
         }
         ArchiveStep::Report { round, progress } => {
             archive.check_round(Some(round))?;
-            if progress.error.as_ref().map_or(0, String::len) > MAX_ERROR_BYTES {
+            let remains = progress.purge_remains.as_ref().map(|(_, text)| text);
+            let texts = [
+                progress.error.as_ref(),
+                progress.undeleted.as_ref(),
+                remains,
+            ];
+            if texts
+                .into_iter()
+                .flatten()
+                .any(|it| it.len() > MAX_ERROR_BYTES)
+            {
                 return Err(format!("the error exceeds {MAX_ERROR_BYTES} bytes"));
             }
             archive.progress = *progress;
         }
+        ArchiveStep::Reserve { round, backup } => {
+            archive.check_round(Some(round))?;
+            archive.history.reserve(backup);
+        }
+        ArchiveStep::Settle { sequence } => archive.history.settle(sequence),
+        ArchiveStep::Scrubbed { position } => archive.scrubbed = Some(position),
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{ChunkErasure, ClusterState};
-use crate::{DigestFunction, NodeId, types::digest::hex};
+use crate::{Digest, DigestFunction, NodeId, types::digest::hex};
 
 /// Most purges in force. They are part of the cluster state, which travels whole: about 100 KB.
 pub const MAX_BLOB_PURGES: usize = 1_000;
@@ -40,6 +40,9 @@ pub struct BlobPurges {
     /// See [`Self::chunk_erasure`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) erasure: Option<ChunkErasure>,
+    /// See [`Self::purged_chunks`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) chunks: Option<Digest>,
 }
 
 /// The purge of one blob. The blob's hashes by different digest functions share it.
@@ -51,6 +54,9 @@ pub struct BlobPurge {
     /// Unix second, for people.
     #[serde(rename = "t")]
     pub at: u64,
+    /// `true` if the blob is known to be too small for chunks.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_small: bool,
 }
 
 impl BlobPurges {
@@ -115,6 +121,15 @@ impl BlobPurges {
     /// Purges a blob. If it is purged already it gets a new number, so that all nodes search
     /// their disks again.
     pub fn add(&mut self, hashes: &BTreeSet<ContentHash>, at: u64) -> Result<(), String> {
+        self.add_sized(hashes, at, false)
+    }
+
+    pub(super) fn add_sized(
+        &mut self,
+        hashes: &BTreeSet<ContentHash>,
+        at: u64,
+        is_small: bool,
+    ) -> Result<(), String> {
         let functions = DigestFunction::ALL;
         let hashes = self.with_aliases(hashes);
         if !(1..=functions.len()).contains(&hashes.len()) {
@@ -134,9 +149,16 @@ impl BlobPurges {
         }
         self.latest += 1;
         let number = self.latest;
-        let purged = hashes
-            .into_iter()
-            .map(|hash| (hash, BlobPurge { number, at }));
+        let purged = hashes.into_iter().map(|hash| {
+            (
+                hash,
+                BlobPurge {
+                    number,
+                    at,
+                    is_small,
+                },
+            )
+        });
         self.hashes.extend(purged);
         Ok(())
     }
@@ -148,6 +170,9 @@ impl BlobPurges {
         }
         for hash in self.with_aliases(hashes) {
             self.hashes.remove(&hash);
+        }
+        if self.hashes.values().all(|purge| purge.is_small) {
+            self.chunks = None;
         }
         Ok(())
     }
@@ -191,8 +216,22 @@ mod tests {
         purges.add(&hashes(&[3]), 20).unwrap();
         purges.add(&hashes(&[2]), 30).unwrap();
         let expected = [
-            (BlobPurge { number: 2, at: 20 }, hashes(&[3])),
-            (BlobPurge { number: 3, at: 30 }, hashes(&[1, 2])),
+            (
+                BlobPurge {
+                    number: 2,
+                    at: 20,
+                    is_small: false,
+                },
+                hashes(&[3]),
+            ),
+            (
+                BlobPurge {
+                    number: 3,
+                    at: 30,
+                    is_small: false,
+                },
+                hashes(&[1, 2]),
+            ),
         ];
         assert_eq!(purges.list(), expected.into());
         assert!(purges.lift(&hashes(&[1, 4])).is_err());

@@ -28,7 +28,29 @@ pub struct ChunkErasure {
     pub list: Digest,
 }
 
+/// What a search for chunks has seen, and what it leaves for later ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ChunkProof {
+    /// The last pin whose refs were searched. A later one may need a chunk as a file of its own.
+    pub pinned: u64,
+    /// The new [`BlobPurges::purged_chunks`].
+    pub chunks: Option<Digest>,
+}
+
 impl BlobPurges {
+    /// A list of the chunks of all purged blobs, shared ones included. The blobs' own lists are
+    /// erased, and a node that joins with an old volume may bring the chunks back.
+    #[must_use]
+    pub fn purged_chunks(&self) -> Option<Digest> {
+        self.chunks
+    }
+
+    /// Restores [`Self::purged_chunks`] from a backup.
+    pub fn set_purged_chunks(&mut self, list: Option<Digest>) {
+        self.chunks = list;
+    }
+
     /// `true` while no blob may be stored as chunks.
     #[must_use]
     pub fn suspends_chunking(&self) -> bool {
@@ -89,6 +111,25 @@ impl BlobPurges {
     }
 }
 
+/// Applies [`Command::PurgeChunkedBlobs`](super::Command::PurgeChunkedBlobs).
+pub(super) fn purge(
+    state: &mut ClusterState,
+    search: u64,
+    blobs: &[BTreeSet<ContentHash>],
+    list: Option<Digest>,
+    at: u64,
+    proof: Option<ChunkProof>,
+) -> Result<(), String> {
+    if proof.is_some_and(|proof| proof.pinned != state.retention.pinned) {
+        return Err("nothing was purged: refs were pinned meanwhile; run the command again".into());
+    }
+    state.blob_purges.add_chunked(search, blobs, list, at)?;
+    if let Some(proof) = proof {
+        state.blob_purges.chunks = proof.chunks;
+    }
+    Ok(())
+}
+
 /// Ends the erasure if every member has finished it, or if all purges since its first are lifted.
 pub(super) fn end_finished_erasure(state: &mut ClusterState) {
     let purges = &mut state.blob_purges;
@@ -133,6 +174,7 @@ mod tests {
 
     fn purge(search: u64, blobs: Vec<BTreeSet<ContentHash>>) -> Command {
         Command::PurgeChunkedBlobs {
+            proof: None,
             search,
             blobs,
             list: Some(Digest::of(&search.to_le_bytes())),

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterVersion, ContentHash, JoinToken, Member, NewPin, Pin, PinId, RefKey, RefValue,
-    ResultFilter, Settings,
+    ChunkProof, ClusterVersion, ContentHash, JoinToken, Member, NewPin, Pin, PinId, RefKey,
+    RefValue, ResultFilter, Settings,
     archive::{ArchiveId, ArchiveStep},
     authority::RotationStep,
+    damage::Damage,
     refs::manifest::ArtifactParts,
     retention::Usage,
     upstreams::Upstream,
@@ -163,6 +164,8 @@ pub enum Command {
     },
     /// Removes the action results that fit, wherever they are.
     PurgeResults { results: ResultFilter },
+    /// The same at a Unix second, from which its number is derived; see [`super::Purges::add_at`].
+    PurgeResultsAt { results: ResultFilter, at: u64 },
     /// Purges one blob, known by one hash or by one per digest function. `at` is a Unix second.
     PurgeBlob {
         hashes: BTreeSet<ContentHash>,
@@ -183,6 +186,8 @@ pub enum Command {
         blobs: Vec<BTreeSet<ContentHash>>,
         list: Option<Digest>,
         at: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        proof: Option<ChunkProof>,
     },
     /// Adds, replaces or removes an upstream.
     SetUpstream {
@@ -209,6 +214,11 @@ pub enum Command {
         refs: Vec<(RefKey, u64)>,
         round: u64,
         now: u64,
+    },
+    /// Records refs as damaged, and others as no longer damaged.
+    ReportDamage {
+        damaged: Vec<(RefKey, Damage)>,
+        healed: Vec<RefKey>,
     },
 }
 
@@ -256,6 +266,12 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::ReportDamage { .. }
+            | Self::PurgeResultsAt { .. }
+            | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
+            Self::ChangeArchive { step } if step.needs_deletion_proofs() => {
+                ClusterVersion::DELETION_PROOFS
+            }
             Self::ChangeSettings { settings, .. } if !settings.downloads.is_default() => {
                 ClusterVersion::OUTSIDE_SOURCES
             }
@@ -328,6 +344,10 @@ impl Command {
             | Self::ArchiveRefs { refs, .. }
             | Self::UnarchiveRefs { refs, .. }
             | Self::TrimRefs { refs, .. } => refs.iter().map(|(key, _)| key.text_bytes()).sum(),
+            Self::ReportDamage { damaged, healed } => {
+                let keys = damaged.iter().map(|(key, _)| key).chain(healed);
+                keys.map(RefKey::text_bytes).sum()
+            }
             Self::SetAccess { text, .. }
             | Self::SetRetention { text, .. }
             | Self::InitCluster { access: text, .. } => text.len(),
@@ -356,6 +376,7 @@ impl Command {
             | Self::PurgeChunkedBlobs { .. }
             | Self::SetUpstream { .. }
             | Self::ChangeArchive { .. }
+            | Self::PurgeResultsAt { .. }
             | Self::PurgeResults { .. } => 0,
         }
     }

@@ -11,6 +11,7 @@ pub mod authority;
 pub mod blob_purges;
 mod chunk_purges;
 pub mod command;
+pub mod damage;
 pub mod pins;
 pub mod purges;
 pub mod refs;
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use apply::apply;
 pub use blob_purges::{BlobPurges, ContentHash};
-pub use chunk_purges::ChunkErasure;
+pub use chunk_purges::{ChunkErasure, ChunkProof};
 pub use command::{ClusterTime, Command, RequestId, Response};
 pub use pins::{NewPin, Pin, PinId};
 pub use purges::{Purges, ResultFilter};
@@ -187,6 +188,13 @@ pub struct Effects {
     pub response: Response,
 }
 
+/// For fields that earlier cluster versions do not have.
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+#[cfg(test)]
+mod damage_tests;
 #[cfg(test)]
 mod member_tests;
 #[cfg(test)]

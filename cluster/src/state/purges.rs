@@ -30,7 +30,7 @@ pub struct Purges(Vec<Purge>);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Purge {
-    /// Log index of the removal.
+    /// Number of the removal; a later one has a higher number.
     #[serde(rename = "r")]
     pub revision: u64,
     #[serde(rename = "f")]
@@ -97,6 +97,12 @@ impl Purges {
         self.0.is_empty()
     }
 
+    /// Adds a removal with a number from a Unix second. A log index would start again in a cluster
+    /// that keeps the blobs of a lost one, whose results would seem to know of the removal.
+    pub(crate) fn add_at(&mut self, second: u64, results: ResultFilter) -> Result<(), String> {
+        self.add(second.saturating_mul(1 << 20), results)
+    }
+
     /// Adds a removal, in the place of those that it includes.
     pub(crate) fn add(&mut self, revision: u64, mut results: ResultFilter) -> Result<(), String> {
         results.actions.sort_unstable();
@@ -119,6 +125,7 @@ impl Purges {
             ));
         }
         let mut left: Vec<_> = left.cloned().collect();
+        let revision = revision.max(self.newest().saturating_add(1));
         left.push(Purge { revision, results });
         self.0 = left;
         Ok(())

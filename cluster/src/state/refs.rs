@@ -94,6 +94,9 @@ pub struct Ref {
     /// The pins that have a name or an owner.
     #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub named_pins: BTreeMap<PinId, Pin>,
+    /// Revision at which it last gained a pin; see [`super::Retention::pinned`].
+    #[serde(rename = "k", default, skip_serializing_if = "super::is_zero")]
+    pub pinned: u64,
     /// Parts of the artifact that it does not promise any more, as a retention rule says.
     #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
@@ -111,6 +114,7 @@ impl Ref {
             revision,
             pin: None,
             named_pins: BTreeMap::new(),
+            pinned: 0,
             without: ArtifactParts::empty(),
             archive: None,
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use super::pins::Pin;
-use super::{ClusterState, ClusterVersion, Command, Document, RefKey};
+use super::{ClusterState, ClusterVersion, Command, Document, RefKey, damage::DamagedRefs};
 use crate::NodeId;
 
 /// Most rows of one kind in [`Usage`].
@@ -29,6 +29,12 @@ pub struct Retention {
     pub covered: u64,
     /// Figures of the last pass.
     pub usage: Usage,
+    /// Revision of the last command that added a pin; 0 if there is none, or the cluster version
+    /// does not record it.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub pinned: u64,
+    #[serde(default, skip_serializing_if = "DamagedRefs::is_unused")]
+    pub damaged: DamagedRefs,
 }
 
 /// Refs and bytes that a retention pass has counted. A blob that several refs need counts

@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
     /// Retention: rules, pins and passes.
     pub(super) const RETENTION: Self = Self(2);
     /// The action cache: removals of results.
@@ -64,6 +64,9 @@ impl ClusterVersion {
     pub const CHUNKING: Self = Self(7);
     /// Upstreams, the archive, and downloads from origins.
     pub const OUTSIDE_SOURCES: Self = Self(8);
+    /// Records on which deletions rest: the revisions of pins, damaged refs, the history of the
+    /// archive, and the chunks of purged blobs.
+    pub const DELETION_PROOFS: Self = Self(9);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {
@@ -90,6 +93,12 @@ impl ClusterVersion {
 }
 
 impl ClusterState {
+    /// `true` if the cluster version has [`ClusterVersion::DELETION_PROOFS`].
+    #[must_use]
+    pub fn has_deletion_proofs(&self) -> bool {
+        self.version >= ClusterVersion::DELETION_PROOFS
+    }
+
     /// The precondition of a command, if the cluster version has a place for it.
     pub fn precondition<T>(&self, value: T) -> Option<T> {
         (self.version >= ClusterVersion::PRECONDITIONS).then_some(value)

@@ -19,6 +19,7 @@ pub fn archive_config(id: u32) -> ArchiveConfig {
         },
         grace_seconds: 3_600,
         backup_seconds: 3_600,
+        scrub_bytes: None,
     }
 }
 

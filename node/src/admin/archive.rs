@@ -3,9 +3,16 @@
 mod configure;
 mod operations;
 
-use futures::stream::BoxStream;
+use std::time::Duration;
+
+use futures::{StreamExt, stream::BoxStream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use weir_cluster::state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
+use weir_cluster::{
+    state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource},
+    task::spawn,
+};
 use weir_proto::cluster as proto;
 
 /// Values of `credentials` that are not paths.
@@ -13,6 +20,39 @@ pub(crate) const ENVIRONMENT: &str = "environment";
 pub(crate) const INSTANCE_METADATA: &str = "instance-metadata";
 
 pub(super) type Updates<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Interval of progress messages.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+
+type Sender<T> = mpsc::Sender<Result<T, Status>>;
+
+/// Runs an operation, and streams `progress` now and then, and at last its result.
+pub(super) fn with_progress<
+    T: Send + 'static,
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+>(
+    progress: impl Fn() -> T + Send + 'static,
+    operation: impl FnOnce(Sender<T>) -> F,
+) -> Updates<T> {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut operation = Box::pin(operation(sender.clone()));
+    spawn(async move {
+        let result = loop {
+            tokio::select! {
+                result = &mut operation => break result,
+                () = sender.closed() => return,
+                () = tokio::time::sleep(HEARTBEAT) => {
+                    if let Ok(slot) = sender.try_reserve() {
+                        slot.send(Ok(progress()));
+                    }
+                }
+            }
+        };
+        // The caller may have disconnected.
+        let _ = sender.send(result).await;
+    });
+    ReceiverStream::new(receiver).boxed()
+}
 
 /// The status of a failure in the bucket or in the cluster's blobs.
 fn failure(error: impl Into<anyhow::Error>) -> Status {
@@ -36,6 +76,7 @@ pub(crate) fn to_message(config: ArchiveConfig) -> proto::ArchiveConfig {
         grace_seconds: config.grace_seconds,
         backup_seconds: config.backup_seconds,
         id: config.id.0,
+        scrub_bytes: config.scrub_bytes,
     }
 }
 
@@ -59,5 +100,6 @@ pub(crate) fn from_message(message: proto::ArchiveConfig) -> ArchiveConfig {
         },
         grace_seconds: message.grace_seconds,
         backup_seconds: message.backup_seconds,
+        scrub_bytes: message.scrub_bytes,
     }
 }

@@ -8,6 +8,7 @@ use weir_cluster::{
     peer::{Report, VolumeState},
     placement::degraded::{Degraded, MOVING},
     state::MemberStatus,
+    types::printable::printable,
 };
 
 use super::{capacities::OwnerCapacities, clocks, links, member_reports::MemberReports};
@@ -34,6 +35,9 @@ pub(super) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(each(raft_reserve_lacking));
     weaker.extend(each(blobs_lacking));
     weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
+    weaker.extend(damaged_refs(reports));
+    weaker.extend(each(marks_missing));
+    weaker.extend(each(bucket_unreadable));
     weaker.extend(each(certificate_expired));
     weaker.extend(clocks::wrong_clocks(reports));
     weaker
@@ -87,6 +91,49 @@ fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
         return None;
     };
     Some(Degraded::new(format!("raft:{id}"), "P3, P4", what, until))
+}
+
+/// Pinned or archived refs that have lost a blob, or may have.
+fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
+    let damaged = &reports.view.state().retention.damaged;
+    let Some(first) = damaged.refs.keys().next() else {
+        let what = "pinned refs have not been checked since a volume was lost";
+        let until = "a retention pass has reached every node";
+        return damaged
+            .is_unchecked
+            .then(|| Degraded::new("unchecked", "P7", what, until));
+    };
+    let uri = printable(&first.uri);
+    let what = match (damaged.refs.len(), damaged.has_more) {
+        (1, false) => format!("{uri} is damaged: it is pinned or archived, and has lost a blob"),
+        (count, has_more) => format!(
+            "{}{count} pinned or archived refs are damaged, such as {uri}: they have lost blobs",
+            if has_more { "more than " } else { "" }
+        ),
+    };
+    let until = format!(
+        "the blobs return from a node, the bucket or a push; `weir ref verify --pinned` lists \
+         them; to let a rebuild that differs replace a ref, run `weir ref unpin --name '*' '{}'`",
+        uri.replace('\'', r"'\''")
+    );
+    Some(Degraded::new("damaged", "P7", what, until))
+}
+
+/// A node that evicts nothing, because it cannot find out what is kept.
+fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (why, name) = (&reports.report(id)?.marks_trouble, reports.name(id));
+    let what = format!("{name} evicts nothing, because it cannot determine what is kept: {why}");
+    let until = "the nodes that are down respond, or are removed";
+    (!why.is_empty()).then(|| Degraded::new(format!("marks:{id}"), "P7", what, until))
+}
+
+/// A node on which archived refs are misses once their blobs are evicted.
+fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    reports.view.state().archive.as_ref()?;
+    let (why, name) = (&reports.report(id)?.archive_trouble, reports.name(id));
+    let what = format!("{name} cannot read the archive: {}", printable(why));
+    let until = "it has working credentials and reaches the bucket";
+    (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
 }
 
 /// A certificate for clients that has expired.

@@ -45,8 +45,18 @@ pub(super) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     page.cluster(me, reports);
     page.data(reports);
     page.retention(&reports.view.state().retention.usage);
+    page.gauge(
+        "damaged_refs",
+        "Pinned or archived refs that have lost a blob",
+        reports.view.state().retention.damaged.refs.len(),
+    );
     if let Some(archive) = &reports.view.state().archive {
         page.archive(&archive.progress, unix_now());
+        page.gauge(
+            "archive_readable",
+            "1 if this node can read the bucket",
+            u64::from(own.archive_trouble.is_empty()),
+        );
     }
     page.encode()
 }

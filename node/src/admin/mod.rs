@@ -19,6 +19,7 @@ mod census;
 mod change_settings;
 mod clocks;
 mod copies;
+mod damage;
 mod dashboard;
 mod data_sizes;
 mod degraded;
@@ -49,8 +50,10 @@ mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tracker;
+mod unpushed;
 mod upgrade;
 pub(crate) mod upstreams;
+mod verify_refs;
 
 use std::{
     sync::{Arc, Weak},
@@ -164,15 +167,19 @@ pub struct Admin {
 pub(crate) type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
 
 impl Admin {
-    /// Starts to poll all members and to count the bytes of refs in the background, for as long as
+    /// Starts to poll all members, to count the bytes of refs and to check damaged ones in the background, for as long as
     /// the listener is served.
     #[must_use]
     pub fn start(mut parts: AdminParts) -> Arc<Self> {
         let (counted, last_census) = watch::channel(None);
-        let report = parts.report;
+        let (report, archive) = (parts.report, Arc::clone(&parts.archive));
         parts.report = Arc::new(move || {
             let census = *last_census.borrow();
-            Report { census, ..report() }
+            Report {
+                census,
+                archive_trouble: archive.reader.trouble(),
+                ..report()
+            }
         });
         let this = Arc::new(Self {
             history: Mutex::new(History::load(&*parts.history_folder)),
@@ -184,6 +191,7 @@ impl Admin {
         });
         spawn(poll_in_background(Arc::downgrade(&this)));
         spawn(census::count_in_background(Arc::downgrade(&this), counted));
+        spawn(damage::watch_in_background(Arc::downgrade(&this)));
         this
     }
 

@@ -1,6 +1,6 @@
 //! Adds and removes pins, for operators and for clients that may push.
 //!
-//! A ref is pinned only after all its blobs were found and marked as kept. Outcomes are read from
+//! A ref is pinned only after all its blobs were found in the archive, or found and marked as kept. Outcomes are read from
 //! the applied state, so they tell what happened and not what was proposed.
 
 mod actor;
@@ -250,13 +250,15 @@ impl Admin {
 
     /// Has all nodes keep what refs need; returns for each a blob that it lacks, if any.
     async fn keep(&self, refs: &[Selected], actor: &Actor) -> Result<Vec<Option<Digest>>, Status> {
-        let pass = self.parts.consensus.state().borrow().retention.next_pass();
-        let mut marks = Vec::new();
+        let (checker, mut marks) = (&self.checker(), Vec::new());
         for one in refs {
             marks.push(async move {
                 let _turn = self.client_turn(actor).await;
-                let lacks = self.parts.retention.keep(&one.found, pass).await;
-                lacks.map_err(to_status)
+                if let Some(lost) = checker.keep(&one.found).await? {
+                    return Ok(Some(lost));
+                }
+                let unpushed = self.unpushed(&one.key, &one.found).await;
+                Ok(unpushed.map_err(to_status)?.pop_first())
             });
         }
         let marks = stream::iter(marks).buffered(CLOSURES_AT_ONCE);

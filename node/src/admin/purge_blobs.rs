@@ -4,7 +4,7 @@
 //! find the other hashes ─► search refs ─► (confirmed, no pins) ─► purge ─► search again, remove
 //! ```
 //!
-//! Blobs that may be stored as chunks are purged through `purge_chunks`.
+//! Blobs that may be stored as chunks are purged through `chunk_search`.
 //!
 //! The second search finds what was pushed during the first. Later pushes are discarded by their
 //! gateway (`service::publish`). From the purge on, the refs are misses even before they are removed.
@@ -172,7 +172,10 @@ impl Run {
         let incomplete = survey.incomplete.iter();
         self.hashes
             .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
+        self.add_archived_wholes(state).await;
+        let search = self.admin.chunk_search();
         if !confirmed {
+            search.spare_files(&mut survey, &self.hashes).await?;
             self.send_chunks(&survey).await;
             return self.list(|_| true).await.map(drop);
         }
@@ -186,7 +189,7 @@ impl Run {
             }
         }
         if has_chunking && !are_all_small {
-            survey = self.admin.purge_with_chunks(&blobs).await?;
+            survey = search.purge(&blobs, self.admin.now()).await?;
             blobs.iter().for_each(|hashes| self.log_purge(hashes));
         } else {
             for blob in &blobs {
@@ -210,13 +213,59 @@ impl Run {
     /// Surveys the chunks. Small blobs have none, so their purge proceeds if that fails: it only
     /// overlooks the refs of the chunked blobs that it makes incomplete.
     async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
-        match self.admin.survey_chunks(&self.hashes).await {
-            Err(status) if are_all_small => {
-                tracing::warn!(%status, "cannot check whether a purged blob is a chunk");
+        match self.admin.chunk_search().survey(&self.hashes).await {
+            Err(error) if are_all_small => {
+                tracing::warn!(%error, "cannot check whether a purged blob is a chunk");
                 Ok(ChunkSurvey::default())
             }
-            survey => survey,
+            Ok(survey) if are_all_small => Ok(ChunkSurvey {
+                incomplete: survey.incomplete,
+                ..ChunkSurvey::default()
+            }),
+            survey => Ok(survey?),
         }
+    }
+
+    /// Adds the blobs that the archive has cut so that one piece is a purged blob. If the bucket
+    /// cannot be read, the purge proceeds, and their refs become damaged.
+    async fn add_archived_wholes(&mut self, state: &ClusterState) {
+        if state.archive.is_none() {
+            return;
+        }
+        let archive = &self.admin.parts.archive;
+        let search = async {
+            archive
+                .snapshot()
+                .await?
+                .blobs_with_pieces(&self.hashes)
+                .await
+        };
+        match search.await {
+            Ok(blobs) => self
+                .hashes
+                .extend(blobs.iter().map(|it| ContentHash(it.hash))),
+            Err(error) => {
+                tracing::warn!(%error, "cannot check whether a purged blob is an archived chunk")
+            }
+        }
+    }
+
+    /// `true` if an archived ref, whose manifest the nodes lack, contains a blob. None if that cannot
+    /// be determined now.
+    async fn archived_contains(&self, found: &Ref) -> Option<bool> {
+        let parts = &self.admin.parts;
+        parts
+            .consensus
+            .state()
+            .borrow()
+            .is_archived(found)
+            .then_some(())?;
+        let closure = parts.archive.closure(found).await.ok()?.unwrap_or_default();
+        Some(
+            closure
+                .iter()
+                .any(|blob| self.hashes.contains(&ContentHash(blob.hash))),
+        )
     }
 
     async fn send_chunks(&self, survey: &ChunkSurvey) {
@@ -309,14 +358,18 @@ impl Run {
         let (mut page, now) = (Page::default(), self.admin.now());
         for ((key, mut found), contains) in refs.into_iter().zip(answers) {
             found.retain_pins(|_, pin| pin.holds_at(now));
+            let contains = match contains {
+                Ok(contains) => Some(contains),
+                Err(_) => self.archived_contains(&found).await,
+            };
             match contains {
-                Ok(true) => page.containing.push((key, found)),
-                Err(_) => page.unchecked.push((key, found)),
+                Some(true) => page.containing.push((key, found)),
+                None => page.unchecked.push((key, found)),
                 // The keys of one push share a revision, but may have lost different parts since.
-                Ok(false) if found.without.is_empty() && self.clean.len() < CLEAN_REVISIONS => {
+                Some(false) if found.without.is_empty() && self.clean.len() < CLEAN_REVISIONS => {
                     self.clean.insert(found.revision);
                 }
-                Ok(false) => {}
+                Some(false) => {}
             }
         }
         self.send(Event::SearchedRefs(cursor.searched)).await;

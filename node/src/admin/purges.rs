@@ -47,7 +47,23 @@ impl Admin {
             at: purge.at,
             number: purge.number,
         });
+        let archive = state.archive.as_ref();
+        let remains = archive.and_then(|it| it.progress.remains_of(state.blob_purges.latest()));
+        let (obstacle, remains) = match archive.map(|it| &it.progress) {
+            Some(progress) if progress.erased_purge < newest => {
+                (progress.error.as_deref().or(remains), None)
+            }
+            _ => (None, remains),
+        };
+        let chunks = state.blob_purges.purged_chunks();
         ListPurgesResponse {
+            archive: archive.map(|it| Node {
+                name: it.config.bucket.url.clone(),
+                erased: it.progress.erased_purge,
+                obstacle: obstacle.unwrap_or_default().into(),
+            }),
+            archive_remains: remains.unwrap_or_default().into(),
+            chunks: chunks.map(|list| list.to_string()).unwrap_or_default(),
             purges: purges.collect(),
             nodes,
             unconfirmed: !matches!(confirmed, Ok(Ok(()))),

@@ -1,12 +1,17 @@
 //! Restores refs from a backup into a running cluster.
 
+use std::pin::pin;
+
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 use tonic::Status;
-use weir_cluster::state::{Command, NewPin, PinId, Ref, RefKey};
+use weir_cluster::{
+    Digest,
+    state::{ClusterState, Command, NewPin, PinId, Ref, RefKey, archive::ArchiveStep},
+};
 use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 
-use super::{Admin, refs::convert::ref_of_row, to_status};
+use super::{Admin, damage::Checker, refs::convert::ref_of_row, to_status};
 
 /// Proposals that wait for Raft at once. They share its syncs.
 const PROPOSALS: usize = 256;
@@ -18,10 +23,13 @@ const NAMES_NEED_FINALIZE: &str =
     "its pins became one without a name; run `weir finalize` and restore again";
 
 /// What became of one ref of a backup.
+#[derive(Default)]
 struct Outcome {
     is_restored: bool,
     has_pin: bool,
     lost_pin: Option<LostPin>,
+    /// Its key, if it is pinned and relies on the archive.
+    archived_pin: Option<RefKey>,
 }
 
 impl Admin {
@@ -34,28 +42,47 @@ impl Admin {
         let opened = self.parts.consensus.opened().await;
         opened.map_err(to_status)?;
         self.fresh_state().await?;
-        let checks = &Semaphore::new(CHECKS);
-        let begin = (RestoreRefsResponse::default(), false);
-        let (sum, has_pins) = rows
-            .map(async |row| self.restore_ref(row?, checks).await)
-            .buffer_unordered(PROPOSALS)
-            .try_fold(begin, async |(mut sum, has_pins), outcome| {
-                match outcome.is_restored {
-                    true => sum.restored += 1,
-                    false => sum.kept += 1,
-                }
-                sum.lost_pins.extend(outcome.lost_pin);
-                Ok((sum, has_pins || outcome.has_pin))
-            })
-            .await?;
-        if has_pins {
-            // Their blobs stay marked only if a pass has seen the pins.
+        let (checker, checks) = (&self.checker(), &Semaphore::new(CHECKS));
+        let restore = async |row: Result<_, Status>| self.restore_ref(row?, checker, checks).await;
+        let mut outcomes = pin!(rows.map(restore).buffer_unordered(PROPOSALS));
+        let (mut sum, mut has_pins, mut archived) =
+            (RestoreRefsResponse::default(), false, Vec::new());
+        while let Some(outcome) = outcomes.try_next().await? {
+            match outcome.is_restored {
+                true => sum.restored += 1,
+                false => sum.kept += 1,
+            }
+            sum.lost_pins.extend(outcome.lost_pin);
+            archived.extend(outcome.archived_pin);
+            has_pins |= outcome.has_pin;
+        }
+        let state = self.parts.consensus.state().borrow().clone();
+        if has_pins || (sum.restored > 0 && !state.retention.rules.text.is_empty()) {
+            // Their blobs stay marked only if a pass has seen them. It also reports damage.
             self.propose(Command::RequestPass).await?;
+        }
+        if state.archive.is_some() {
+            // A collection that has not seen the refs ends here, but may have doomed their packs.
+            for step in [ArchiveStep::Begin, ArchiveStep::Request] {
+                self.propose(Command::ChangeArchive { step }).await?;
+            }
+            let checker = self.checker();
+            for key in archived {
+                if let Some(found) = self.applied(&key)? {
+                    let why = gap_text(checker.keep(&found).await);
+                    sum.lost_pins.extend(why.map(|why| lost_pin(key, why)));
+                }
+            }
         }
         Ok(sum)
     }
 
-    async fn restore_ref(&self, row: RefRow, checks: &Semaphore) -> Result<Outcome, Status> {
+    async fn restore_ref(
+        &self,
+        row: RefRow,
+        checker: &Checker<'_>,
+        checks: &Semaphore,
+    ) -> Result<Outcome, Status> {
         let (key, mut saved) = ref_of_row(row, 0).map_err(Status::invalid_argument)?;
         let now = self.now();
         let is_pinned = saved.is_pinned_at(now);
@@ -65,16 +92,41 @@ impl Admin {
             saved.pin = saved.longest_pin().cloned();
             saved.named_pins.clear();
         }
-        // The archive may have dropped it since the backup. So it counts as archived only if the
-        // nodes do not have it; otherwise it is archived again.
-        let is_archived = self.parts.consensus.state().borrow().is_archived(&saved);
-        let mut archive = saved.archive.take().filter(|_| is_archived);
-        let mut trouble = None;
-        if (is_pinned || is_archived) && !saved.value.index_only {
+        let state = self.parts.consensus.state().borrow().clone();
+        let was_archived = state.is_archived(&saved);
+        saved.archive = None;
+        let (mut trouble, mut archive) = (None, None);
+        if (is_pinned || was_archived) && !saved.value.index_only {
             let _turn = checks.acquire().await;
-            trouble = self.find_gap(&saved).await;
+            trouble = gap_text(checker.keep(&saved).await);
+            // What the nodes have is archived again. The archive may have dropped it since the backup.
+            if let Some(agreed) = state.archive.as_ref().filter(|_| trouble.is_some()) {
+                match checker.absent_from_archive(&saved).await {
+                    Ok(Some(absent)) if absent.is_empty() => {
+                        (trouble, archive) = (None, Some(agreed.config.id))
+                    }
+                    Ok(absent) => {
+                        let blob = absent.and_then(|it| it.first().copied());
+                        let why = blob.map(|it| {
+                            format!(
+                                "neither the nodes nor the archive have all its blobs, such as {it}"
+                            )
+                        });
+                        trouble = why.or(trouble);
+                    }
+                    // Without the flag, the ref would be removed for the blobs that the nodes lack.
+                    Err(_) if was_archived => (trouble, archive) = (None, Some(agreed.config.id)),
+                    Err(_) => {}
+                }
+            }
+            if trouble.is_some() && self.contains_purged(&state, &saved).await {
+                let why = "it contains a purged blob, and was left out".into();
+                return Ok(Outcome {
+                    lost_pin: is_pinned.then(|| lost_pin(key, why)),
+                    ..Outcome::default()
+                });
+            }
         }
-        archive = archive.filter(|_| trouble.take().is_some());
         let present = self.applied(&key)?;
         let is_restored = present.as_ref().is_none_or(|present| {
             let differs = present.value.digest != saved.value.digest;
@@ -92,11 +144,12 @@ impl Admin {
             let (keys, value) = (vec![key.clone()], saved.value.clone());
             self.propose(Command::SetRefs { keys, value }).await?;
         }
+        let has_closure = |set: &Ref| {
+            (set.value.digest, set.value.manifest) == (saved.value.digest, saved.value.manifest)
+        };
         // Also for one that was there: an earlier restore may have been interrupted at this point.
         if let Some(set) = self.applied(&key)? {
-            if let Some(archive) =
-                archive.filter(|_| set.value == saved.value && set.archive != archive)
-            {
+            if let Some(archive) = archive.filter(|_| has_closure(&set) && set.archive != archive) {
                 let (refs, round) = (vec![(key.clone(), set.revision)], None);
                 self.propose(Command::ArchiveRefs {
                     refs,
@@ -127,24 +180,29 @@ impl Admin {
             }
             _ => Some("it was changed during the restore; restore again".into()),
         };
+        let is_archived = self
+            .applied(&key)?
+            .is_some_and(|set| state.is_archived(&set));
         Ok(Outcome {
             is_restored,
             has_pin: saved.has_pins(),
-            lost_pin: why.map(|why| LostPin {
-                instance: key.instance,
-                uri: key.uri,
-                why,
-            }),
+            archived_pin: (is_pinned && is_archived && why.is_none()).then(|| key.clone()),
+            lost_pin: why.map(|why| lost_pin(key, why)),
         })
     }
 
-    /// Marks the blobs of a ref as kept; says why it may be incomplete, if it may.
-    async fn find_gap(&self, saved: &Ref) -> Option<String> {
-        let pass = self.parts.consensus.state().borrow().retention.next_pass();
-        match self.parts.retention.keep(saved, pass).await {
-            Ok(lacks) => lacks.map(|blob| format!("no node has its blob {blob}")),
-            Err(error) => Some(format!("its blobs were not all found: {error}")),
+    async fn contains_purged(&self, state: &ClusterState, saved: &Ref) -> bool {
+        if state.blob_purges.is_empty() {
+            return false;
         }
+        let closure = match self.parts.retention.closure(saved).await {
+            Err(_) if state.archive.is_some() => {
+                self.parts.archive.closure(saved).await.ok().flatten()
+            }
+            closure => closure.ok(),
+        };
+        let mut blobs = closure.into_iter().flatten().chain(saved.value.anchors());
+        blobs.any(|blob| state.blob_purges.contains(&blob.hash))
     }
 
     /// Gives a ref the trimmed parts and the pins of a saved one with the same content. A pin is
@@ -181,4 +239,20 @@ impl Admin {
         }
         Ok(())
     }
+}
+
+/// Why a ref may be incomplete, if it may.
+fn gap_text(checked: Result<Option<Digest>, Status>) -> Option<String> {
+    match checked {
+        Ok(lacks) => lacks.map(|blob| format!("no node has its blob {blob}")),
+        Err(status) => Some(format!(
+            "its blobs were not all found: {}",
+            status.message()
+        )),
+    }
+}
+
+fn lost_pin(key: RefKey, why: String) -> LostPin {
+    let RefKey { instance, uri, .. } = key;
+    LostPin { instance, uri, why }
 }

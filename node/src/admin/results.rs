@@ -59,8 +59,14 @@ impl Admin {
     /// Removes the results that fit a filter and were written by now.
     pub(super) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
         let results = filter_of(filter).map_err(to_status)?;
-        self.fresh_state().await?;
-        self.propose(Command::PurgeResults { results }).await?;
+        let purge = match self.fresh_state().await?.has_deletion_proofs() {
+            true => Command::PurgeResultsAt {
+                results,
+                at: self.now(),
+            },
+            false => Command::PurgeResults { results },
+        };
+        self.propose(purge).await?;
         Ok("the results are removed: clients run these actions again".into())
     }
 

@@ -19,7 +19,7 @@ use weir_proto::cluster::{
     RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
     RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest, SetArchiveRequest,
     SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest, VerifyArchiveRequest,
-    VerifyArchiveResponse, admin_server::Admin as AdminApi,
+    VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse, admin_server::Admin as AdminApi,
 };
 
 use super::{
@@ -282,6 +282,21 @@ impl AdminApi for AdminService {
         let rows = self.admin.refs(request.into_inner(), Action::List).await?;
         let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
+    }
+
+    type VerifyRefsStream = Updates<VerifyRefsResponse>;
+
+    async fn verify_refs(
+        &self,
+        request: Request<VerifyRefsRequest>,
+    ) -> Result<Response<Self::VerifyRefsStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let may_see = move |instance: &str| operator.may_see(instance);
+        let results = self
+            .admin
+            .verify_refs(request.into_inner(), may_see)
+            .await?;
+        Ok(Response::new(results))
     }
 
     type RemoveRefsStream = RefRows;

@@ -17,7 +17,7 @@ use super::{
     safe_to_stop,
 };
 use crate::status::{
-    ArchiveStatus, ClusterStatus, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus,
+    ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus,
     RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss, guarantees_text,
 };
 
@@ -53,6 +53,12 @@ pub(super) fn document(
         name: name.clone(),
         url: upstream.url.clone(),
     });
+    let damaged = view.state().retention.damaged.refs.iter();
+    let damaged = damaged.map(|(key, damage)| DamagedRef {
+        instance: key.instance.clone(),
+        uri: key.uri.clone(),
+        blob: damage.blob.to_string(),
+    });
     ClusterStatus {
         cluster: parts.cluster.to_string(),
         seen_by: reports.name(parts.me),
@@ -84,7 +90,28 @@ pub(super) fn document(
         former_client_ca: authority.has_former_client_ca,
         archive: ArchiveStatus::of(view.state(), now),
         upstreams: upstreams.collect(),
+        damaged_refs: damaged.collect(),
+        waiting_for_finalize: waiting_for_finalize(view.state()),
     }
+}
+
+/// The protections that the cluster version does not have.
+fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
+    if state.has_deletion_proofs() || state.cluster.is_none() {
+        return Vec::new();
+    }
+    let mut protections = vec![
+        "reports of damaged refs",
+        "marks of a pin on a running node that the command did not reach",
+        "erasure of purged chunks on a node that rejoins",
+    ];
+    if state.archive.is_some() {
+        protections.extend([
+            "the order of backups by sequence number, without which no garbage is deleted",
+            "the scrub of the archive",
+        ]);
+    }
+    protections.into_iter().map(String::from).collect()
 }
 
 /// Impact of losing each zone and each single node.
@@ -174,6 +201,7 @@ fn row(
         short_of_room: room.is_short(id),
         oldest_write_ms: report.oldest_write_ms,
         raft_trouble: report.raft_trouble,
+        archive_trouble: report.archive_trouble,
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
         name: member.name.clone(),

@@ -8,17 +8,15 @@ use weir_cluster::{
     Digest,
     state::{
         Command,
-        archive::{self, ArchiveProgress, ArchiveStep, MAX_ERROR_BYTES, NO_ARCHIVE},
+        archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
     },
-    types::printable::printable,
 };
 
 use super::{
     Archive,
-    round::{Round, propose},
+    round::{Round, propose, short_text},
     selection::{Backlog, Selector},
 };
-use crate::clock::cluster_now;
 
 /// Interval at which a node with an archive checks whether it has work.
 const TICK: Duration = Duration::from_millis(250);
@@ -30,6 +28,8 @@ const REST_FACTOR: u32 = 19;
 const RESCAN: Duration = Duration::from_secs(60);
 /// Longest rest after failed rounds.
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
+/// Longest time between two attempts at a purge that the bucket holds up.
+const LONGEST_PURGE_RETRY: Duration = Duration::from_secs(3_600);
 const COLLECTION_SECONDS: u64 = 86_400;
 
 /// The state of the loop. Another leader does without it.
@@ -39,6 +39,9 @@ pub(super) struct Archiver {
     incomplete: (HashSet<(Digest, u8)>, Instant),
     /// `true` if a full round has begun and not succeeded.
     owes_full_round: bool,
+    /// The purge that a collection has left pending, the time of the next attempt, and the rest
+    /// before that.
+    held_up: Option<(u64, Instant, Duration)>,
 }
 
 /// Runs until the node stops.
@@ -85,6 +88,7 @@ impl Archiver {
             archive,
             incomplete: (HashSet::new(), Instant::now()),
             owes_full_round: false,
+            held_up: None,
         }
     }
 
@@ -93,12 +97,15 @@ impl Archiver {
     pub(super) async fn step(&mut self) -> anyhow::Result<Duration> {
         let (archive, started) = (Arc::clone(&self.archive), Instant::now());
         archive.parts.consensus.barrier().await?;
-        let (state, now) = (archive.state(), cluster_now(&*archive.parts.consensus));
+        let (state, now) = (archive.state(), archive.now());
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         let mut progress = agreed.progress.clone();
         let is_requested = agreed.requested != progress.covered;
+        let purge = state.blob_purges.latest();
+        self.held_up.take_if(|(number, ..)| *number != purge);
+        let is_purge_due = self.held_up.is_none_or(|(_, at, _)| Instant::now() >= at);
         self.owes_full_round |= is_requested
-            || progress.erased_purge != state.blob_purges.latest()
+            || (progress.erased_purge != purge && is_purge_due)
             || now.abs_diff(progress.collected_at) >= COLLECTION_SECONDS;
         if is_requested || self.incomplete.1.elapsed() >= RESCAN {
             self.incomplete = (HashSet::new(), Instant::now());
@@ -110,15 +117,19 @@ impl Archiver {
         note_waiting(&mut progress, now);
         report(&archive, agreed.round, &progress).await?;
         let scan = started.elapsed();
-        let needs_backup = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
-        let has_work = !backlog.next.is_empty() || self.owes_full_round || needs_backup;
+        let is_old = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
+        let needs_backup = is_old || is_requested;
+        let has_work = !backlog.next.is_empty()
+            || self.owes_full_round
+            || needs_backup
+            || progress.pinned != state.retention.pinned;
         if !has_work && progress.error.is_none() {
             return Ok(scan);
         }
         let mut round = agreed.round;
         let work = self.round(agreed, backlog, needs_backup, &mut round, &mut progress);
         let outcome = work.await;
-        progress.error = outcome.as_ref().err().map(error_text);
+        progress.error = outcome.as_ref().err().map(short_text);
         if outcome.is_err() {
             progress.covered = agreed.requested;
         }
@@ -143,24 +154,36 @@ impl Archiver {
             .write_refs(backlog.next, &mut self.incomplete.0)
             .await?;
         let has_more = backlog.has_more || written.has_more;
+        let purge = round.state.blob_purges.latest();
         // A long backlog must not delay a purge.
-        let has_purge = progress.erased_purge != round.state.blob_purges.latest();
-        let is_full = self.owes_full_round && (!has_more || has_purge);
+        let is_full = self.owes_full_round && (!has_more || progress.erased_purge != purge);
+        let has_refs = !written.refs.is_empty();
+        let has_pins = progress.pinned != round.state.retention.pinned;
+        let mut has_damage = round.retire_damaged().await?;
         let started = Instant::now();
-        if !written.refs.is_empty() || (needs_backup && !is_full) {
-            progress.backup_at = round.commit(&written.refs).await?;
+        if has_refs || ((needs_backup || has_pins) && !is_full) {
+            round
+                .commit(&written.refs, has_refs || needs_backup, progress)
+                .await?;
             progress.archived_refs += written.refs.len() as u64;
             progress.waiting_refs -= written.refs.len() as u64;
         }
         let backup = started.elapsed();
         if is_full {
-            round.collect(progress, !written.refs.is_empty()).await?;
-            if !has_more {
+            round.collect(progress, needs_backup && !has_refs).await?;
+            has_damage = round.retire_damaged().await?;
+            if !has_more && !has_damage {
                 (self.owes_full_round, progress.covered) = (false, agreed.requested);
             }
+            let rest = self
+                .held_up
+                .map_or(REST, |(.., rest)| LONGEST_PURGE_RETRY.min(rest * 2));
+            let held_up = (purge, Instant::now() + rest, rest);
+            self.held_up = (progress.erased_purge != purge).then_some(held_up);
         }
-        round.finish(progress);
-        Ok((!has_more).then_some(backup))
+        self.owes_full_round |= has_damage;
+        round.finish(progress)?;
+        Ok((!has_more && !has_damage).then_some(backup))
     }
 }
 
@@ -185,12 +208,4 @@ async fn report(archive: &Archive, round: u64, progress: &ArchiveProgress) -> an
         propose(archive, Command::ChangeArchive { step }).await?;
     }
     Ok(())
-}
-
-fn error_text(error: &anyhow::Error) -> String {
-    let mut text = printable(&format!("{error:#}")).to_string();
-    while text.len() > MAX_ERROR_BYTES {
-        text.pop();
-    }
-    text
 }

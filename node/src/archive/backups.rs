@@ -6,6 +6,7 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
     io::{self, Read},
     mem,
 };
@@ -14,12 +15,18 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, executor::block_on, stream};
 use sha2::{Digest, Sha256};
-use weir_cluster::{raft::Consensus, state::RefKey, task::spawn_blocking};
+use weir_cluster::{
+    raft::Consensus,
+    state::{Ref, RefKey},
+    task::spawn_blocking,
+};
+use weir_proto::cluster::RefRow;
 
-pub(crate) use self::names::split_url;
+pub(super) use self::names::last_of_refs;
+pub(crate) use self::names::{Backup, split_url};
 use super::bucket::{Bucket, BucketError, ObjectStream};
 use crate::{
-    admin::row_of_ref,
+    admin::{ref_of_row, row_of_ref},
     backup::{self, Head, Writer},
     spool::{Spool, SpoolFile},
 };
@@ -30,77 +37,122 @@ const PAGE_REFS: usize = 1_000;
 /// Most compressed bytes in memory, and the size of the parts of a larger backup.
 const PART_BYTES: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
-/// Writes a backup of this node's applied state, and verifies it by reading it back. The refs of
-/// `archived` that still have these revisions are saved as archived. Backups sort by the Unix
-/// second `taken_at`, then by `round`.
-pub(super) async fn write(
-    bucket: &Bucket,
-    consensus: &dyn Consensus,
-    spool: &Spool,
-    archived: &BTreeMap<RefKey, u64>,
-    (taken_at, round): (u64, u64),
-) -> anyhow::Result<()> {
-    let draft = compose(consensus, spool, archived, taken_at).await?;
-    let name = names::name(taken_at, round)?;
-    let written = draft.upload(bucket, &name).await?;
-    let mut read = Sha256::new();
-    let mut object = bucket.get(&name, None).await?;
-    while let Some(bytes) = object.try_next().await? {
-        read.update(bytes);
-    }
-    ensure!(
-        read.finalize() == written.finalize(),
-        "{name} differs from what was written"
-    );
-    Ok(())
+/// What a backup says of the archive: a hash of each archived ref, and of each pin of one.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// Ascending.
+    hashes: Vec<u64>,
+    /// Number of the latest purge.
+    purge: u64,
 }
 
-/// Deletes the backups from before the Unix second `oldest`, and thins out the others. The newest
-/// always stays.
-pub(super) async fn prune(bucket: &Bucket, oldest: u64) -> anyhow::Result<()> {
-    for name in names::surplus(newest_first(bucket).await?, oldest) {
-        bucket.delete(&name).await?;
+impl Contents {
+    fn add(&mut self, key: &RefKey, found: &Ref) {
+        let pins = found
+            .pins()
+            .map(|(id, pin)| Some((&id.name, &id.owner, pin.until)));
+        for pin in pins.chain([None]) {
+            let mut hasher = DefaultHasher::new();
+            (key, found.value.digest, pin).hash(&mut hasher);
+            self.hashes.push(hasher.finish());
+        }
     }
-    Ok(())
+
+    /// `true` if an earlier backup has something that this one lacks.
+    pub(super) fn drops(&self, earlier: &Self) -> bool {
+        let is_gone = |hash| self.hashes.binary_search(hash).is_err();
+        earlier.hashes.iter().any(is_gone)
+    }
+}
+
+/// Deletes the backups from before the Unix second `oldest` that no ref needs, and thins out the
+/// others. Returns the first refusal.
+pub(super) async fn prune(
+    bucket: &Bucket,
+    newest_first: &[Backup],
+    oldest: u64,
+) -> Result<Option<BucketError>, BucketError> {
+    let mut refusal = None;
+    for backup in names::surplus(newest_first, oldest) {
+        match bucket.delete(&backup.name).await {
+            Err(error) if error.is_rejection() => refusal = refusal.or(Some(error)),
+            deleted => deleted?,
+        }
+    }
+    Ok(refusal)
 }
 
 /// Reads the newest backup. Returns the name of the object and the problem, if it is missing or
 /// damaged.
-pub(super) async fn verify_newest(
-    bucket: &Bucket,
-    _spool: &Spool,
-) -> anyhow::Result<Option<(String, String)>> {
+pub(super) async fn verify_newest(bucket: &Bucket) -> anyhow::Result<Option<(String, String)>> {
     let Some(name) = newest_first(bucket).await?.into_iter().next() else {
         return Ok(Some((names::DIRECTORY.into(), "there is no backup".into())));
     };
+    let read = archived_refs(bucket, &name, |_, _| false).await?;
+    Ok(read.err().map(|damage| (name, format!("{damage:#}"))))
+}
+
+/// Reads a backup, and returns its head and those of its archived refs that `select` wants. The
+/// inner error says that the backup is damaged, the outer one that it cannot be read now.
+pub(super) async fn archived_refs(
+    bucket: &Bucket,
+    name: &str,
+    mut select: impl FnMut(&RefKey, &Ref) -> bool + Send + 'static,
+) -> anyhow::Result<anyhow::Result<(Head, Vec<(RefKey, Ref)>)>> {
     let mut download = Download {
-        object: bucket.get(&name, None).await?.fuse().boxed(),
+        object: bucket.get(name, None).await?.fuse().boxed(),
         rest: Bytes::new(),
         failure: None,
     };
-    let verify = move || (backup::verify(&mut download).err(), download.failure);
-    match spawn_blocking(verify).await? {
+    let read = move || {
+        let mut refs = Vec::new();
+        let visit = |row: RefRow| {
+            if row.archive != 0 {
+                let (key, found) = ref_of_row(row, 0).map_err(anyhow::Error::msg)?;
+                refs.extend(select(&key, &found).then_some((key, found)));
+            }
+            Ok(())
+        };
+        let head = backup::scan(&mut download, visit);
+        (head.map(|(head, _)| (head, refs)), download.failure)
+    };
+    match spawn_blocking(read).await? {
         (_, Some(failure)) => Err(failure.into()),
-        (damage, None) => Ok(damage.map(|damage| (name, format!("{damage:#}")))),
+        (read, None) => Ok(read),
     }
 }
 
-/// The names of the backups. Other objects in their directory are left alone.
-pub(crate) async fn newest_first(bucket: &Bucket) -> Result<Vec<String>, BucketError> {
-    let objects = bucket.list(names::DIRECTORY).await?.into_iter().rev();
-    let all = objects.map(|object| object.name);
-    Ok(all.filter(|name| names::taken_at(name).is_some()).collect())
+/// The backups, newest first. Other objects in their directory are left alone.
+pub(crate) async fn list(bucket: &Bucket) -> Result<Vec<Backup>, BucketError> {
+    let objects = bucket.list(names::DIRECTORY).await?;
+    let mut backups: Vec<_> = objects
+        .iter()
+        .filter_map(|it| Backup::parse(&it.name))
+        .collect();
+    backups.sort_unstable_by(|one, other| other.cmp(one));
+    Ok(backups)
 }
 
-async fn compose(
+/// The names of [`list`].
+pub(crate) async fn newest_first(bucket: &Bucket) -> Result<Vec<String>, BucketError> {
+    Ok(list(bucket).await?.into_iter().map(|it| it.name).collect())
+}
+
+/// Makes a backup of this node's applied state, at the Unix second `taken_at`. The refs of
+/// `archived` that still have these revisions are saved as archived.
+pub(super) async fn compose(
     consensus: &dyn Consensus,
     spool: &Spool,
     archived: &BTreeMap<RefKey, u64>,
     taken_at: u64,
-) -> anyhow::Result<Draft> {
+) -> anyhow::Result<(Draft, Contents)> {
     let state = consensus.state().borrow().clone();
     let cluster = state.cluster.context("this node has no state yet")?;
     let archive = state.archive.as_ref().map(|archive| archive.config.id);
+    let mut contents = Contents {
+        hashes: Vec::new(),
+        purge: state.blob_purges.latest(),
+    };
     let begin = move || {
         let encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
         Writer::begin(encoder, &Head::of(cluster, &state, taken_at))
@@ -115,6 +167,9 @@ async fn compose(
             if archived.get(key) == Some(&found.revision) {
                 found.archive = archive;
             }
+            if found.archive == archive {
+                contents.add(key, found);
+            }
         }
         let add = move || {
             let mut rows = page.into_iter().map(|(key, found)| row_of_ref(key, found));
@@ -127,12 +182,13 @@ async fn compose(
     }
     let end = spawn_blocking(move || anyhow::Ok(writer.finish()?.finish()?)).await??;
     draft.append(end, spool).await?;
-    Ok(draft)
+    contents.hashes.sort_unstable();
+    Ok((draft, contents))
 }
 
 /// A compressed backup. A small one stays in memory, so that it works on a full volume too.
 #[derive(Default)]
-struct Draft {
+pub(super) struct Draft {
     file: Option<SpoolFile>,
     /// Number of parts in `file`, each of [`PART_BYTES`].
     parts: usize,
@@ -159,11 +215,11 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns the checksum of the object.
-    async fn upload(self, bucket: &Bucket, name: &str) -> anyhow::Result<Sha256> {
+    /// Writes the object, and verifies it by reading it back.
+    pub(super) async fn upload(self, bucket: &Bucket, name: &str) -> anyhow::Result<()> {
         let tail = Bytes::from(self.tail);
         match &self.file {
-            None => bucket.put(name, vec![tail]).await?,
+            None => _ = bucket.put(name, vec![tail]).await?,
             Some(file) => {
                 let read = |part| file.read((part * PART_BYTES) as u64, PART_BYTES);
                 let parts = stream::iter(0..self.parts).then(read);
@@ -171,7 +227,15 @@ impl Draft {
                 bucket.put_parts(name, parts.boxed()).await?;
             }
         }
-        Ok(self.sum)
+        let (mut read, mut object) = (Sha256::new(), bucket.get(name, None).await?);
+        while let Some(bytes) = object.try_next().await? {
+            read.update(bytes);
+        }
+        ensure!(
+            read.finalize() == self.sum.finalize(),
+            "{name} differs from what was written"
+        );
+        Ok(())
     }
 }
 

@@ -5,12 +5,12 @@ use std::collections::HashSet;
 use bytes::BytesMut;
 use futures::TryStreamExt;
 use weir_cluster::{
-    Digest, Error,
+    Digest,
     blob::{ClusterBlobs, SMALL_BLOB_BYTES, Verified, batches_by_size, put_blob},
     state::{Ref, RefKind, refs::manifest},
 };
 
-use super::{Archive, catalog::Catalog};
+use super::{Archive, catalog::Catalog, writer::worse};
 use crate::service::{artifact, closure, reapi_digest, sources::SourceError};
 
 /// Bytes of directories that are read together.
@@ -19,32 +19,43 @@ const DIRECTORY_BATCH_BYTES: u64 = 1 << 20;
 impl Archive {
     /// The blobs that an archived ref needs; none if its manifest is lost.
     pub(crate) async fn closure(&self, found: &Ref) -> anyhow::Result<Option<Vec<Digest>>> {
-        let catalog = self.reader.current().await?;
-        closure_of(&*self.parts.blobs, &catalog, found).await
+        let mut catalog = self.reader.current().await?;
+        if found.value.manifest.is_some_and(|it| !catalog.may_have(it)) {
+            catalog = self.reader.refresh().await?;
+        }
+        match closure_of(&*self.parts.blobs, &catalog, found).await {
+            Err(SourceError::NotFound(_)) => Ok(None),
+            closure => Ok(Some(closure?)),
+        }
     }
 }
 
-/// The blobs that a ref needs; none if neither the nodes nor the archive have its manifest. A
-/// manifest that only the archive has is stored on the nodes again.
+/// The blobs that a ref needs. [`SourceError::NotFound`] only if the nodes and the archive confirm
+/// that its manifest is lost. A manifest that only the archive has is stored on the nodes again.
 pub(super) async fn closure_of(
     blobs: &dyn ClusterBlobs,
     catalog: &Catalog,
     found: &Ref,
-) -> anyhow::Result<Option<Vec<Digest>>> {
+) -> Result<Vec<Digest>, SourceError> {
     let mut closure = Vec::new();
     if let Some(manifest) = found.value.manifest {
         let bytes = match blobs.peek_whole(manifest).await {
             Ok(bytes) => bytes,
-            Err(error) => match read_whole(catalog, manifest).await? {
-                Some(verified) => {
-                    if let Err(error) = put_blob(blobs, verified.clone()).await {
-                        tracing::debug!(%error, "a manifest stays in the archive alone");
-                    }
-                    verified.into_bytes()
+            Err(error) => {
+                let read = async {
+                    catalog
+                        .open(manifest)
+                        .await?
+                        .try_collect::<BytesMut>()
+                        .await
+                };
+                let bytes = read.await.map_err(|absent| worse(error, absent))?;
+                let verified = Verified::check(manifest, bytes.freeze())?;
+                if let Err(error) = put_blob(blobs, verified.clone()).await {
+                    tracing::debug!(%error, "a manifest stays in the archive alone");
                 }
-                None if matches!(error, Error::NotFound(_)) => return Ok(None),
-                None => return Err(error.into()),
-            },
+                verified.into_bytes()
+            }
         };
         closure = manifest::decode(&bytes, found.parts())?;
     }
@@ -53,16 +64,7 @@ pub(super) async fn closure_of(
     }
     closure.extend(found.value.manifest);
     closure.retain(|blob| !blob.is_empty_blob());
-    Ok(Some(closure))
-}
-
-async fn read_whole(catalog: &Catalog, blob: Digest) -> anyhow::Result<Option<Verified>> {
-    let read = async { catalog.open(blob).await?.try_collect::<BytesMut>().await };
-    match read.await {
-        Ok(bytes) => Ok(Some(Verified::check(blob, bytes.freeze())?)),
-        Err(SourceError::NotFound(_)) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
+    Ok(closure)
 }
 
 /// Sorts blobs of a ref as a client reads them: the target and the directories, then the files of

@@ -5,7 +5,7 @@
 //!            packs/…        immutable: a table, then compressed blobs
 //!            backups/…      the cluster's state
 //!
-//!   leader      archiver ─► round ─► writer, collect, backups ─► bucket
+//!   leader      archiver ─► round ─► history, writer, mark, collect, backups ─► bucket
 //!   any node    read-through ─► reader ─► catalog (index, tables) ─► bucket
 //! ```
 //!
@@ -16,20 +16,26 @@
 //! - The listing of the bucket is the only list of packs. Everything on the nodes is a cache.
 //! - A pack is deleted only after Raft has recorded it as retired, and nothing new relies on a
 //!   retired pack. So a former leader's late requests do no harm.
+//! - Nothing is written or deleted while the bucket has later history than the cluster.
 
 mod archiver;
 pub(crate) mod backups;
 pub(crate) mod bucket;
 mod catalog;
+mod checks;
 mod closures;
 mod collect;
+mod history;
 mod index;
 mod liveness;
+mod mark;
 pub(crate) mod marker;
 mod objects;
 mod pack;
+mod queries;
 mod reader;
 mod round;
+mod scrub;
 mod selection;
 mod tables;
 #[cfg(test)]
@@ -47,7 +53,7 @@ use weir_cluster::{
     task::spawn,
 };
 
-pub(crate) use self::reader::ArchiveReader;
+pub(crate) use self::{queries::Snapshot, reader::ArchiveReader};
 use crate::spool::Spool;
 
 /// Size of a pack, unless memory is short.
@@ -71,18 +77,26 @@ pub(crate) struct ArchiveParts {
 pub(crate) struct Archive {
     parts: ArchiveParts,
     pub(crate) reader: Arc<ArchiveReader>,
+    /// A blocking mutex: never held across an await.
+    recollection: parking_lot::Mutex<history::Recollection>,
 }
 
 impl Archive {
     pub(crate) fn new(parts: ArchiveParts) -> Arc<Self> {
         let reader = Arc::new(ArchiveReader::new(&parts));
-        Arc::new(Self { parts, reader })
+        Arc::new(Self {
+            parts,
+            reader,
+            recollection: Default::default(),
+        })
     }
 
     /// Starts the background tasks, which end with the runtime.
     pub(crate) fn start(self: &Arc<Self>) {
         spawn(Arc::clone(&self.reader).follow());
         spawn(archiver::run(Arc::clone(self)));
+        spawn(scrub::run(Arc::clone(self)));
+        spawn(scrub::report_doubts(Arc::clone(self)));
     }
 
     fn state(&self) -> Arc<ClusterState> {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use weir_cluster::{Digest, task::spawn_blocking};
 
 use super::{
@@ -13,6 +13,9 @@ use super::{
 
 /// Unwanted bytes that are read rather than sending another request.
 const GAP_BYTES: u64 = 256 << 10;
+
+/// Decompressed bytes after which a run ends.
+const RUN_BYTES: u64 = 4 << 20;
 
 /// Decompressed bytes that a check verifies at once.
 const CHECK_BYTES: u64 = 1 << 20;
@@ -32,6 +35,12 @@ pub(super) enum PackState {
     Unreadable(String),
 }
 
+impl PackState {
+    pub(super) fn is_intact(&self) -> bool {
+        matches!(self, Self::Read { damaged } if damaged.is_empty())
+    }
+}
+
 impl Cursor {
     async fn open(
         bucket: &Bucket,
@@ -40,18 +49,21 @@ impl Cursor {
     ) -> Result<Self, BucketError> {
         Ok(Self {
             offset: range.start,
-            stream: bucket.get(&file.name(), Some(range)).await?,
+            stream: bucket.get(&file.name(), Some(range)).await?.fuse().boxed(),
             buffer: Bytes::new(),
         })
     }
 
-    /// Reads a range that begins at or after the end of the previous one.
+    /// Reads a range that begins at or after the end of the previous one. Where the object ends, so
+    /// does the range; a response that breaks off is an error.
     async fn read(&mut self, range: Range<u64>) -> Result<Bytes, BucketError> {
         let mut bytes = BytesMut::with_capacity((range.end - range.start) as usize);
         while self.offset < range.end {
             if self.buffer.is_empty() {
-                let ended = || BucketError::Failed("a response of the bucket ended early".into());
-                self.buffer = self.stream.try_next().await?.ok_or_else(ended)?;
+                match self.stream.try_next().await? {
+                    Some(buffer) => self.buffer = buffer,
+                    None => break,
+                }
             }
             let is_gap = self.offset < range.start;
             let wanted = if is_gap { range.start } else { range.end } - self.offset;
@@ -78,24 +90,37 @@ pub(super) async fn read_table(bucket: &Bucket, file: &PackFile) -> Result<Bytes
 
 /// Splits entries that are sorted by offset into runs that one request reads.
 pub(super) fn runs(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
-    entries.chunk_by(|last, next| next.offset - last.range().end <= GAP_BYTES)
+    let mut bytes = 0;
+    entries.chunk_by(move |last, next| {
+        bytes += last.blob.size;
+        let goes_on = next.offset - last.range().end <= GAP_BYTES && bytes < RUN_BYTES;
+        if !goes_on {
+            bytes = 0;
+        }
+        goes_on
+    })
 }
 
-/// Reads a run. Omits the entries that are damaged.
+/// Reads a run. Omits the entries that are damaged, or cut off.
 pub(super) async fn read_run(
     bucket: &Bucket,
     file: &PackFile,
     run: &[Entry],
-) -> Result<Vec<(Digest, Bytes)>, BucketError> {
+) -> Result<Vec<(Entry, Bytes)>, BucketError> {
     let (Some(first), Some(last)) = (run.first(), run.last()) else {
         return Ok(Vec::new());
     };
-    let mut cursor = Cursor::open(bucket, file, first.offset..last.range().end).await?;
+    let mut cursor = match Cursor::open(bucket, file, first.offset..last.range().end).await {
+        Err(BucketError::NotFound(_) | BucketError::Rejected { status: 416, .. }) => {
+            return Ok(Vec::new());
+        }
+        cursor => cursor?,
+    };
     let mut stored = Vec::with_capacity(run.len());
     for entry in run {
         stored.push((*entry, cursor.read(entry.range()).await?));
     }
-    let decode = |(entry, bytes): (Entry, Bytes)| Some((entry.blob, entry.decode(bytes)?));
+    let decode = |(entry, bytes): (Entry, Bytes)| Some((entry, entry.decode(bytes)?));
     blocking(move || stored.into_iter().filter_map(decode).collect()).await
 }
 
@@ -119,7 +144,7 @@ pub(super) async fn check(
         Ok(table) => table,
         Err(damage) => return Ok(PackState::Unreadable(damage.to_string())),
     };
-    let mut damaged = Vec::new();
+    let mut damaged = table.cut_off;
     let mut entries = table.entries.into_iter().filter(|_| is_thorough).peekable();
     while entries.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);

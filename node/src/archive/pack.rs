@@ -51,6 +51,8 @@ pub(super) struct Entry {
     pub(super) blob: Digest,
     pub(super) offset: u64,
     pub(super) len: u32,
+    /// Its index in the table.
+    pub(super) number: u32,
 }
 
 /// A larger blob, as the entries that it consists of. They may be in any pack.
@@ -65,6 +67,8 @@ pub(super) struct List {
 pub(super) struct Table {
     /// In the order of their offsets.
     pub(super) entries: Vec<Entry>,
+    /// The blobs of the entries that a truncated pack has lost, in whole or in part.
+    pub(super) cut_off: Vec<Digest>,
     /// Sorted by digest.
     pub(super) lists: Vec<List>,
     /// Indices of `entries`, sorted by digest.
@@ -199,18 +203,22 @@ impl Table {
             "it was renamed"
         );
         let (mut table, mut offset) = (Self::default(), file.table.size);
-        for _ in 0..number(&mut rest)? {
+        for place in 0..number(&mut rest)? {
             let (blob, len) = (digest(&mut rest)?, number(&mut rest)?);
             let is_valid = u64::from(len) <= blob.size && blob.size <= SMALL_BLOB_BYTES;
             ensure!(is_valid, "an entry is too long");
-            table.entries.push(Entry { blob, offset, len });
-            offset += u64::from(len);
+            let entry = Entry {
+                blob,
+                offset,
+                len,
+                number: place,
+            };
+            offset = entry.range().end;
+            match offset <= file.size {
+                true => table.entries.push(entry),
+                false => table.cut_off.push(blob),
+            }
         }
-        ensure!(
-            offset == file.size,
-            "it has {} bytes instead of {offset}",
-            file.size
-        );
         while !rest.is_empty() {
             let (blob, count) = (digest(&mut rest)?, number(&mut rest)?);
             let names = take(&mut rest, count as usize * NAME_BYTES)?.chunks(NAME_BYTES);
@@ -313,7 +321,8 @@ mod tests {
     #[test]
     fn damaged_tables_are_rejected_even_under_a_matching_name() {
         let (file, table) = small_pack();
-        assert!(Table::parse(&PackFile { size: 205, ..file }, table.bytes()).is_err());
+        let truncated = Table::parse(&PackFile { size: 205, ..file }, table.bytes()).unwrap();
+        assert_eq!((truncated.entries.len(), truncated.cut_off.len()), (0, 1));
         // At 71 bytes, the table ends after its entries.
         for len in (0..table.bytes().len()).filter(|len| *len != 71) {
             let bytes = &table.bytes()[..len];
@@ -330,7 +339,8 @@ mod tests {
     #[test]
     fn other_objects_are_not_taken_for_packs() {
         let (file, _) = small_pack();
-        let of = |name: String| PackFile::of(&Object { name, size: 206 });
+        let (size, tag) = (206, Default::default());
+        let of = |name: String| PackFile::of(&Object { name, size, tag });
         assert_eq!(of(file.name()), Some(file));
         assert_eq!(of(file.name() + ".bak"), None);
         assert_eq!(of(file.name().replace("/0000", "/")), None);

@@ -3,10 +3,11 @@
 //! A blob that is not in the index costs no request and no wait, so a bucket that is down affects
 //! only the reads of evicted, archived blobs.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -14,6 +15,7 @@ use tokio::{
 };
 use weir_cluster::{
     Digest,
+    blob::SMALL_BLOB_BYTES,
     state::{
         ClusterState,
         archive::{BucketConfig, NO_ARCHIVE},
@@ -23,7 +25,10 @@ use weir_cluster::{
 use super::{
     ArchiveParts,
     bucket::{Bucket, BucketError},
-    catalog::{ANY_COPY, Catalog},
+    catalog::{ANY_COPY, Catalog, Read},
+    checks::Checks,
+    marker,
+    pack::PackFile,
     tables::Tables,
 };
 use crate::service::sources::{BlobSource, SourceError, SourceStream};
@@ -32,6 +37,8 @@ use crate::service::sources::{BlobSource, SourceError, SourceStream};
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Longest time between two listings.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Interval at which a node checks that it can read the bucket.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest wait of the fetch of an archived ref for a listing.
 const REFRESH_WAIT: Duration = Duration::from_secs(20);
 /// Longest wait of a blob read for the first catalog after the node's start.
@@ -43,6 +50,9 @@ const DOWN_PAUSE: Duration = Duration::from_secs(3);
 pub(crate) struct ArchiveReader {
     state: watch::Receiver<Arc<ClusterState>>,
     tables: Arc<Tables>,
+    pub(super) checks: Arc<Checks>,
+    /// Why this node cannot read the bucket. A blocking mutex: never held across an await.
+    trouble: Mutex<Option<BucketError>>,
     /// Held during a refresh.
     refreshing: tokio::sync::Mutex<()>,
     /// Changes at the end of every refresh, even a failed one.
@@ -82,6 +92,8 @@ impl ArchiveReader {
         Self {
             state: parts.consensus.state(),
             tables: Arc::new(tables),
+            checks: Arc::default(),
+            trouble: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
             loaded: watch::Sender::default(),
             wanted: Notify::new(),
@@ -92,28 +104,53 @@ impl ArchiveReader {
     /// Uses this client for a configuration, instead of opening one.
     #[cfg(test)]
     pub(super) fn use_bucket(&self, config: BucketConfig, bucket: Bucket) {
-        let catalog = Some(Catalog::empty(bucket, Arc::clone(&self.tables)));
+        let catalog = Some(self.empty_catalog(bucket));
         self.loaded
             .send_modify(|loaded| (loaded.catalog, loaded.config) = (catalog, Some(config)));
     }
 
-    /// Keeps the catalog current until the node stops.
+    fn empty_catalog(&self, bucket: Bucket) -> Catalog {
+        Catalog::empty(bucket, Arc::clone(&self.tables), Arc::clone(&self.checks))
+    }
+
+    /// Why this node cannot read the bucket; empty if it can, or there is none.
+    pub(crate) fn trouble(&self) -> String {
+        let trouble = self.trouble.lock();
+        trouble
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+    }
+
+    /// Keeps the catalog current, and checks this node's access, until the node stops.
     pub(super) async fn follow(self: Arc<Self>) {
-        let (mut state, mut was_failing) = (self.state.clone(), false);
+        let (mut state, mut refresh_at) = (self.state.clone(), Instant::now());
         loop {
             let seen = version(&state.borrow());
-            let failure = self.refresh().await.err().filter(|_| seen.is_some());
+            let is_due = Instant::now() >= refresh_at;
+            let catalog = match is_due {
+                true => self.refresh().await,
+                false => self.current().await,
+            };
+            let is_whole = catalog.as_ref().is_ok_and(|it| it.unreachable.is_empty());
+            // Tables may come from the cluster, so a listing does not show that objects can be read.
+            let probed = async { marker::probe(&catalog?.bucket).await }.await;
+            let failure = probed.err().filter(|_| seen.is_some());
+            let was_failing = mem::replace(&mut *self.trouble.lock(), failure.clone()).is_some();
             if let Some(error) = failure.as_ref().filter(|_| !was_failing) {
                 tracing::warn!(%error, "this node cannot read the archive; will retry");
             }
-            was_failing = failure.is_some();
+            if is_due && is_whole {
+                refresh_at = Instant::now() + REFRESH_INTERVAL;
+            }
             sleep(REFRESH_PAUSE).await;
             let changed = async { state.wait_for(|now| version(now) != seen).await.is_ok() };
             tokio::select! {
                 is_running = changed => if !is_running { return },
                 () = self.wanted.notified() => {}
-                () = sleep(if was_failing { DOWN_PAUSE } else { REFRESH_INTERVAL }) => {}
+                () = sleep(if failure.is_some() { DOWN_PAUSE } else { PROBE_INTERVAL }) => continue,
             }
+            refresh_at = Instant::now();
         }
     }
 
@@ -130,8 +167,7 @@ impl ArchiveReader {
             match known {
                 Some(known) => known.refreshed().await,
                 None => {
-                    let bucket = Bucket::open(&config).await?;
-                    let empty = Catalog::empty(bucket, Arc::clone(&self.tables));
+                    let empty = self.empty_catalog(Bucket::open(&config).await?);
                     empty.refreshed().await
                 }
             }
@@ -145,6 +181,16 @@ impl ArchiveReader {
             }
         });
         refreshed
+    }
+
+    /// Takes a pack out of the catalog until the next listing.
+    pub(super) async fn forget(&self, pack: PackFile) {
+        let _turn = self.refreshing.lock().await;
+        self.loaded.send_modify(|loaded| {
+            if let Some(catalog) = &mut loaded.catalog {
+                catalog.index = Arc::new(catalog.index.retaining(|it| *it != pack).finish());
+            }
+        });
     }
 
     /// A client of this bucket. Does not wait for a refresh, which may be stuck.
@@ -216,20 +262,31 @@ impl ArchiveReader {
         }
     }
 
-    async fn read_all(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Bytes>, SourceError> {
+    /// Notes an outage. The refusal of one object must not keep others from being read.
+    fn read_failed(&self, error: BucketError) -> SourceError {
+        self.wanted.notify_one();
+        match error.is_rejection() {
+            true => error.into(),
+            false => self.failed(error),
+        }
+    }
+
+    async fn read_all(&self, blobs: &[Digest]) -> Result<Read, SourceError> {
         let Some(catalog) = self.catalog_with(blobs).await? else {
-            return Ok(HashMap::new());
+            return Ok(Read::default());
         };
         let mut read = catalog
             .read(blobs)
             .await
-            .map_err(|error| self.failed(error))?;
+            .map_err(|it| self.read_failed(it))?;
         let mut lost = blobs.to_vec();
-        lost.retain(|blob| !read.contains_key(blob) && catalog.may_have(*blob));
+        lost.retain(|blob| !read.blobs.contains_key(blob) && catalog.may_have(*blob));
         if !lost.is_empty() {
             // Garbage collection may have moved them.
             let moved = self.newer_catalog().await?.read(&lost).await;
-            read.extend(moved.map_err(|error| self.failed(error))?);
+            let moved = moved.map_err(|error| self.read_failed(error))?;
+            read.blobs.extend(moved.blobs);
+            read.failure = moved.failure;
         }
         Ok(read)
     }
@@ -239,18 +296,18 @@ impl ArchiveReader {
 impl BlobSource for ArchiveReader {
     async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>> {
         let read = self.read_all(blobs).await;
-        let result = |blob: &Digest| {
-            let bytes = read.as_ref().map_err(Clone::clone)?.get(blob);
-            bytes.cloned().ok_or(SourceError::NotFound(*blob))
-        };
+        let result = |blob: &Digest| read.as_ref().map_err(Clone::clone)?.get(*blob);
         blobs.iter().map(result).collect()
     }
 
     async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError> {
+        if blob.size <= SMALL_BLOB_BYTES && !blob.is_empty_blob() {
+            let bytes = self.read_all(&[blob]).await?.get(blob)?;
+            return Ok(stream::iter([Ok(bytes)]).boxed());
+        }
         let catalog = self.catalog_with(&[blob]).await?;
         match catalog.ok_or(SourceError::NotFound(blob))?.open(blob).await {
-            Err(SourceError::NotFound(_)) => self.newer_catalog().await?.open(blob).await,
-            Err(SourceError::Failed(cause)) => Err(self.failed(cause)),
+            Err(_) => self.newer_catalog().await?.open(blob).await,
             opened => opened,
         }
     }
@@ -264,11 +321,17 @@ impl BlobSource for ArchiveReader {
         if missing.is_empty() {
             return Ok(missing);
         }
-        Ok(self
-            .newer_catalog()
-            .await?
-            .missing(&missing, ANY_COPY)
-            .await?)
+        let catalog = self.newer_catalog().await?;
+        Ok(catalog.missing(&missing, ANY_COPY).await?)
+    }
+
+    fn is_throttled(&self) -> bool {
+        let loaded = self.loaded.borrow();
+        (loaded.catalog.as_ref()).is_some_and(|it| it.bucket.is_throttled())
+    }
+
+    fn report_gap(&self) {
+        self.checks.note_gap();
     }
 
     fn report_mismatch(&self, blob: Digest) {

@@ -3,6 +3,8 @@
 //! Protects: every archived ref can be read from the bucket alone, whatever garbage collection,
 //! purges, damage and former leaders do.
 
+mod faults;
+
 use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
@@ -56,6 +58,11 @@ fn files(seeds: impl IntoIterator<Item = u64>) -> Vec<Bytes> {
 
 impl Node {
     async fn start(grace_seconds: u32) -> Self {
+        Self::on(Bucket::of(Arc::new(InMemory::new())), grace_seconds).await
+    }
+
+    /// All nodes have the same cluster id, as after a start from a snapshot.
+    async fn on(bucket: Bucket, grace_seconds: u32) -> Self {
         let (me, store) = (NodeId(1), MemoryStore::new());
         let consensus = MemoryConsensus::founded(Settings::default(), vec![(me, member(1))]);
         let consensus = Arc::new(consensus.unwrap());
@@ -72,9 +79,9 @@ impl Node {
             grace_seconds,
             ..archive_config(1)
         };
-        let bucket = Bucket::of(Arc::new(InMemory::new()));
-        let marker = Marker::new(config.id, archive.state().cluster.unwrap());
-        marker.write(&bucket).await.unwrap();
+        Marker::claim(&bucket, None, config.id, &archive.state())
+            .await
+            .unwrap();
         archive
             .reader
             .use_bucket(config.bucket.clone(), bucket.clone());
@@ -300,7 +307,10 @@ async fn a_former_leader_cannot_archive_a_ref_whose_packs_were_collected() {
     node.sync().await;
     node.sync().await;
     assert_eq!(node.packs().await.1, 0);
-    former.commit(&written.refs).await.unwrap_err();
+    former
+        .commit(&written.refs, true, &mut ArchiveProgress::default())
+        .await
+        .unwrap_err();
     assert!(!node.is_archived("a"));
 }
 

@@ -38,6 +38,14 @@ pub(crate) enum Finding {
     },
 }
 
+/// The packs that a repair replaces.
+#[derive(Default)]
+pub(crate) struct Repairs {
+    pub(crate) damaged: Vec<PackId>,
+    /// Packs of which nothing can be read, because their table is damaged.
+    pub(crate) unreadable: Vec<PackId>,
+}
+
 /// The copies that cannot be read.
 #[derive(Default)]
 struct Damage {
@@ -52,9 +60,9 @@ impl Archive {
         &self,
         is_thorough: bool,
         report: impl Fn(Finding) -> F,
-    ) -> anyhow::Result<Vec<PackId>> {
+    ) -> anyhow::Result<Repairs> {
         let mut catalog = self.reader.refresh().await?;
-        let (mut damage, mut damaged_packs) = (Damage::default(), Vec::new());
+        let (mut damage, mut repairs) = (Damage::default(), Repairs::default());
         let files: Vec<_> = catalog.files().copied().collect();
         for file in &files {
             let problem = match objects::check(&catalog.bucket, file, is_thorough).await {
@@ -78,6 +86,13 @@ impl Archive {
                     damage.packs.insert(file.id);
                     None
                 }
+                // It is not known to be damaged, so a repair leaves it alone.
+                Err(error) if error.is_rejection() => {
+                    damage.packs.insert(file.id);
+                    let (name, problem) = (file.name(), error.to_string());
+                    report(Finding::Damaged { name, problem }).await;
+                    None
+                }
                 Err(error) => return Err(error.into()),
             };
             let state = self.state();
@@ -85,8 +100,14 @@ impl Archive {
                 .archive
                 .iter()
                 .any(|it| it.retired.contains_key(&file.id));
+            if problem.is_some() {
+                catalog.checks.distrust(file.id);
+            }
+            if catalog.unreadable.contains(file) {
+                repairs.unreadable.push(file.id);
+            }
             if let Some(problem) = problem.filter(|_| !is_retired) {
-                damaged_packs.push(file.id);
+                repairs.damaged.push(file.id);
                 let name = file.name();
                 report(Finding::Damaged { name, problem }).await;
             }
@@ -101,9 +122,7 @@ impl Archive {
             })
             .await;
         }
-        if let Some((name, problem)) =
-            backups::verify_newest(&catalog.bucket, &self.parts.spool).await?
-        {
+        if let Some((name, problem)) = backups::verify_newest(&catalog.bucket).await? {
             report(Finding::Damaged { name, problem }).await;
         }
         let mut pages = self.pages();
@@ -124,7 +143,7 @@ impl Archive {
             }
             report(Finding::Refs(count)).await;
         }
-        Ok(damaged_packs)
+        Ok(repairs)
     }
 
     async fn count_missing(
@@ -133,7 +152,7 @@ impl Archive {
         damage: &Damage,
         found: &Ref,
     ) -> anyhow::Result<u64> {
-        let Some(closure) = closure_of(&*self.parts.blobs, catalog, found).await? else {
+        let Ok(closure) = closure_of(&*self.parts.blobs, catalog, found).await else {
             return Ok(1);
         };
         let is_intact =

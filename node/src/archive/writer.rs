@@ -5,7 +5,7 @@
 
 use std::{collections::HashSet, mem, sync::Arc};
 
-use anyhow::bail;
+use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
 use weir_cluster::{
@@ -18,7 +18,7 @@ use weir_cluster::{
 use super::{
     Archive,
     catalog::Catalog,
-    objects::{self, PackState, blocking},
+    objects::{self, blocking},
     pack::{self, List, PackBuilder, Table},
 };
 use crate::service::sources::{SourceError, SourceStream};
@@ -32,11 +32,44 @@ pub(super) struct PackWriter {
     pub(super) catalog: Catalog,
     /// Packs whose contents do not count as archived.
     pub(super) excluded: HashSet<PackId>,
+    /// Those of them in which this writer has found damage.
+    pub(super) damaged: Vec<PackId>,
     blobs: Arc<dyn ClusterBlobs>,
     state: Arc<ClusterState>,
     pack_bytes: u64,
     pack: PackBuilder,
     in_pack: HashSet<Digest>,
+}
+
+/// What could not be written.
+#[derive(Default)]
+pub(super) struct Gaps {
+    /// A blob that is purged, or that neither the nodes nor the bucket have.
+    pub(super) lost: Option<Digest>,
+    /// Why a blob that may exist cannot be read now.
+    pub(super) unavailable: Option<String>,
+}
+
+impl Gaps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lost.is_none() && self.unavailable.is_none()
+    }
+
+    pub(super) fn note(&mut self, error: SourceError) {
+        match error {
+            SourceError::NotFound(blob) => self.lost = self.lost.or(Some(blob)),
+            SourceError::Failed(cause) => self.unavailable = Some(cause),
+        }
+    }
+}
+
+/// The error for a blob that could be read neither from the nodes nor from the bucket: it is lost
+/// only if both say so.
+pub(super) fn worse(on_nodes: Error, in_bucket: SourceError) -> SourceError {
+    match on_nodes {
+        Error::NotFound(_) => in_bucket,
+        error => error.into(),
+    }
 }
 
 impl PackWriter {
@@ -45,6 +78,7 @@ impl PackWriter {
         Self {
             catalog,
             excluded: retired.copied().collect(),
+            damaged: Vec::new(),
             blobs: Arc::clone(&archive.parts.blobs),
             state,
             pack_bytes: archive.pack_bytes(),
@@ -53,35 +87,42 @@ impl PackWriter {
         }
     }
 
-    /// Those of the blobs that have to be written.
-    pub(super) async fn missing(&self, blobs: &[Digest]) -> anyhow::Result<Vec<Digest>> {
-        let usable = |pack, _| !self.excluded.contains(&pack);
-        let mut missing = self.catalog.missing(blobs, &usable).await?;
-        // A list that is only being moved does not prove that its pieces exist.
-        missing.retain(|blob| blob.size > SMALL_BLOB_BYTES || !self.in_pack.contains(blob));
-        Ok(missing)
+    /// Those of the blobs that have to be written. The archive's copies of the others are verified.
+    pub(super) async fn missing(&mut self, blobs: &[Digest]) -> anyhow::Result<Vec<Digest>> {
+        loop {
+            let usable = |pack, _| !self.excluded.contains(&pack);
+            let (mut missing, places) = self.catalog.find(blobs, &usable).await?;
+            let verified = self.catalog.verify(places).await?;
+            if verified.damaged.is_empty() && verified.rejected.is_empty() {
+                // A list that is only being moved does not prove that its pieces exist.
+                missing.retain(|blob| blob.size > SMALL_BLOB_BYTES || !self.in_pack.contains(blob));
+                return Ok(missing);
+            }
+            self.excluded
+                .extend(verified.damaged.union(&verified.rejected));
+            self.damaged.extend(verified.damaged);
+        }
     }
 
-    /// Adds blobs in this order. Returns the number of those that are purged or exist nowhere.
-    pub(super) async fn add(&mut self, blobs: &[Digest]) -> anyhow::Result<usize> {
-        let mut lost = 0;
+    /// Adds blobs in this order, as far as they can be read.
+    pub(super) async fn add(&mut self, blobs: &[Digest]) -> anyhow::Result<Gaps> {
+        let mut gaps = Gaps::default();
         for batch in batches_by_size(blobs, BATCH_BYTES) {
             let (mut small, mut large) = (Vec::new(), Vec::new());
             for blob in self.missing(batch).await? {
                 match blob.size {
-                    _ if self.is_purged(blob) => lost += 1,
+                    _ if self.is_purged(blob) => gaps.note(SourceError::NotFound(blob)),
                     ..=SMALL_BLOB_BYTES => small.push(blob),
                     _ => large.push(blob),
                 }
             }
-            let read = self.read_small(&small).await?;
-            lost += small.len() - read.len();
+            let read = self.read_small(&small, &mut gaps).await?;
             self.append(read).await?;
             for blob in large {
-                lost += usize::from(!self.add_large(blob).await?);
+                self.add_large(blob, &mut gaps).await?;
             }
         }
-        Ok(lost)
+        Ok(gaps)
     }
 
     /// Adds the list of a large blob, unless it is there.
@@ -104,14 +145,14 @@ impl PackWriter {
         let (file, table, body) = mem::take(&mut self.pack).finish(PackId(rand::random()));
         let (bucket, name) = (&self.catalog.bucket, file.name());
         let buffers = [table.bytes().clone()].into_iter().chain(body);
-        bucket.put(&name, buffers.collect()).await?;
-        match objects::check(bucket, &file, true).await? {
-            PackState::Read { damaged } if damaged.is_empty() => {}
-            _ => bail!("the bucket returns other bytes for {name} than were written"),
-        }
+        let tag = bucket.put(&name, buffers.collect()).await?;
+        ensure!(
+            objects::check(bucket, &file, true).await?.is_intact(),
+            "the bucket returns other bytes for {name} than were written"
+        );
         let parsed = Table::parse(&file, table.bytes())?;
         self.catalog.tables.share(table).await;
-        Ok(self.catalog.add(file, parsed).await?)
+        Ok(self.catalog.add(file, tag, parsed).await?)
     }
 
     async fn flush_if_full(&mut self) -> anyhow::Result<()> {
@@ -125,22 +166,25 @@ impl PackWriter {
         self.state.blob_purges.contains(&blob.hash)
     }
 
-    /// Reads blobs in this order. Omits those that certainly exist nowhere.
-    async fn read_small(&self, blobs: &[Digest]) -> anyhow::Result<Vec<Verified>> {
+    /// Reads blobs in this order, and notes those that it omits.
+    async fn read_small(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
         let mut read = self.blobs.peek_batch(blobs).await;
         let rest = blobs.iter().filter(|blob| !read.contains_key(*blob));
-        let rest: Vec<_> = rest.copied().collect();
-        read.extend(self.catalog.read(&rest).await?);
+        let archived = self.catalog.read(&Vec::from_iter(rest.copied())).await?;
         let mut found = Vec::with_capacity(blobs.len());
         for blob in blobs {
-            let bytes = match read.remove(blob) {
-                Some(bytes) => bytes,
-                None => match self.blobs.peek_whole(*blob).await {
-                    Err(Error::NotFound(_)) => continue,
-                    bytes => bytes?,
-                },
+            let bytes = match read.remove(blob).map_or_else(|| archived.get(*blob), Ok) {
+                Err(absent) => self
+                    .blobs
+                    .peek_whole(*blob)
+                    .await
+                    .map_err(|it| worse(it, absent)),
+                bytes => bytes,
             };
-            found.push((*blob, bytes));
+            match bytes {
+                Ok(bytes) => found.push((*blob, bytes)),
+                Err(error) => gaps.note(error),
+            }
         }
         let check = |(blob, bytes)| Verified::check(blob, bytes);
         let checked = blocking(move || found.into_iter().map(check).collect::<Result<_, _>>());
@@ -157,27 +201,31 @@ impl PackWriter {
         Ok(())
     }
 
-    /// Cuts a blob into pieces, and adds the new ones and the list. `false` if it exists nowhere,
-    /// or contains a purged blob.
-    async fn add_large(&mut self, blob: Digest) -> anyhow::Result<bool> {
+    /// Cuts a blob into pieces, and adds the new ones and the list.
+    async fn add_large(&mut self, blob: Digest, gaps: &mut Gaps) -> anyhow::Result<()> {
         let mut source = LargeBlob::new(blob);
         let mut pieces = Vec::new();
         while let Some(window) = source.next(&*self.blobs, &self.catalog).await.transpose() {
             let mut window = match window {
-                Err(SourceError::NotFound(_)) => return Ok(false),
-                window => window?,
+                Ok(window) => window,
+                Err(error) => {
+                    gaps.note(error);
+                    return Ok(());
+                }
             };
             let digests: Vec<_> = window.iter().map(Verified::digest).collect();
             if digests.iter().any(|piece| self.is_purged(*piece)) {
-                return Ok(false);
+                gaps.note(SourceError::Failed(format!(
+                    "{blob} contains a purged blob"
+                )));
+                return Ok(());
             }
             let new = self.missing(&digests).await?;
             window.retain(|piece| new.contains(&piece.digest()));
             self.append(window).await?;
             pieces.extend(digests);
         }
-        self.add_list(&List { blob, pieces }).await?;
-        Ok(true)
+        self.add_list(&List { blob, pieces }).await
     }
 }
 
@@ -214,8 +262,12 @@ impl LargeBlob {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             unopened => unopened.insert(match blobs.peek(blob).await {
-                Err(Error::NotFound(_)) => catalog.open(blob).await?,
-                stream => stream.map_err(failed)?.map_err(failed).boxed(),
+                Ok(stream) => stream.map_err(failed).boxed(),
+                Err(error) => {
+                    let on_nodes = move |absent| worse(error.clone(), absent);
+                    let stream = catalog.open(blob).await.map_err(&on_nodes)?;
+                    stream.map_err(on_nodes).boxed()
+                }
             }),
         };
         let (mut window, known) = (BytesMut::from(&self.rest[..]), self.rest.len());

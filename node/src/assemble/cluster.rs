@@ -22,10 +22,13 @@ use super::{
     RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, storage::Storage,
 };
 use crate::{
-    background::{self, BackgroundParts},
+    background::{
+        self, BackgroundParts,
+        marks::{self, MarksParts},
+    },
     clock::unix_now,
     config::Config,
-    data_dir::{CA_FILE, DataDir, PURGES, REMOVED, STATE},
+    data_dir::{CA_FILE, DataDir, PURGES, RAFT, REMOVED, STATE},
     removals::RemovalLog,
     store::LocalStore,
     tls::{NodeCa, NodeTls, Tls},
@@ -55,6 +58,8 @@ pub(super) struct Cluster {
     /// Queue to repair, for blobs that other nodes offer to this one.
     pub(super) offered: mpsc::Sender<Digest>,
     pub(super) retention: Arc<RetentionTask>,
+    /// Why this node cannot catch up with the retention marks; empty if it can.
+    pub(super) marks_trouble: watch::Receiver<String>,
 }
 
 impl Cluster {
@@ -115,19 +120,28 @@ impl Cluster {
         let parts = BackgroundParts {
             me,
             store: Arc::clone(&store),
+            chunked: chunked.clone(),
             peers: Arc::clone(&peers),
             consensus: Arc::clone(&consensus) as _,
             view: view.clone(),
             purges_directory: Arc::new(RealDisk::new(data.subfolder(PURGES)?)),
         };
         let (repair, offered) = background::start(parts, &replicated);
-        let retention = RetentionTask::start(RetentionParts {
+        let retention = RetentionParts {
             me,
             blobs: Arc::clone(&blobs),
             peers: Arc::clone(&peers),
             consensus: Arc::clone(&consensus) as _,
             clock: Arc::new(unix_now),
             interval: retention::INTERVAL,
+        };
+        let marks_trouble = marks::start(MarksParts {
+            me,
+            store: Arc::clone(&store),
+            consensus: Arc::clone(&consensus) as _,
+            catch_up: retention::MarkCatchUp::new(&retention, Arc::clone(&store) as _),
+            repair: Arc::clone(&repair),
+            directory: Arc::new(RealDisk::new(data.path().join(RAFT))),
         });
         let cluster = Self {
             me,
@@ -146,7 +160,8 @@ impl Cluster {
             ca,
             repair,
             offered,
-            retention: Arc::new(retention),
+            retention: Arc::new(RetentionTask::start(retention)),
+            marks_trouble,
         };
         Ok((cluster, raft))
     }

@@ -33,6 +33,7 @@ pub(super) struct Reporter {
     raft_files: Arc<RaftFiles>,
     repair: Arc<Repair>,
     retention: Arc<RetentionTask>,
+    marks_trouble: tokio::sync::watch::Receiver<String>,
     metrics: Metrics,
     /// Pushes and values that were acknowledged but dropped.
     dropped_pushes: Arc<AtomicU64>,
@@ -54,6 +55,7 @@ impl Reporter {
             raft_files: Arc::clone(&cluster.raft_files),
             repair: Arc::clone(&cluster.repair),
             retention: Arc::clone(&cluster.retention),
+            marks_trouble: cluster.marks_trouble.clone(),
             metrics,
             dropped_pushes,
             client_tls,
@@ -75,6 +77,7 @@ impl Reporter {
             raft_lacking_bytes: self.raft_files.disk().lacking(),
             state_reloads: self.raft_files.replaced(),
             raft_trouble: self.consensus.trouble().unwrap_or_default(),
+            marks_trouble: self.marks_trouble.borrow().clone(),
             dropped_log_lines: telemetry::dropped_log_lines(),
             unkept_pushes: self.dropped_pushes.load(Relaxed),
             withdrawn_refs: self.retention.removed_refs(),

@@ -4,14 +4,15 @@
 
 mod chunk_lists;
 
-use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use weir_cluster::{
     NodeId,
+    chunking::Chunked,
     raft::Consensus,
     state::{BlobPurges, ClusterState, Command, Response},
     task::spawn,
@@ -19,13 +20,19 @@ use weir_cluster::{
 
 pub(super) use self::chunk_lists::ChunkLists;
 use self::chunk_lists::ErasedChunks;
-use crate::store::LocalStore;
+use crate::{
+    chunk_search::{ChunkSearch, SearchError},
+    store::LocalStore,
+};
 
 /// Pause before the report of an erasure is proposed again.
 const REPORT_RETRY: Duration = Duration::from_secs(1);
 
 /// Pause before an erasure that failed is tried again.
 const ERASE_RETRY: Duration = Duration::from_secs(30);
+
+/// Pause before a search for chunks that failed is tried again.
+const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
 /// Interval at which the list of an unfinished erasure of chunks is renewed.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,10 +47,13 @@ pub(super) fn start(
     store: Arc<LocalStore>,
     consensus: Arc<dyn Consensus>,
     lists: ChunkLists,
+    chunked: Chunked,
+    search: ChunkSearch,
 ) {
+    let has_old_blobs = store.report().blobs > 0;
     let known = consensus.state().borrow().blob_purges.clone();
     let chunks = known.chunk_erasure().and_then(|it| lists.saved(it));
-    let was_serving = store.set_purges(hashes_of(&known, chunks.as_ref()));
+    let was_serving = set_purges(&store, &chunked, &known, chunks.as_ref());
     let (due, numbers) = watch::channel(known.latest());
     // The cached state is on the same volume as the blobs: if it says that they were erased, they
     // were, even on a volume that was restored from a snapshot.
@@ -51,18 +61,26 @@ pub(super) fn start(
     let follower = Follower {
         is_due: was_serving || known.list().keys().any(|purge| purge.number > erased),
         store: Arc::clone(&store),
+        chunked,
         lists: lists.clone(),
         purges: known,
         chunks,
     };
     spawn(follower.run(consensus.state(), due));
     spawn(keep_up(Arc::clone(&consensus), lists));
-    spawn(erase(me, store, consensus, numbers));
+    spawn(erase(
+        me,
+        store,
+        consensus,
+        numbers,
+        has_old_blobs.then_some(search),
+    ));
 }
 
 /// Passes changes of the purges on to the store.
 struct Follower {
     store: Arc<LocalStore>,
+    chunked: Chunked,
     lists: ChunkLists,
     /// What the store has been given.
     purges: BlobPurges,
@@ -103,7 +121,7 @@ impl Follower {
                     None => return,
                 },
                 chunks = fetched => {
-                    self.is_due |= self.store.set_purges(hashes_of(&self.purges, Some(&chunks)));
+                    self.is_due |= set_purges(&self.store, &self.chunked, &self.purges, Some(&chunks));
                     self.chunks = Some(chunks);
                 }
             }
@@ -116,8 +134,7 @@ impl Follower {
         let first = purges.chunk_erasure().map(|erasure| erasure.first);
         let ended = self.chunks.take_if(|it| Some(it.erasure.first) != first);
         if old != new || ended.is_some() {
-            self.store
-                .set_purges(hashes_of(&purges, self.chunks.as_ref()));
+            set_purges(&self.store, &self.chunked, &purges, self.chunks.as_ref());
         }
         self.is_due |= new
             .iter()
@@ -126,20 +143,23 @@ impl Follower {
     }
 }
 
-/// Keeps the list of an unfinished erasure from eviction, and ends a search whose node has died.
+/// Keeps the lists of chunks from eviction, and ends a search whose node has died.
 async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists) {
-    let states = consensus.state();
-    let mut watched = (None, Instant::now());
+    let mut states = consensus.state();
+    let (mut watched, mut all) = ((None, Instant::now()), None);
     loop {
-        sleep(UPKEEP_INTERVAL).await;
-        let (search, erasure) = {
-            let purges = &states.borrow().blob_purges;
-            (purges.chunk_search(), purges.chunk_erasure())
-        };
-        if let Some(erasure) = erasure
-            && let Err(error) = lists.renew(erasure.list).await
+        let has_new_list = |state: &Arc<ClusterState>| state.blob_purges.purged_chunks() != all;
+        if timeout(UPKEEP_INTERVAL, states.wait_for(has_new_list))
+            .await
+            .is_ok_and(|it| it.is_err())
         {
-            tracing::warn!(%error, "cannot renew the list of purged chunks; will retry");
+            return;
+        }
+        let purges = states.borrow().blob_purges.clone();
+        let (search, erasure) = (purges.chunk_search(), purges.chunk_erasure());
+        all = purges.purged_chunks();
+        if let Err(error) = lists.renew(erasure.map(|it| it.list), all).await {
+            tracing::warn!(%error, "cannot renew a list of purged chunks; will retry");
         }
         if watched.0 != search {
             watched = (search, Instant::now());
@@ -152,11 +172,13 @@ async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists) {
     }
 }
 
+/// `search` is there if the store had blobs at the start.
 async fn erase(
     me: NodeId,
     store: Arc<LocalStore>,
     consensus: Arc<dyn Consensus>,
     mut numbers: watch::Receiver<u64>,
+    mut search: Option<ChunkSearch>,
 ) {
     while numbers.changed().await.is_ok() {
         let number = *numbers.borrow_and_update();
@@ -165,6 +187,20 @@ async fn erase(
             sleep(ERASE_RETRY).await;
             numbers.mark_changed();
             continue;
+        }
+        if let Some(pending) = &search {
+            let repeated = repeat_missed_erasure(me, pending).await;
+            if let Err(error) = &repeated {
+                tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
+                sleep(SEARCH_RETRY).await;
+                numbers.mark_changed();
+                continue;
+            }
+            search = None;
+            if matches!(repeated, Ok(true)) {
+                // It is reported when that purge is done.
+                continue;
+            }
         }
         tracing::info!(purge = number, "purged blobs are erased from the disk");
         // A later erasure reports this one as well.
@@ -181,8 +217,35 @@ async fn erase(
     }
 }
 
-fn hashes_of(purges: &BlobPurges, chunks: Option<&ErasedChunks>) -> BTreeSet<[u8; 32]> {
-    let chunks = chunks.into_iter().flat_map(|chunks| &chunks.hashes);
+/// Purges again if the cluster has erased chunks without this node, which was no member then. Only a
+/// new search can tell which of them other blobs have come to use. `true` if it did.
+async fn repeat_missed_erasure(me: NodeId, search: &ChunkSearch) -> Result<bool, SearchError> {
+    search.consensus.barrier().await?;
+    let purges = search.consensus.state().borrow().blob_purges.clone();
+    // An erasure under way covers the chunks of all earlier purges.
+    if purges.purged_chunks().is_none() || purges.chunk_erasure().is_some() {
+        return Ok(false);
+    }
+    let newest = purges
+        .list()
+        .into_iter()
+        .rfind(|(purge, _)| !purge.is_small);
+    let Some((purge, hashes)) = newest.filter(|(it, _)| it.number > purges.erased_by(me)) else {
+        return Ok(false);
+    };
+    tracing::info!("this node may have brought back chunks of purged blobs: purging them again");
+    search.purge(&[hashes], purge.at).await.map(|_| true)
+}
+
+/// Tells the store and the gateway what is purged. `true` if the store was serving any of it.
+fn set_purges(
+    store: &LocalStore,
+    chunked: &Chunked,
+    purges: &BlobPurges,
+    chunks: Option<&ErasedChunks>,
+) -> bool {
+    let chunks = chunks.map(|it| Arc::clone(&it.hashes)).unwrap_or_default();
+    chunked.set_erased_chunks(Arc::clone(&chunks));
     let blobs = purges.hashes().map(|hash| hash.0);
-    blobs.chain(chunks.copied()).collect()
+    store.set_purges(blobs.chain(chunks.iter().copied()).collect())
 }

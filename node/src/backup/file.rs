@@ -102,7 +102,15 @@ impl Verified {
 }
 
 /// Reads a whole backup. Returns its head and the number of its refs.
-pub(crate) fn verify(source: impl Read) -> anyhow::Result<(Head, u64)> {
+fn verify(source: impl Read) -> anyhow::Result<(Head, u64)> {
+    scan(source, |_| Ok(()))
+}
+
+/// As [`verify`], and passes each ref on. They count only if the result is no error.
+pub(crate) fn scan(
+    source: impl Read,
+    mut visit: impl FnMut(RefRow) -> anyhow::Result<()>,
+) -> anyhow::Result<(Head, u64)> {
     #[derive(Deserialize)]
     struct AnyVersion {
         weir_backup: u32,
@@ -121,9 +129,12 @@ pub(crate) fn verify(source: impl Read) -> anyhow::Result<(Head, u64)> {
         let Some(line) = lines.next().transpose().context("it is damaged")? else {
             bail!("its end is missing");
         };
-        if let Err(error) = parse::<BackupRef>(&line) {
-            let damaged = |_| error.context(format!("it is damaged in line {}", count + 2));
-            break parse(&line).map_err(damaged)?;
+        match parse::<BackupRef>(&line) {
+            Ok(saved) => visit(saved.into())?,
+            Err(error) => {
+                let damaged = |_| error.context(format!("it is damaged in line {}", count + 2));
+                break parse(&line).map_err(damaged)?;
+            }
         }
         sum.update(&line);
         sum.update("\n");

@@ -7,7 +7,7 @@ mod file;
 mod records;
 
 pub(crate) use self::{
-    file::{Verified, Writer, verify},
+    file::{Verified, Writer, scan},
     records::{BackupNode, BackupPurge, BackupRef, Head},
 };
 

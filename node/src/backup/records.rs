@@ -35,6 +35,12 @@ pub(crate) struct Head {
     pub(crate) upstreams: Upstreams,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveConfig>,
+    /// The blob that lists the chunks of purged blobs, as `HASH/SIZE`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) purged_chunks: String,
+    /// The sequence number in its name, if it was read from a bucket; else 0.
+    #[serde(skip)]
+    pub(crate) sequence: u64,
 }
 
 /// A purged blob, by its hash under each digest function.
@@ -122,6 +128,9 @@ impl Head {
             purges: purges.collect(),
             upstreams: state.upstreams.clone(),
             archive: state.archive.as_ref().map(|it| it.config.clone()),
+            purged_chunks: (state.blob_purges.purged_chunks())
+                .map_or_else(String::new, |it| it.to_string()),
+            sequence: 0,
         }
     }
 }

@@ -10,7 +10,10 @@ use clap::{Args, Subcommand};
 use tonic::{Code, Response, Streaming};
 use weir_cluster::{
     state::archive::{ArchiveConfig, ArchiveId},
-    types::{printable::printable, units::parse_seconds},
+    types::{
+        printable::printable,
+        units::{parse_bytes, parse_seconds},
+    },
 };
 use weir_proto::cluster::{
     ArchiveUpdate, GetArchiveRequest, RemoveArchiveRequest, SetArchiveRequest, SyncArchiveRequest,
@@ -64,7 +67,8 @@ enum ArchiveCommand {
     Status,
     /// Archive all waiting refs, write a backup and collect garbage now
     ///
-    /// Waits until that is done. Exits with 1 if it fails, or if refs are left waiting or damaged.
+    /// Waits until that is done. Exits with 1 if it fails, if refs are left waiting or damaged, or
+    /// if a purge stays pending.
     Sync,
     Verify(verify::Verify),
     /// Copy evicted blobs back to the nodes, and stop using the archive
@@ -97,6 +101,13 @@ struct Set {
     /// Longest time between two backups, at least 1min. By default, 6h
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| at_least(60, text))]
     backup_every: Option<u32>,
+    /// Bytes that the background check of the packs reads per day, or 0 for none. By default, 1GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    scrub: Option<u64>,
+    /// Give up archived refs that only the bucket's later backups have. `weir restore --release`
+    /// brings them back during the grace period
+    #[arg(long, conflicts_with = "read_only")]
+    discard_later_history: bool,
     /// Write to an archive that belongs to another cluster. Only if that cluster no longer exists
     #[arg(long)]
     take_over: bool,
@@ -152,11 +163,13 @@ impl Set {
                 .config(&self.url, current.map(|it| &it.bucket))?,
             grace_seconds: grace.unwrap_or(DEFAULT_GRACE_SECONDS),
             backup_seconds: interval.unwrap_or(DEFAULT_BACKUP_SECONDS),
+            scrub_bytes: self.scrub.or(current.and_then(|it| it.scrub_bytes)),
         };
         let set = admin.set_archive(SetArchiveRequest {
             config: Some(to_message(config)),
             take_over: self.take_over,
             read_only: self.read_only,
+            discard_later_history: self.discard_later_history,
         });
         let set = set.await.map_err(admin_client::explain)?;
         Ok(set.into_inner().message)
@@ -229,9 +242,30 @@ fn status_text(archive: &ArchiveStatus) -> String {
             "collected",
             format!("{}, grace period {grace}", time(archive.collected_at)),
         ),
+        (
+            "scrubbed",
+            format!(
+                "{}, {} per day",
+                time(archive.scrubbed_at),
+                bytes_text(archive.scrub_bytes)
+            ),
+        ),
     ];
+    let notes = [
+        ("not deleted", archive.undeleted.clone()),
+        (
+            "purges",
+            archive
+                .purge_remains
+                .clone()
+                .filter(|_| !archive.purge_pending),
+        ),
+    ];
+    let notes = notes
+        .into_iter()
+        .filter_map(|(name, text)| Some((name, text?)));
     let mut text = printable(&archive.url).into_owned();
-    for (name, value) in fields {
+    for (name, value) in fields.into_iter().chain(notes) {
         text += &format!("\n  {name:<12} {}", printable(&value));
     }
     text.extend(archive.troubles().iter().map(|line| format!("\n- {line}")));

@@ -35,11 +35,6 @@ use crate::{
 /// What precedes the name in the URI of a BuildStream 2 source.
 pub(super) const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
 
-/// The parts of an artifact that BuildStream pulls only on request. It pushes refs without them.
-const OPTIONAL: ArtifactParts = ArtifactParts::BUILD_TREE
-    .union(ArtifactParts::SOURCES)
-    .union(ArtifactParts::BUILD_ROOT);
-
 /// BuildStream 2's record of a source.
 #[derive(Message)]
 pub(super) struct SourceRecord {
@@ -172,7 +167,7 @@ impl BlobDirectory {
         }
         for (blob, parts) in walk.finish() {
             let is_listed = listed.remove(&blob);
-            if is_listed || parts.intersects(!(OPTIONAL | saved.without)) {
+            if is_listed || parts.intersects(!(artifact::OPTIONAL | saved.without)) {
                 closure.needed.push(blob);
                 closure.unreadable = closure.unreadable.or(unread.take(&blob));
             } else {

@@ -43,7 +43,7 @@ pub(super) async fn run(
     selection: &Selection,
     empty: Empty,
 ) -> anyhow::Result<ExitCode> {
-    let mut tally = selection.begin(false)?;
+    let mut tally = selection.begin(false).await?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut admin = admin_client::connect(&selection.node).await?;
     let mut rows = tally.list(&mut admin).await?;

@@ -7,6 +7,7 @@ mod output;
 mod pins;
 mod remote;
 mod selection;
+mod verify;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -56,6 +57,7 @@ enum RefsCommand {
     /// List pins by name, with their number of refs, size and expiry
     Pins(Reading),
     Unpin(pins::Unpin),
+    Verify(verify::Verify),
     Export(Export),
     /// Remove refs, and list them. Pinned refs remain
     #[command(visible_alias = "remove", alias = "delete")]
@@ -77,8 +79,8 @@ struct Explain {
 
 /// Export refs and all their blobs to a directory
 ///
-/// For tape, or for another cluster: `weir import` reads the directory. Writes and
-/// verifies only missing files. An export does not count as a use.
+/// For tape, or for another cluster: `weir import` reads the directory. Writes only
+/// the files that are missing or damaged. An export does not count as a use.
 ///
 /// Examples:
 ///   weir ref export /srv/archive --pinned
@@ -145,6 +147,7 @@ impl Refs {
                 RefsCommand::Pin(add) => add.run().await,
                 RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
                 RefsCommand::Unpin(unpin) => unpin.run().await,
+                RefsCommand::Verify(verify) => verify.run().await,
                 RefsCommand::Export(export) => {
                     let empty = Empty::of_keeping(export.allow_empty);
                     export::run(&export.dir, &export.reading.into(), empty).await
@@ -156,7 +159,7 @@ impl Refs {
 }
 
 async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
-    let mut tally = selection.begin(selection.json)?;
+    let mut tally = selection.begin(selection.json).await?;
     let mut admin = admin_client::connect(&selection.node).await?;
     let mut rows = tally.list(&mut admin).await?;
     let mut lines = Lines::new(selection, selection.pinned || selection.pin.is_some());
@@ -168,7 +171,7 @@ async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
 }
 
 async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<ExitCode> {
-    let mut tally = selection.begin(true)?;
+    let mut tally = selection.begin(true).await?;
     let mut admin = admin_client::connect(&selection.node).await?;
     let mut rows = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut rows).await? {
@@ -199,7 +202,7 @@ impl Remove {
             selection.pin.is_none(),
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
         );
-        let mut tally = selection.begin(selection.json)?;
+        let mut tally = selection.begin(selection.json).await?;
         let mut admin = admin_client::connect(&selection.node).await?;
         let rows = match self.dry_run {
             true => admin.list_refs(tally.filter.clone()).await,

@@ -46,7 +46,7 @@ impl Moment {
 }
 
 /// The Unix second of a date or time, or of a duration before now.
-pub(super) fn moment(text: &str) -> Result<u64, String> {
+fn moment(text: &str) -> Result<u64, String> {
     let span = text.trim_end().strip_suffix("ago").unwrap_or(text);
     parse(text, span, OffsetDateTime::checked_sub)
 }

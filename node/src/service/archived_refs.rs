@@ -1,6 +1,6 @@
 //! Archived refs whose blobs have left the nodes: served from the archive, and copied back.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use tokio::time::timeout;
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::config::ApiConfig;
 
-/// Time after which a check counts as a miss.
+/// Time after which a check counts as a miss, unless the bucket is throttling.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Decides whether archived refs can be served.
@@ -37,8 +37,10 @@ impl ArchivedRefs {
             return false;
         };
         let transfers = &self.sources.transfers;
-        let checked = timeout(CHECK_TIMEOUT, check(transfers, &archive, found)).await;
-        if let Err(error) = checked.unwrap_or_else(|elapsed| Err(SourceError::failed(elapsed))) {
+        if let Err(error) = check_in_time(transfers, &archive, found).await {
+            if matches!(error, SourceError::NotFound(_)) {
+                archive.blobs.report_gap();
+            }
             let revision = found.revision;
             tracing::debug!(revision, ?error, "an archived ref cannot be served");
             return false;
@@ -62,6 +64,21 @@ impl ArchivedRefs {
         };
         self.restores.submit(found.revision, job);
         true
+    }
+}
+
+async fn check_in_time(
+    transfers: &Transfers,
+    archive: &Source,
+    found: &Ref,
+) -> Result<(), SourceError> {
+    let mut checking = pin!(check(transfers, archive, found));
+    loop {
+        match timeout(CHECK_TIMEOUT, &mut checking).await {
+            // Each throttled request has a limit of its own.
+            Err(_) if archive.blobs.is_throttled() => {}
+            checked => return checked.map_err(SourceError::failed)?,
+        }
     }
 }
 

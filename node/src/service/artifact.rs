@@ -10,6 +10,11 @@ use weir_proto::{buildstream::v2::Artifact, reapi};
 
 use super::reapi_digest;
 
+/// The parts of an artifact that BuildStream pulls only on request. It pushes refs without them.
+pub(crate) const OPTIONAL: ArtifactParts = ArtifactParts::BUILD_TREE
+    .union(ArtifactParts::SOURCES)
+    .union(ArtifactParts::BUILD_ROOT);
+
 /// Parts of the digests in an Artifact message, which name blobs of this keyspace; none if the
 /// bytes are no such message.
 pub(crate) fn parts(space: Keyspace, bytes: &[u8]) -> HashMap<Digest, ArtifactParts> {

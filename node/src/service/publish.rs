@@ -283,7 +283,7 @@ impl Publisher {
             Err(ClosureError::Purged(blob)) => {
                 let refs = keys.into_iter().map(|key| (key, revision)).collect();
                 let why = format!("it contains the purged blob {blob}");
-                let removal = self.consensus.state().borrow().removal(refs, &why, None);
+                let removal = self.consensus.state().borrow().removal(refs, &why, Some(0));
                 self.consensus.propose(removal).await?;
                 return Ok(Some(blob));
             }

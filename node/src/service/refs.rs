@@ -292,7 +292,7 @@ impl RefFinder {
             *step = Unconfirmed::Unreadable;
             let checked = self.completeness.check(key, &found).await;
             let is_complete = matches!(checked, Ok(Completeness::Complete { .. }));
-            let is_archived = !is_complete && self.settings.is_archived(&found);
+            let is_archived = !is_complete && self.settings.relies_on_archive(key, &found);
             if is_archived && Box::pin(self.archived.serve(&found)).await {
                 return Ok(Some(hit(expire_at)));
             }

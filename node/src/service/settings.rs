@@ -92,8 +92,8 @@ impl ClusterSettings {
         self.state.borrow().archive.is_some()
     }
 
-    pub(super) fn is_archived(&self, found: &Ref) -> bool {
-        self.state.borrow().is_archived(found)
+    pub(super) fn relies_on_archive(&self, key: &RefKey, found: &Ref) -> bool {
+        self.state.borrow().relies_on_archive(key, found)
     }
 
     pub(super) fn has_upstream(&self, name: &str) -> bool {

@@ -59,6 +59,14 @@ pub(crate) trait BlobSource: Send + Sync + 'static {
     /// Reports that the bytes of a blob did not match its digest.
     fn report_mismatch(&self, blob: Digest);
 
+    /// Reports that the source lacks a blob that it should have.
+    fn report_gap(&self) {}
+
+    /// `true` if the source works, and is slow because it asks for fewer requests.
+    fn is_throttled(&self) -> bool {
+        false
+    }
+
     /// Sorts blobs into the order in which they are cheapest to read.
     async fn sort(&self, _blobs: &mut [Digest]) {}
 }

@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use weir_cluster::{
-    state::{ClusterState, archive::CredentialSource},
+    state::{
+        ClusterState,
+        archive::{CredentialSource, DEFAULT_SCRUB_BYTES},
+    },
     types::printable::printable,
 };
 
@@ -52,6 +55,14 @@ pub struct ArchiveStatus {
     pub covered: u64,
     /// The reason why the last round failed, if it did.
     pub error: Option<String>,
+    /// What the bucket still holds of purged blobs, and why.
+    pub purge_remains: Option<String>,
+    /// Why the bucket has refused to delete garbage in the last collection, if it has.
+    pub undeleted: Option<String>,
+    /// Bytes that the scrub reads per day.
+    pub scrub_bytes: u64,
+    /// Time at which it has last read a pack.
+    pub scrubbed_at: u64,
 }
 
 impl ArchiveStatus {
@@ -88,6 +99,12 @@ impl ArchiveStatus {
             purge_pending: progress.erased_purge < state.blob_purges.latest(),
             covered: progress.covered,
             error: progress.error.clone(),
+            purge_remains: progress
+                .remains_of(state.blob_purges.latest())
+                .map(String::from),
+            undeleted: progress.undeleted.clone(),
+            scrub_bytes: archive.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES),
+            scrubbed_at: archive.scrubbed.map_or(0, |position| position.at),
         })
     }
 
@@ -125,7 +142,14 @@ impl ArchiveStatus {
             lines.push(format!("the last backup is {} old", duration_text(age)));
         }
         if self.purge_pending {
-            lines.push("purged blobs are not yet erased from the bucket".into());
+            let why = self
+                .purge_remains
+                .as_deref()
+                .map(|why| format!(": {}", printable(why)));
+            let why = why.unwrap_or_default();
+            lines.push(format!(
+                "purged blobs are not yet erased from the bucket{why}"
+            ));
         }
         lines.iter().map(|it| format!("archive: {it}")).collect()
     }

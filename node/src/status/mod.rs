@@ -108,6 +108,21 @@ pub struct ClusterStatus {
     pub archive: Option<ArchiveStatus>,
     #[serde(default)]
     pub upstreams: Vec<UpstreamStatus>,
+    /// Pinned or archived refs that have lost a blob; at most 1,000.
+    #[serde(default)]
+    pub damaged_refs: Vec<DamagedRef>,
+    /// Protections that take effect with `weir finalize`.
+    #[serde(default)]
+    pub waiting_for_finalize: Vec<String>,
+}
+
+/// A pinned or archived ref that is a miss for clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedRef {
+    pub instance: String,
+    pub uri: String,
+    /// One of its lost blobs, as `HASH/SIZE`.
+    pub blob: String,
 }
 
 /// A cache that is asked on a miss.
@@ -199,6 +214,9 @@ pub struct NodeStatus {
     /// The reason why it takes no pushes of refs, and may not vote either; empty if it does both.
     #[serde(default)]
     pub raft_trouble: String,
+    /// The reason why it cannot read the archive's bucket; empty if it can, or there is none.
+    #[serde(default)]
+    pub archive_trouble: String,
     /// `true` if it evicts blobs that a node with more room keeps.
     #[serde(default)]
     pub short_of_room: bool,

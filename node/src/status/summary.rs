@@ -52,6 +52,10 @@ impl ClusterStatus {
         lines.extend(upstreams.map(|it| format!("upstream {} {}", it.name, it.url)));
         lines.extend(self.node_lines());
         lines.push(self.versions_text());
+        if !self.waiting_for_finalize.is_empty() {
+            let protections = self.waiting_for_finalize.join("; ");
+            lines.push(format!("waiting for `weir finalize`: {protections}"));
+        }
         lines.join("\n") + "\n"
     }
 

@@ -171,6 +171,7 @@ const OTHER_SERVICES: &[Service] = &[
             "RemoveArchive",
             "SyncArchive",
             "VerifyArchive",
+            "VerifyRefs",
             "Scrub",
         ],
     ),

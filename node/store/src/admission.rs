@@ -19,6 +19,7 @@ use crate::{
     eviction::{
         candidates::CandidateList,
         horizon::{FillLevel, Horizon},
+        permit::EvictionPermit,
         shares::Shares,
     },
     index::Index,
@@ -45,6 +46,7 @@ pub(crate) struct Admission {
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) horizon: Arc<Horizon>,
     pub(crate) shares: Arc<Shares>,
+    pub(crate) permit: Arc<EvictionPermit>,
     pub(crate) compressor: Arc<CompressorControl>,
     /// Summary of what retention keeps, for error messages. A blocking mutex: held to copy it.
     pub(crate) kept: Mutex<String>,
@@ -74,8 +76,13 @@ impl Admission {
             if let Some(reservation) = self.volume.reserve(bytes, limit) {
                 return Ok(reservation);
             }
+            match (self.permit.wait().await, scope) {
+                (Err(_), EvictionScope::Any) => break,
+                (permitted, _) => permitted?,
+            }
             let freed = self.maintenance.free_space(bytes, scope);
             match self.volume.unless_stalled(freed).await {
+                Err(Error::Exhausted(_)) if !self.permit.holds() => {}
                 Err(full @ Error::Exhausted(_))
                     if matches!(scope, EvictionScope::Any) && self.compressor.is_enabled() =>
                 {
@@ -104,6 +111,7 @@ impl Admission {
         if !self.shares.must_evict_own(namespace, bytes) {
             return Ok(());
         }
+        self.permit.wait().await?;
         let freed = self.maintenance.free_space(bytes, EvictionScope::OverShare);
         self.volume.unless_stalled(freed).await
     }
@@ -173,6 +181,11 @@ impl Admission {
 
     /// The cause and the remedies, of which `grow` is the first.
     fn why_nothing_is_evicted(&self, grow: &str) -> String {
+        if !self.permit.holds() {
+            return "it may have missed a pin, so it evicts nothing until it has reached a leader \
+                    and caught up; see `weir status`"
+                .into();
+        }
         if self.index.lacks_marks() {
             return "it lost its record of kept blobs in a crash, so it evicts nothing until the \
                     next retention pass has ended"

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Most hashes in a list: 64 MiB, for about 512 GiB of chunks.
-const MAX_HASHES: usize = 2 << 20;
+pub const MAX_HASHES: usize = 2 << 20;
 
 /// Lease of a list. It outlasts many renewals, whatever the cluster's `lease` setting is.
 pub const LEASE: Lease = Lease::of(60 * 60);

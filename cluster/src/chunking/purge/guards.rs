@@ -1,13 +1,24 @@
 //! Checks that uploads and pushes of chunked blobs make against the purges.
 
+use std::{collections::BTreeSet, sync::Arc};
+
 use crate::{Digest, Error, blob::ClusterBlobs, chunking::Chunked, types::error::QuorumError};
 
 impl Chunked {
-    /// The first purged blob that one of these blobs has as a chunk. Such a blob is a miss, although
-    /// its uploads succeed.
+    /// Sets the chunks that the stores are erasing, and so discard.
+    pub fn set_erased_chunks(&self, hashes: Arc<BTreeSet<[u8; 32]>>) {
+        *self.shared.erased.lock() = hashes;
+    }
+
+    /// The first of these blobs that is a chunk which is being erased, or else the first purged blob
+    /// that one of them has as a chunk. Either is a miss, although its uploads succeed.
     pub async fn purged_chunk_of(&self, blobs: &[Digest]) -> Result<Option<Digest>, Error> {
         if self.state.borrow().blob_purges.is_empty() {
             return Ok(None);
+        }
+        let erased = Arc::clone(&self.shared.erased.lock());
+        if let Some(chunk) = blobs.iter().find(|blob| erased.contains(&blob.hash)) {
+            return Ok(Some(*chunk));
         }
         let lists = self.stored_as(blobs).await?;
         let state = self.state.borrow().clone();

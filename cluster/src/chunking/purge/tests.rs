@@ -40,7 +40,13 @@ fn named(blobs: &[Digest]) -> BTreeSet<ContentHash> {
 }
 
 async fn survey_of(network: &Network, blobs: &[Digest]) -> Result<ChunkSurvey, Error> {
-    survey(network.gateway(1), &named(blobs), &BlobPurges::default()).await
+    survey(
+        network.gateway(1),
+        &named(blobs),
+        &BlobPurges::default(),
+        BTreeSet::new(),
+    )
+    .await
 }
 
 /// The letters whose chunks are erased.
@@ -87,7 +93,13 @@ async fn blobs_that_are_purged_together_or_in_turn_lose_what_they_share() {
 
     let mut purges = BlobPurges::default();
     purges.add(&named(&[first]), 0).unwrap();
-    let in_turn = survey(network.gateway(1), &named(&[second]), &purges).await;
+    let in_turn = survey(
+        network.gateway(1),
+        &named(&[second]),
+        &purges,
+        BTreeSet::new(),
+    )
+    .await;
     assert_eq!(letters(&in_turn.unwrap(), DigestFunction::Sha256), "bc");
 }
 

@@ -55,6 +55,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         unkept_pushes: report.unkept_pushes,
         withdrawn_refs: report.withdrawn_refs,
         raft_trouble: report.raft_trouble,
+        archive_trouble: report.archive_trouble,
+        marks_trouble: report.marks_trouble,
         leaderless: report.leaderless,
         unreachable: unreachable
             .map(|(NodeId(node), cause)| report_response::Unreachable { node, cause })
@@ -147,6 +149,8 @@ pub(crate) fn report_of(message: ReportResponse) -> Report {
         unkept_pushes: message.unkept_pushes,
         withdrawn_refs: message.withdrawn_refs,
         raft_trouble: message.raft_trouble,
+        archive_trouble: message.archive_trouble,
+        marks_trouble: message.marks_trouble,
         leaderless: message.leaderless,
         unreachable: unreachable
             .map(|peer| (NodeId(peer.node), peer.cause))

@@ -31,10 +31,14 @@ use crate::{
         },
     },
     state::{
-        BlobPurges, ClusterState, ClusterVersion, Command, ContentHash, Document, EpochPlan,
-        JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
-        RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
-        archive::{ArchiveId, ArchiveProgress, ArchiveStep, CredentialSource, PackId},
+        BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
+        EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode,
+        Ref, RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
+        archive::{
+            ArchiveConfig, ArchiveId, ArchiveProgress, ArchiveStep, BackupId, CredentialSource,
+            PackId, ScrubPosition,
+        },
+        damage::Damage,
         purges::ActionHash,
         refs::manifest::ArtifactParts,
         retention::{Usage, UsageRow},
@@ -153,6 +157,7 @@ fn retention() -> Retention {
             instances: vec![row.clone()],
             parts: vec![row],
         },
+        ..Retention::default()
     }
 }
 
@@ -301,6 +306,7 @@ fn blob_purges_stay_as_they_are() {
 #[test]
 fn purges_of_chunked_blobs_stay_as_they_are() {
     let purge = Command::PurgeChunkedBlobs {
+        proof: None,
         search: 7,
         blobs: vec![BTreeSet::from([ContentHash([0xab; 32])])],
         list: Some(Digest {
@@ -431,6 +437,77 @@ fn the_archive_stays_as_it_is() {
     let mut row = Ref::new(value(), 3);
     row.archive = Some(archive);
     check("row", &row);
+}
+
+#[test]
+fn deletion_proofs_stay_as_they_are() {
+    let (blob, hashes) = (value().digest, BTreeSet::from([ContentHash([0xab; 32])]));
+    let step = |step| Command::ChangeArchive { step };
+    let config = Box::new(ArchiveConfig {
+        scrub_bytes: Some(4),
+        ..archive_config(1)
+    });
+    let progress = Box::new(ArchiveProgress {
+        pinned: 3,
+        undeleted: Some("u".into()),
+        purge_remains: Some((1, "p".into())),
+        ..ArchiveProgress::default()
+    });
+    let position = ScrubPosition {
+        pack: PackId(1),
+        bytes: 2,
+        at: 3,
+    };
+    let backup = BackupId {
+        sequence: 3,
+        token: 4,
+    };
+    let commands = [
+        step(ArchiveStep::Configure { config }),
+        step(ArchiveStep::Begin),
+        step(ArchiveStep::Settle { sequence: 2 }),
+        step(ArchiveStep::Reserve { round: 7, backup }),
+        step(ArchiveStep::Scrubbed { position }),
+        step(ArchiveStep::Report { round: 7, progress }),
+        Command::ReportDamage {
+            damaged: vec![(key(), Damage { revision: 3, blob })],
+            healed: vec![key()],
+        },
+        Command::PurgeResultsAt {
+            results: results(),
+            at: 6,
+        },
+        Command::PurgeBlob {
+            hashes: BTreeSet::from([ContentHash([0xcd; 32])]),
+            at: 6,
+        },
+        Command::BeginChunkSearch,
+        Command::PurgeChunkedBlobs {
+            search: 7,
+            blobs: vec![hashes],
+            list: None,
+            at: 6,
+            proof: Some(ChunkProof {
+                pinned: 5,
+                chunks: Some(blob),
+            }),
+        },
+    ];
+    let mut state = snapshot_header().state;
+    (state.version, state.retention.pinned) = (ClusterVersion::DELETION_PROOFS, 5);
+    for command in commands {
+        check("command", &command);
+        let effects = crate::state::apply(&mut state, &BTreeMap::new(), 7, command);
+        assert!(effects.unwrap().changed);
+    }
+    check("state", &state);
+    check(
+        "row",
+        &Ref {
+            pinned: 5,
+            ..Ref::new(value(), 3)
+        },
+    );
 }
 
 #[test]

@@ -36,6 +36,7 @@ impl ClusterState {
         if !is_current {
             begin_epoch(&mut self);
         }
+        self.retention.damaged.is_unchecked |= self.retention.pinned > 0 && self.has_lost_owner();
         self
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn end_pass(
     if rows.iter().any(|rows| rows.len() > MAX_USAGE_ROWS) {
         return Err(format!("more than {MAX_USAGE_ROWS} rows of one kind"));
     }
+    let is_whole = !state.has_lost_owner() && state.members.keys().all(|id| nodes.contains(id));
     let retention = &mut state.retention;
     if pass != retention.next_pass() || changed != retention.changed {
         return Err("another pass has ended, or the rules have changed since it began".into());
@@ -39,6 +40,7 @@ pub(super) fn end_pass(
     retention.pass = pass;
     retention.covered = changed;
     retention.usage = usage;
+    retention.damaged.is_unchecked &= !is_whole;
     let members = &state.members;
     retention.reached.retain(|id, _| members.contains_key(id));
     let reached = nodes.iter().filter(|id| members.contains_key(id));
@@ -68,6 +70,16 @@ pub(super) fn add_pin(
         return Ok(Err(reason));
     }
     change(rows, refs, |row| row.add_pin(new, now))
+}
+
+/// Records that the refs of a change have gained a pin, so that each node can mark their blobs.
+pub(super) fn record_pin(state: &mut ClusterState, change: &mut Change, revision: u64) {
+    if state.has_deletion_proofs() {
+        for row in change.rows.iter_mut().filter_map(|(_, row)| row.as_mut()) {
+            row.pinned = revision;
+        }
+        (state.retention.pinned, change.changed) = (revision, true);
+    }
 }
 
 pub(super) fn remove_pin(

@@ -3,12 +3,9 @@
 use std::ops::RangeInclusive;
 
 use tonic::Status;
-use weir_cluster::{
-    ClusterId,
-    state::{
-        ClusterVersion, Command,
-        archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource},
-    },
+use weir_cluster::state::{
+    ClusterVersion, Command,
+    archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource},
 };
 use weir_proto::cluster::SetArchiveRequest;
 
@@ -16,6 +13,7 @@ use super::{failure, from_message};
 use crate::{
     admin::{Admin, to_status},
     archive::{
+        backups,
         bucket::Bucket,
         marker::{self, Marker},
     },
@@ -36,6 +34,13 @@ impl Admin {
         if state.version < ClusterVersion::OUTSIDE_SOURCES {
             return Err(Status::failed_precondition(
                 "an archive needs `weir finalize` after the upgrade",
+            ));
+        }
+        if (request.discard_later_history || config.scrub_bytes.is_some())
+            && !state.has_deletion_proofs()
+        {
+            return Err(Status::failed_precondition(
+                "--discard-later-history and --scrub need `weir finalize` after the upgrade",
             ));
         }
         let bucket = Bucket::open(&config.bucket).await.map_err(failure)?;
@@ -68,25 +73,64 @@ impl Admin {
             )));
         }
         let (cluster, url) = (self.parts.cluster, config.bucket.url.clone());
-        let foreign = found.filter(|marker| !marker.is_owned_by(cluster));
+        let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
+        let mut discarded = None;
         let message = match foreign {
-            Some(marker) if !request.take_over && (request.read_only || is_known) => format!(
-                "the archive at {url} is read-only here, because it belongs to cluster {}",
-                marker.owner()
-            ),
-            Some(marker) if !request.take_over => return Err(not_owned(&marker, &url)),
-            // Garbage collection would delete everything.
-            Some(marker) if has_packs && !self.has_refs_in(config.id).await? => {
-                return Err(not_owned(&marker, &url));
+            Some(marker) if !request.take_over && (request.read_only || is_known) => {
+                if request.discard_later_history {
+                    return Err(not_owned(marker, &url));
+                }
+                format!(
+                    "the archive at {url} is read-only here, because it belongs to cluster {}",
+                    marker.owner()
+                )
             }
-            _ => claim(&bucket, &config, cluster).await?,
+            Some(marker) if !request.take_over => return Err(not_owned(marker, &url)),
+            _ => {
+                if request.discard_later_history {
+                    let backups = backups::list(&bucket).await.map_err(failure)?;
+                    discarded = backups.first().map(|newest| newest.id.sequence);
+                } else if request.take_over || !is_known {
+                    self.check_take_over(&bucket, &config, has_packs).await?;
+                }
+                // Writing the marker also proves the permission to write.
+                let claimed = Marker::claim(&bucket, found.as_ref(), config.id, &state);
+                claimed.await.map_err(failure)?;
+                format!(
+                    "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
+                )
+            }
         };
-        let step = ArchiveStep::Configure {
+        let configure = ArchiveStep::Configure {
             config: Box::new(config),
         };
-        self.propose(Command::ChangeArchive { step }).await?;
+        let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
+        let request = discarded.map(|_| ArchiveStep::Request);
+        for step in [configure].into_iter().chain(settle).chain(request) {
+            self.propose(Command::ChangeArchive { step }).await?;
+        }
         Ok(message)
+    }
+
+    /// Fails if this cluster's garbage collection would delete refs that it has never seen.
+    async fn check_take_over(
+        &self,
+        bucket: &Bucket,
+        config: &ArchiveConfig,
+        has_packs: bool,
+    ) -> Result<(), Status> {
+        let history = self.parts.archive.check_history(bucket, config).await;
+        if history.map_err(failure)?.0.is_empty()
+            && has_packs
+            && !self.has_refs_in(config.id).await?
+        {
+            return Err(Status::failed_precondition(
+                "the bucket has packs but no backup, so it may have later history than this \
+                 cluster; to give up those packs, add --discard-later-history",
+            ));
+        }
+        Ok(())
     }
 
     async fn has_refs_in(&self, archive: ArchiveId) -> Result<bool, Status> {
@@ -98,20 +142,6 @@ impl Admin {
         }
         Ok(false)
     }
-}
-
-/// Writes the marker, which also proves the permission to write.
-async fn claim(
-    bucket: &Bucket,
-    config: &ArchiveConfig,
-    cluster: ClusterId,
-) -> Result<String, Status> {
-    let marker = Marker::new(config.id, cluster);
-    marker.write(bucket).await.map_err(failure)?;
-    Ok(format!(
-        "pinned refs, and refs kept by a rule with archive = true, are archived in {}",
-        config.bucket.url
-    ))
 }
 
 fn not_owned(marker: &Marker, url: &str) -> Status {

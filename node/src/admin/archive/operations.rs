@@ -1,64 +1,30 @@
 //! The long operations on the archive: sync, verify and remove. Each ends when its caller
 //! disconnects.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, sync::Arc};
 
-use futures::StreamExt;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weir_cluster::{
     state::{
         ClusterState, Command, Ref, RefKey,
         archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
     },
-    task::spawn,
     types::printable::printable,
 };
 use weir_proto::cluster::{
     ArchiveUpdate, DamagedObject, IncompleteRef, VerifyArchiveRequest, VerifyArchiveResponse,
 };
 
-use super::{Updates, failure};
+use super::{Updates, failure, with_progress};
 use crate::{
     admin::{Admin, to_status},
-    archive::verify::Finding,
+    archive::verify::{Finding, Repairs},
     service::sources::BlobSource,
 };
 
-/// Interval of progress messages.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-
 /// Most findings in one message: with the longest keys 2 MiB.
 const FINDINGS: usize = 128;
-
-type Sender<T> = mpsc::Sender<Result<T, Status>>;
-
-/// Runs an operation, and streams `progress` now and then, and at last its result.
-fn stream<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send + 'static>(
-    progress: impl Fn() -> T + Send + 'static,
-    operation: impl FnOnce(Sender<T>) -> F,
-) -> Updates<T> {
-    let (sender, receiver) = mpsc::channel(1);
-    let mut operation = Box::pin(operation(sender.clone()));
-    spawn(async move {
-        let result = loop {
-            tokio::select! {
-                result = &mut operation => break result,
-                () = sender.closed() => return,
-                () = tokio::time::sleep(HEARTBEAT) => {
-                    if let Ok(slot) = sender.try_reserve() {
-                        slot.send(Ok(progress()));
-                    }
-                }
-            }
-        };
-        // The caller may have disconnected.
-        let _ = sender.send(result).await;
-    });
-    ReceiverStream::new(receiver).boxed()
-}
 
 fn update(message: String) -> ArchiveUpdate {
     ArchiveUpdate { message }
@@ -104,15 +70,26 @@ impl Admin {
             let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
             update(format!("{waiting} refs are waiting"))
         };
-        stream(progress, |_| async move {
+        with_progress(progress, |_| async move {
+            let purge = admin.fresh_state().await?.blob_purges.latest();
             let done = admin.full_round().await?;
             let problem = match (done.waiting_refs, done.damaged_refs) {
+                (0, 0) if done.erased_purge < purge => {
+                    let why = done.remains_of(purge).unwrap_or("see `weir blob purges`");
+                    format!("purged blobs are not yet erased from the bucket: {why}")
+                }
                 (0, 0) => {
                     let (refs, packs) = (done.archived_refs, done.packs);
-                    return Ok(update(format!("{refs} refs are archived in {packs} packs")));
+                    let kept = done.undeleted.map(|why| format!("; garbage stays: {why}"));
+                    let kept = kept.unwrap_or_default();
+                    return Ok(update(format!(
+                        "{refs} refs are archived in {packs} packs{kept}"
+                    )));
                 }
                 (waiting, 0) => {
-                    format!("{waiting} refs cannot be archived: a blob is lost or purged")
+                    format!(
+                        "{waiting} refs cannot be archived: a blob is lost, purged or out of reach; see `weir ref verify --pinned`"
+                    )
                 }
                 (_, damaged) => {
                     format!("{damaged} archived refs are damaged; run `weir archive verify`")
@@ -157,7 +134,7 @@ impl Admin {
     ) -> Updates<VerifyArchiveResponse> {
         let (admin, found) = (Arc::clone(self), Arc::<Mutex<_>>::default());
         let so_far = Arc::clone(&found);
-        stream(
+        with_progress(
             move || take_findings(&so_far),
             |sender| async move {
                 progress_of(&*admin.fresh_state().await?)?;
@@ -171,20 +148,38 @@ impl Admin {
                     }
                 };
                 let damaged = admin.parts.archive.verify(!request.quick, report).await;
-                let packs = damaged.map_err(failure)?;
+                let repairs = damaged.map_err(failure)?;
                 if request.repair {
                     let findings = take_findings(&found);
                     let _ = sender.send(Ok(findings)).await;
-                    if !packs.is_empty() {
-                        let (round, at) = (None, admin.now());
-                        let step = ArchiveStep::Retire { round, packs, at };
-                        admin.propose(Command::ChangeArchive { step }).await?;
-                    }
+                    admin.retire_damaged(repairs).await?;
                     admin.full_round().await?;
                 }
                 Ok(take_findings(&found))
             },
         )
+    }
+
+    async fn retire_damaged(&self, repairs: Repairs) -> Result<(), Status> {
+        let state = self.fresh_state().await?;
+        // Nobody can tell whether a pack without a table has a purged blob.
+        let is_purging = progress_of(&state)?.erased_purge < state.blob_purges.latest();
+        let unreadable = if is_purging {
+            repairs.unreadable
+        } else {
+            Vec::new()
+        };
+        for (packs, at) in [(repairs.damaged, self.now()), (unreadable, 0)] {
+            if !packs.is_empty() {
+                let step = ArchiveStep::Retire {
+                    round: None,
+                    packs,
+                    at,
+                };
+                self.propose(Command::ChangeArchive { step }).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(in crate::admin) fn remove_archive(
@@ -194,7 +189,7 @@ impl Admin {
         let (admin, copied) = (Arc::clone(self), Arc::new(Mutex::new(0_u64)));
         let so_far = Arc::clone(&copied);
         let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
-        stream(progress, |_| async move {
+        with_progress(progress, |_| async move {
             let mut pass = None;
             // Marks last only until the next retention pass has ended.
             loop {

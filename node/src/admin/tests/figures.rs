@@ -97,6 +97,7 @@ async fn with_sources() -> Cluster {
         credentials: CredentialSource::Environment,
     };
     let config = Box::new(ArchiveConfig {
+        scrub_bytes: None,
         id: ArchiveId(1),
         bucket,
         grace_seconds: 60,

@@ -194,7 +194,8 @@ async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_
 
     // The node may also fail between the two searches.
     let hashes = [ContentHash(Digest::of(SECRET).hash)].into();
-    assert!(cluster.admin.purge_with_chunks(&[hashes]).await.is_err());
+    let search = cluster.admin.chunk_search();
+    assert!(search.purge(&[hashes], 1).await.is_err());
     let state = cluster.state();
     assert!(state.blob_purges.is_empty() && !state.blob_purges.suspends_chunking());
 }

@@ -64,6 +64,7 @@ const NEEDED: &[(&str, &str)] = &[
     ("RemoveArchive", "admin"),
     ("SyncArchive", "admin"),
     ("VerifyArchive", "admin"),
+    ("VerifyRefs", "admin"),
     ("/", "pull"),
     ("/search?q=a", "pull"),
     ("/status", "pull"),

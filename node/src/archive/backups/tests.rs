@@ -5,7 +5,10 @@ use std::{io::Write, sync::Arc};
 use object_store::memory::InMemory;
 use weir_cluster::{
     NodeId,
-    state::{ClusterVersion, Command, RefKind, RefValue, Settings, archive::ArchiveId},
+    state::{
+        ClusterVersion, Command, RefKind, RefValue, Settings,
+        archive::{ArchiveId, BackupId},
+    },
     testing::{MemoryConsensus, archive_config, member, set_archive},
 };
 
@@ -41,6 +44,22 @@ async fn cluster(refs: usize) -> MemoryConsensus {
     consensus
 }
 
+/// Returns the name of the backup.
+async fn write(
+    bucket: &Bucket,
+    consensus: &MemoryConsensus,
+    archived: &BTreeMap<RefKey, u64>,
+    sequence: u64,
+    taken_at: u64,
+) -> String {
+    let (draft, _) = compose(consensus, &Spool::default(), archived, taken_at)
+        .await
+        .unwrap();
+    let backup = Backup::new(BackupId { sequence, token: 1 }, taken_at, false).unwrap();
+    draft.upload(bucket, &backup.name).await.unwrap();
+    backup.name
+}
+
 async fn newest(bucket: &Bucket) -> (String, Vec<u8>) {
     let name = newest_first(bucket).await.unwrap().remove(0);
     let bytes = bucket.get(&name, None).await.unwrap();
@@ -53,9 +72,7 @@ async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
         let (bucket, consensus) = (Bucket::of(Arc::new(InMemory::new())), cluster(refs).await);
         let revision = |at| consensus.applied_ref(&key(at)).unwrap().unwrap().revision;
         let archived = BTreeMap::from([(key(1), revision(1)), (key(2), revision(2) - 1)]);
-        let spool = Spool::default();
-        let written = write(&bucket, &consensus, &spool, &archived, (100, 1));
-        written.await.unwrap();
+        write(&bucket, &consensus, &archived, 1, 100).await;
 
         let (_, bytes) = newest(&bucket).await;
         assert_eq!(bytes.len() > PART_BYTES, has_parts);
@@ -73,20 +90,21 @@ async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
 #[tokio::test]
 async fn the_newest_backup_is_verified_and_survives_pruning() {
     let (bucket, consensus) = (Bucket::of(Arc::new(InMemory::new())), cluster(3).await);
-    let (spool, archived) = (Spool::default(), BTreeMap::new());
-    let problem = async || verify_newest(&bucket, &spool).await.unwrap();
+    let problem = async || verify_newest(&bucket).await.unwrap();
     assert_eq!(problem().await.unwrap().1, "there is no backup");
-    for order in [(99, 50), (100, 9), (100, 10)] {
-        let written = write(&bucket, &consensus, &spool, &archived, order);
-        written.await.unwrap();
+    let mut last = String::new();
+    for (sequence, taken_at) in [(1, 100), (2, 150), (3, 99)] {
+        last = write(&bucket, &consensus, &BTreeMap::new(), sequence, taken_at).await;
     }
     bucket.put("backups/notes.txt", Vec::new()).await.unwrap();
-    prune(&bucket, 200).await.unwrap();
+    prune(&bucket, &list(&bucket).await.unwrap(), 200)
+        .await
+        .unwrap();
     assert_eq!(bucket.list("backups").await.unwrap().len(), 2);
     assert_eq!(problem().await, None);
 
     let (name, mut bytes) = newest(&bucket).await;
-    assert_eq!(name, names::name(100, 10).unwrap());
+    assert_eq!(name, last);
     bytes.truncate(bytes.len() / 2);
     bucket.put(&name, vec![bytes.into()]).await.unwrap();
     assert_eq!(problem().await.unwrap().0, name);

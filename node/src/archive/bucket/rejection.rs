@@ -13,10 +13,41 @@ pub(super) fn is_missing_object(status: StatusCode, body: &str) -> bool {
     status == StatusCode::NOT_FOUND && element(body, "Code") == Some("NoSuchKey")
 }
 
+/// An error response, as the innermost cause of the library's errors.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub(super) struct Rejection {
+    pub(super) status: StatusCode,
+    pub(super) is_transient: bool,
+    pub(super) text: String,
+}
+
+/// `true` if the service works, and asks for fewer requests.
+pub(super) fn is_throttling(status: StatusCode, body: &str) -> bool {
+    status == StatusCode::TOO_MANY_REQUESTS
+        || element(body, "Code").is_some_and(|code| code.starts_with("SlowDown"))
+}
+
+/// Why a successful response to a listing cannot be relied on, if it cannot. The library takes any
+/// page without a continuation token for the last one.
+pub(super) fn listing_defect(body: &str) -> Option<&'static str> {
+    if !body.contains("ListBucketResult") {
+        return Some("the endpoint does not respond like an S3 service");
+    }
+    let has_token = body
+        .split_once("<NextContinuationToken>")
+        .is_some_and(|(_, rest)| !rest.starts_with('<'));
+    (element(body, "IsTruncated") == Some("true") && !has_token).then_some(
+        "the listing is incomplete, and has no continuation token; the service must support \
+         ListObjectsV2",
+    )
+}
+
 /// `true` if the same request may succeed a moment later.
 pub(super) fn is_transient(status: StatusCode, body: &str) -> bool {
     let is_busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status);
-    is_busy || status.is_server_error() || element(body, "Code") == Some("RequestTimeout")
+    let is_failing = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
+    is_busy || is_failing || element(body, "Code") == Some("RequestTimeout")
 }
 
 pub(super) fn explain(status: StatusCode, headers: &HeaderMap, body: &str) -> String {
@@ -34,6 +65,9 @@ pub(super) fn explain(status: StatusCode, headers: &HeaderMap, body: &str) -> St
         (Some("RequestTimeTooSkewed"), _) => "this machine's clock differs from the bucket's",
         (Some("InvalidObjectState"), _) => "the object is in a cold storage class",
         (Some("InvalidRange"), _) => "the object is shorter than expected",
+        _ if body.contains("WORM protected") || body.contains("object lock") => {
+            "the object is locked"
+        }
         _ if matches!(status.as_u16(), 401 | 403) => {
             "access is denied; check the credentials and their permissions"
         }

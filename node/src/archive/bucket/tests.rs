@@ -84,21 +84,22 @@ async fn read(bucket: &Bucket, range: Option<Range<u64>>) -> Result<Vec<u8>, Buc
 }
 
 #[tokio::test]
-async fn each_operation_is_one_path_style_request_below_the_prefix() {
+async fn requests_are_path_style_and_below_the_prefix() {
     let listing = "<ListBucketResult><Contents><Key>team a/packs/1</Key><Size>7</Size>\
                    <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
     let fake = Fake::start(STALL_TIMEOUT, move |number| match number {
         1 => response(206, &[("content-range", "bytes 2-4/7")], "cde"),
         2 => response(200, &[], listing),
+        3 => response(200, &[], "abcdefg"),
         _ => response(200, &[], ""),
     });
     let fake = fake.await;
     let buffers = vec![vec![1; 200_000].into(), Bytes::new(), vec![2; 5].into()];
     fake.bucket.put("packs/1", buffers).await.unwrap();
     assert_eq!(read(&fake.bucket, Some(2..5)).await.unwrap(), b"cde");
-    let (name, size) = ("packs/1".to_owned(), 7);
+    let (name, size, tag) = ("packs/1".to_owned(), 7, Tag::of(None));
     let listed = fake.bucket.list("packs").await.unwrap();
-    assert_eq!(listed, [Object { name, size }]);
+    assert_eq!(listed, [Object { name, size, tag }]);
     fake.bucket.delete("packs/1").await.unwrap();
 
     let mut requests = fake.requests.lock().clone();
@@ -107,6 +108,7 @@ async fn each_operation_is_one_path_style_request_below_the_prefix() {
     let expected = [
         "PUT /cache/team%20a/packs/1 - 200005",
         "GET /cache/team%20a/packs/1 bytes=2-4 0",
+        "HEAD /cache/team%20a/packs/1 - 0",
         "DELETE /cache/team%20a/packs/1 - 0",
     ];
     assert_eq!(requests, expected);
@@ -130,17 +132,16 @@ async fn a_rejection_names_its_cause_and_no_secret() {
         let bucket = &fake.bucket;
         for result in [
             read(bucket, None).await.map(drop),
-            bucket.put("packs/1", Vec::new()).await,
+            bucket.put("packs/1", Vec::new()).await.map(drop),
             bucket.list("packs").await.map(drop),
-            bucket.delete("packs/1").await,
         ] {
-            let Err(BucketError::Failed(error)) = result else {
+            let Err(BucketError::Rejected { text: error, .. }) = result else {
                 panic!("{code}: {result:?}");
             };
             assert!(error.contains(cause), "{cause} in {error}");
             assert!(!error.contains("the-") && !error.contains('<'), "{error}");
         }
-        assert_eq!(fake.requests.lock().len(), 4, "{code} was retried");
+        assert_eq!(fake.requests.lock().len(), 3, "{code} was retried");
     }
 }
 
@@ -154,12 +155,69 @@ async fn a_missing_object_is_not_found_and_can_be_deleted() {
 }
 
 #[tokio::test]
-async fn an_overloaded_service_is_asked_again() {
+async fn a_throttled_request_is_repeated_more_often_than_a_failed_one() {
+    for (code, is_throttled) in [("SlowDown", true), ("InternalError", false)] {
+        let fake = Fake::start(STALL_TIMEOUT, move |number| match number {
+            0..=3 => response(503, &[], format!("<Error><Code>{code}</Code></Error>")),
+            _ => response(200, &[], "data"),
+        });
+        let bucket = &fake.await;
+        assert_eq!(read(&bucket.bucket, None).await.is_ok(), is_throttled);
+        assert_eq!(bucket.bucket.is_throttled(), is_throttled);
+    }
+}
+
+#[tokio::test]
+async fn a_listing_that_may_leave_objects_out_is_an_error() {
+    let truncated = "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>";
+    for (body, cause) in [
+        (truncated, "ListObjectsV2"),
+        ("<html></html>", "S3 service"),
+    ] {
+        let fake = Fake::start(STALL_TIMEOUT, move |_| response(200, &[], body)).await;
+        let error = fake.bucket.list("packs").await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn each_version_of_an_object_is_deleted_and_a_locked_one_is_not_hidden() {
     let fake = Fake::start(STALL_TIMEOUT, |number| match number {
-        0 => response(503, &[], "<Error><Code>SlowDown</Code></Error>"),
-        _ => response(200, &[], "data"),
+        0 => response(200, &[("x-amz-version-id", "new+1")], "data"),
+        1 => response(204, &[], ""),
+        2 => response(200, &[("x-amz-version-id", "old")], "data"),
+        _ => response(
+            403,
+            &[],
+            "<Error><Code>AccessDenied</Code>object lock</Error>",
+        ),
     });
-    assert_eq!(read(&fake.await.bucket, None).await.unwrap(), b"data");
+    let fake = fake.await;
+    let error = fake.bucket.delete("packs/1").await.unwrap_err();
+    assert!(
+        error.is_rejection() && error.to_string().contains("locked"),
+        "{error}"
+    );
+    let mut deletions = fake.requests.lock().clone();
+    deletions.retain(|request| request.starts_with("DELETE"));
+    let of = |version| format!("DELETE /cache/team%20a/packs/1?versionId={version} - 0");
+    assert_eq!(deletions, [of("new%2B1"), of("old")]);
+}
+
+#[tokio::test]
+async fn a_service_without_conditional_writes_gets_a_plain_one() {
+    for (status, requests) in [(501, 2), (412, 1)] {
+        let fake = Fake::start(STALL_TIMEOUT, move |number| match number {
+            0 => response(status, &[], "<Error><Code>No</Code></Error>"),
+            _ => response(200, &[], ""),
+        });
+        let fake = fake.await;
+        fake.bucket
+            .put_if("archive.json", "{}".into(), Replaces::Nothing)
+            .await
+            .unwrap();
+        assert_eq!(fake.requests.lock().len(), requests);
+    }
 }
 
 #[tokio::test]

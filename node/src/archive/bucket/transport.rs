@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream};
-use http::{Response, Uri};
+use http::{Method, Response, StatusCode, Uri};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::{body::Incoming, rt::ReadBufCursor};
@@ -32,10 +32,18 @@ use object_store::{
         HttpResponse, HttpResponseBody, HttpService,
     },
 };
-use tokio::{net::lookup_host, sync::Notify, time::timeout};
+use parking_lot::Mutex;
+use tokio::{
+    net::lookup_host,
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
 use tokio_rustls::TlsConnector;
 
-use super::{innermost, rejection};
+use super::{
+    innermost,
+    rejection::{self, Rejection},
+};
 use crate::outbound::{self, Socket};
 
 /// For name resolution, TCP and TLS together.
@@ -52,10 +60,23 @@ const STEP_BYTES: usize = 64 << 10;
 /// Longest error response that is examined.
 const MAX_REJECTION_BYTES: usize = 64 << 10;
 
+/// Longest page of a listing: 1,000 objects with the longest names take 2 MiB.
+const MAX_LISTING_BYTES: usize = 16 << 20;
+
+/// Pauses between the attempts of a throttled request.
+const FIRST_THROTTLE_PAUSE: Duration = Duration::from_millis(200);
+const LONGEST_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
+
+/// A throttled request is repeated for this many stall timeouts.
+const THROTTLE_FACTOR: u32 = 4;
+
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     client: Client<Dialer, Upload>,
     stall_timeout: Duration,
+    throttle_patience: Duration,
+    /// The last time that a request was throttled. A blocking mutex: never held across an await.
+    throttled: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Transport {
@@ -69,7 +90,15 @@ impl Transport {
         Ok(Self {
             client,
             stall_timeout,
+            throttle_patience: stall_timeout * THROTTLE_FACTOR,
+            throttled: Arc::default(),
         })
+    }
+
+    /// `true` while a throttled request may be waiting for its next attempt.
+    pub(super) fn is_throttled(&self) -> bool {
+        let last = *self.throttled.lock();
+        last.is_some_and(|at| at.elapsed() < 2 * LONGEST_THROTTLE_PAUSE)
     }
 
     /// Sends a request, and waits for the head of the response.
@@ -124,23 +153,63 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     /// Turns error responses into errors here, since the library would quote their bodies.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (head, body) = self.send(request).await?.into_parts();
-        let body = self.watch(body);
-        if head.status.is_success() {
-            return Ok(Response::from_parts(head, body));
+        let (started, mut pause) = (Instant::now(), FIRST_THROTTLE_PAUSE);
+        loop {
+            let (mut head, body) = self.send(request.clone()).await?.into_parts();
+            let body = self.watch(body);
+            if head.status.is_success() {
+                head.extensions.insert(request.uri().clone());
+                return Ok(Response::from_parts(head, checked(&request, body).await?));
+            }
+            let body = Limited::new(body, MAX_REJECTION_BYTES).collect().await;
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            let (body, status) = (String::from_utf8_lossy(&body), head.status);
+            // The response to HEAD has no body.
+            if rejection::is_missing_object(status, &body)
+                || (request.method() == Method::HEAD && status == StatusCode::NOT_FOUND)
+            {
+                return Ok(Response::from_parts(head, Bytes::new().into()));
+            }
+            if rejection::is_throttling(status, &body) && started.elapsed() < self.throttle_patience
+            {
+                *self.throttled.lock() = Some(Instant::now());
+                sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+                pause = LONGEST_THROTTLE_PAUSE.min(pause * 2);
+                continue;
+            }
+            let rejection = Rejection {
+                status,
+                is_transient: rejection::is_transient(status, &body),
+                text: rejection::explain(status, &head.headers, &body),
+            };
+            let kind = match rejection.is_transient {
+                true => HttpErrorKind::Request,
+                false => HttpErrorKind::Unknown,
+            };
+            return Err(HttpError::new(kind, rejection));
         }
-        let body = Limited::new(body, MAX_REJECTION_BYTES).collect().await;
-        let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-        let body = String::from_utf8_lossy(&body);
-        if rejection::is_missing_object(head.status, &body) {
-            return Ok(Response::from_parts(head, Bytes::new().into()));
-        }
-        let kind = match rejection::is_transient(head.status, &body) {
-            true => HttpErrorKind::Request,
-            false => HttpErrorKind::Unknown,
-        };
-        let explanation = rejection::explain(head.status, &head.headers, &body);
-        Err(problem(kind, explanation))
+    }
+}
+
+/// The body of a successful response, unless it is a listing that leaves objects out.
+async fn checked(
+    request: &HttpRequest,
+    body: HttpResponseBody,
+) -> Result<HttpResponseBody, HttpError> {
+    if !request
+        .uri()
+        .query()
+        .is_some_and(|it| it.contains("list-type="))
+    {
+        return Ok(body);
+    }
+    let page = Limited::new(body, MAX_LISTING_BYTES).collect().await;
+    let page = page
+        .map_err(|error| interrupted(innermost(&*error)))?
+        .to_bytes();
+    match rejection::listing_defect(&String::from_utf8_lossy(&page)) {
+        Some(defect) => Err(problem(HttpErrorKind::Unknown, defect.into())),
+        None => Ok(page.into()),
     }
 }
 

@@ -16,7 +16,10 @@ use weir_cluster::{
 
 /// This node's copy of the latest list. Without it, repair could restore erased chunks after a
 /// restart, from a node that has not erased them yet.
-const FILE: &str = "chunks";
+const ERASING: &str = "chunks";
+
+/// Its copy of the list of all purged chunks, so that any one volume keeps it.
+const ALL: &str = "all-chunks";
 
 /// Pause before a list that could not be read is requested again.
 const FETCH_RETRY: Duration = Duration::from_secs(2);
@@ -24,7 +27,7 @@ const FETCH_RETRY: Duration = Duration::from_secs(2);
 /// The chunks of an erasure.
 pub(super) struct ErasedChunks {
     pub(super) erasure: ChunkErasure,
-    pub(super) hashes: BTreeSet<[u8; 32]>,
+    pub(super) hashes: Arc<BTreeSet<[u8; 32]>>,
 }
 
 /// The places where a list is: the cluster, and a file of this node.
@@ -32,13 +35,15 @@ pub(super) struct ErasedChunks {
 pub(crate) struct ChunkLists {
     pub(crate) blobs: Replicated,
     pub(crate) directory: Arc<dyn Disk>,
+    /// The list that is in [`ALL`]. A blocking mutex: never held across an await.
+    pub(crate) saved_all: Arc<parking_lot::Mutex<Option<Digest>>>,
 }
 
 impl ChunkLists {
     /// The chunks of an erasure, if this node has fetched them before. Blocks.
     pub(super) fn saved(&self, erasure: ChunkErasure) -> Option<ErasedChunks> {
-        let list = self.read_file(erasure.list)?;
-        let hashes = erasure_list::decode(list.bytes());
+        let list = self.read_file(ERASING, erasure.list)?;
+        let hashes = Arc::new(erasure_list::decode(list.bytes()));
         Some(ErasedChunks { erasure, hashes })
     }
 
@@ -57,15 +62,39 @@ impl ChunkLists {
             sleep(FETCH_RETRY).await;
         };
         // A full or read-only volume must not keep the purge from taking effect.
-        if let Err(error) = self.write_file(list.clone()).await {
+        if let Err(error) = self.write_file(ERASING, list.clone()).await {
             tracing::warn!(%error, "cannot save the list of purged chunks");
         }
-        let hashes = erasure_list::decode(&list);
+        let hashes = Arc::new(erasure_list::decode(&list));
         ErasedChunks { erasure, hashes }
     }
 
+    /// Keeps the list of an unfinished erasure available, and that of all purged chunks.
+    pub(super) async fn renew(
+        &self,
+        erasing: Option<Digest>,
+        all: Option<Digest>,
+    ) -> Result<(), Error> {
+        if let Some(list) = erasing {
+            self.renew_one(ERASING, list).await?;
+        }
+        let Some(list) = all else { return Ok(()) };
+        self.renew_one(ALL, list).await?;
+        if self.saved_all.lock().replace(list) != Some(list) {
+            let saving = async {
+                let bytes = self.blobs.peek_whole(list).await?;
+                let written = self.write_file(ALL, bytes).await;
+                written.map_err(|error| Error::Internal(error.to_string()))
+            };
+            saving
+                .await
+                .inspect_err(|_| *self.saved_all.lock() = None)?;
+        }
+        Ok(())
+    }
+
     /// Renews the lease of a list, or uploads this node's copy if the cluster has lost it.
-    pub(super) async fn renew(&self, list: Digest) -> Result<(), Error> {
+    async fn renew_one(&self, file: &'static str, list: Digest) -> Result<(), Error> {
         if self
             .blobs
             .find_missing(&[list], erasure_list::LEASE)
@@ -75,20 +104,20 @@ impl ChunkLists {
             return Ok(());
         }
         let this = self.clone();
-        let saved = spawn_blocking(move || this.read_file(list)).await;
+        let saved = spawn_blocking(move || this.read_file(file, list)).await;
         let saved = saved.ok().flatten().ok_or(Error::NotFound(list))?;
         put_blob(&self.blobs, saved).await.map(drop)
     }
 
-    fn read_file(&self, list: Digest) -> Option<Verified> {
-        let file = self.directory.open(Path::new(FILE)).ok()?;
+    fn read_file(&self, name: &str, list: Digest) -> Option<Verified> {
+        let file = self.directory.open(Path::new(name)).ok()?;
         let bytes = read_exact_at(&*file, list.size as usize, 0).ok()?;
         Verified::check(list, bytes.into()).ok()
     }
 
-    async fn write_file(&self, list: Bytes) -> io::Result<()> {
+    async fn write_file(&self, name: &'static str, list: Bytes) -> io::Result<()> {
         let directory = Arc::clone(&self.directory);
-        let writing = spawn_blocking(move || replace_file(&*directory, Path::new(FILE), &list));
+        let writing = spawn_blocking(move || replace_file(&*directory, Path::new(name), &list));
         writing.await.map_err(io::Error::other)?
     }
 }

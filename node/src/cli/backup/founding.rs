@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, io};
 use anyhow::{Context, anyhow};
 use serde::Serialize;
 use weir_cluster::{
-    BlobHash, ClusterId, NodeId,
+    BlobHash, ClusterId, Digest, NodeId,
     raft::recovery::{self, RefCounts},
     state::{
         BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
         Settings,
-        archive::{Archive, CredentialSource},
+        archive::{Archive, CredentialSource, History},
         settings::MAX_INITIAL_NODES,
     },
 };
@@ -67,8 +67,7 @@ impl Caveats {
         if keeps_blobs {
             lines.push(
                 "Backups do not record `weir ac purge`, `weir ac rm` and `weir kv clear`: what \
-                 they removed may be served again from the kept blobs, and repeating them may \
-                 miss results and values of the old cluster."
+                 they removed may be served again from the kept blobs until you repeat them."
                     .into(),
             );
         }
@@ -99,6 +98,10 @@ impl Restorable {
             let hashes = hashes.map(|text| BlobHash::parse(text).map(|it| ContentHash(it.hash)));
             let added = purges.add(&hashes.collect::<Result<_, _>>()?, purge.at);
             added.map_err(|why| anyhow!("a purge of the backup: {why}"))?;
+        }
+        if let Some((hash, size)) = backup.head.purged_chunks.split_once('/') {
+            let list = Digest::parse(hash, size.parse()?);
+            purges.set_purged_chunks(Some(list.context("the purged chunks of the backup")?));
         }
         let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
         let mut unarchived_pins = 0;
@@ -213,10 +216,17 @@ impl Restorable {
             retention: Retention {
                 rules: document(&head.retention),
                 changed: REVISION,
+                pinned: if self.counts.pinned > 0 { REVISION } else { 0 },
                 ..Retention::default()
             },
             upstreams: head.upstreams.clone(),
-            archive: head.archive.clone().map(Archive::new),
+            archive: head.archive.clone().map(|config| Archive {
+                history: match head.sequence {
+                    0 => History::default(),
+                    sequence => History::up_to(sequence),
+                },
+                ..Archive::new(config)
+            }),
             ..ClusterState::default()
         };
         founding.access.clone_from(&head.access);

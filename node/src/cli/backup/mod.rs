@@ -153,7 +153,7 @@ impl Backup {
         );
         let rules = admin.diagnostics(DiagnosticsRequest {}).await;
         let rules = rules.map_err(admin_client::explain)?.into_inner();
-        let purges = purges(&mut admin).await?;
+        let (purges, purged_chunks) = purges(&mut admin).await?;
         let upstreams = list_upstreams(&mut admin).await?;
         let archive = current_config(&mut admin).await?;
         let filter = RefFilter {
@@ -181,6 +181,8 @@ impl Backup {
             access: rules.access_rules,
             retention: rules.retention_rules,
             purges,
+            purged_chunks,
+            sequence: 0,
             nodes: nodes.collect(),
             upstreams,
             archive,
@@ -236,17 +238,18 @@ async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upst
     Ok(messages.map(upstreams::from_message).collect())
 }
 
-/// The purges that are in force; none if the node's version has no purges.
-async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<Vec<BackupPurge>> {
-    let purges = match admin.list_purges(ListPurgesRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        listed => listed.map_err(admin_client::explain)?.into_inner().purges,
+/// The purges that are in force, and the list of their chunks; none if the node's version has no
+/// purges.
+async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<(Vec<BackupPurge>, String)> {
+    let listed = match admin.list_purges(ListPurgesRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => Default::default(),
+        listed => listed.map_err(admin_client::explain)?.into_inner(),
     };
-    let purges = purges.into_iter().map(|purge| BackupPurge {
+    let purges = listed.purges.into_iter().map(|purge| BackupPurge {
         hashes: purge.hashes,
         at: purge.at,
     });
-    Ok(purges.collect())
+    Ok((purges.collect(), listed.chunks))
 }
 
 fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {

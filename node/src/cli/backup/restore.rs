@@ -143,7 +143,7 @@ impl Restore {
     /// lifted since, and it would remove refs that are newer.
     async fn begin_report(&self, admin: &mut Client, head: &Head) -> anyhow::Result<Report> {
         let (_, status) = admin_client::status(&self.node).await?;
-        let in_force = purges(admin).await?;
+        let (in_force, _) = purges(admin).await?;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
         let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
         Ok(Report {
@@ -275,6 +275,7 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
         config: Some(archive::to_message(config.clone())),
         take_over: false,
         read_only: true,
+        discard_later_history: false,
     });
     let set = set.await.map_err(admin_client::explain)?;
     note(&set.into_inner().message);

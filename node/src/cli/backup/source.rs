@@ -119,7 +119,8 @@ async fn newest_intact(
         }
         match (Verified::read(file), &mut visit) {
             (Err(error), _) => note(&format!("warning: skipping {name}: {error:#}")),
-            (Ok(backup), None) => {
+            (Ok(mut backup), None) => {
+                backup.head.sequence = backups::Backup::parse(name).map_or(0, |it| it.id.sequence);
                 note(&format!("Using {name}"));
                 return Ok(backup);
             }

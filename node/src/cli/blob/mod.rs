@@ -26,7 +26,7 @@ pub(super) struct Blob {
 #[derive(Subcommand)]
 enum BlobCommand {
     Purge(purge::Purge),
-    /// List active purges, and the nodes that have not erased their blobs yet
+    /// List active purges, and the nodes or the bucket that have not erased their blobs yet
     Purges {
         /// Print one JSON document per purge
         #[arg(long)]
@@ -62,7 +62,10 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<ExitCode> {
                 .iter()
                 .map(|node| node_document(node, purge.number));
             let nodes: Vec<_> = nodes.collect();
-            say(json!({ "hashes": purge.hashes, "purged_at": at, "nodes": nodes }));
+            let archive = archive_document(&list, purge.number);
+            say(
+                json!({ "hashes": purge.hashes, "purged_at": at, "nodes": nodes, "archive": archive }),
+            );
             continue;
         }
         say(format!("{at}  {}", purge.hashes.join(" ")));
@@ -75,7 +78,11 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<ExitCode> {
             say("  erased on all nodes");
         }
         pending.for_each(|node| say(format!("  {}", node_line(node, purge.number))));
+        if let Some(archive) = &list.archive {
+            say(format!("  {}", node_line(archive, purge.number)));
+        }
     }
+    note_remains(&list);
     note(&format!("{} purges", list.purges.len()));
     if list.unconfirmed {
         note("this node reaches no majority, so the list may be out of date");
@@ -115,6 +122,21 @@ fn node_line(node: &Node, number: u64) -> String {
             node.name
         ),
         (false, obstacle) => format!("{}: pending: {obstacle}", node.name),
+    }
+}
+
+/// The progress of the bucket with the purge of this number; none without an archive.
+fn archive_document(list: &ListPurgesResponse, number: u64) -> Option<Value> {
+    let archive = list.archive.as_ref()?;
+    let erased = archive.erased >= number;
+    let obstacle = (!erased && !archive.obstacle.is_empty()).then_some(&archive.obstacle);
+    let remains = (!list.archive_remains.is_empty()).then_some(&list.archive_remains);
+    Some(json!({ "url": archive.name, "erased": erased, "obstacle": obstacle, "remains": remains }))
+}
+
+fn note_remains(list: &ListPurgesResponse) {
+    if !list.archive_remains.is_empty() {
+        note(&format!("in the bucket, {}", list.archive_remains));
     }
 }
 

@@ -13,13 +13,15 @@ use weir_proto::cluster::{
     purge_blobs_response::Event, purged_chunks,
 };
 
-use super::{argument, explain, fetch_list, node_document, node_line};
+use super::{
+    archive_document, argument, explain, fetch_list, node_document, node_line, note_remains,
+};
 use crate::cli::{
     NodeArgs, admin_client, duration, refs, say,
     terminal::{ProgressLine, note},
 };
 
-/// Exit status if the purge is in force, but some node may still have the bytes.
+/// Exit status if the purge is in force, but some node or the bucket may still have the bytes.
 const PENDING: u8 = 3;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,10 +33,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is down erases the blob when it returns.
 ///
 /// A blob is a whole file. An archive or a log that contains the same secret is another blob.
-/// Of a blob that is stored as chunks, the chunks that other blobs share are not erased.
+/// Of a blob that is stored as chunks, the chunks that other blobs or refs need are not erased.
 ///
-/// Exit code: 0 if every node has erased the blobs, 3 if some are pending (see `weir
-/// blob purges`), 1 on failure or if refs remain.
+/// Exit code: 0 if every node and the archive have erased the blobs, 3 if some are pending (see
+/// `weir blob purges`), 1 on failure or if refs remain.
 ///
 /// Examples:
 ///   weir blob purge deploy-key.pem
@@ -51,7 +53,7 @@ pub(super) struct Purge {
     /// Remove pinned refs too. Without it, nothing is purged if a pinned ref contains a blob
     #[arg(long)]
     include_pinned: bool,
-    /// How long to wait for the running nodes to erase the blobs
+    /// How long to wait for the running nodes and the archive to erase the blobs
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     timeout: Duration,
     /// Print one JSON document for each blob, ref and node
@@ -157,7 +159,7 @@ impl Purge {
         }
     }
 
-    /// Waits until each node has erased the blobs or cannot, and prints the outcome for each.
+    /// Waits until each node and the bucket have erased the blobs or cannot, and prints the outcome for each.
     /// Returns `true` if all have.
     async fn wait_for_nodes(
         &self,
@@ -165,7 +167,7 @@ impl Purge {
         hashes: &[String],
     ) -> anyhow::Result<bool> {
         let (started, mut progress) = (Instant::now(), ProgressLine::default());
-        let (nodes, number) = loop {
+        let (list, number) = loop {
             let list = fetch_list(admin).await?;
             let ours = list
                 .purges
@@ -177,26 +179,34 @@ impl Purge {
             let working: Vec<_> = list
                 .nodes
                 .iter()
+                .chain(&list.archive)
                 .filter(is_working)
                 .map(|node| &*node.name)
                 .collect();
             if working.is_empty() || started.elapsed() >= self.timeout {
-                break (list.nodes, number);
+                break (list, number);
             }
             progress.show(&format!("erasing on {}", working.join(", ")));
             tokio::time::sleep(POLL_INTERVAL).await;
         };
         progress.end();
-        for node in &nodes {
+        for node in &list.nodes {
             match self.json {
                 true => say(node_document(node, number)),
                 false => say(node_line(node, number)),
             }
         }
-        let is_erased = nodes.iter().all(|node| node.erased >= number);
+        match (&list.archive, self.json) {
+            (None, _) => {}
+            (Some(_), true) => say(json!({ "archive": archive_document(&list, number) })),
+            (Some(archive), false) => say(node_line(archive, number)),
+        }
+        note_remains(&list);
+        let mut places = list.nodes.iter().chain(&list.archive);
+        let is_erased = places.all(|place| place.erased >= number);
         if !is_erased {
             note(
-                "some nodes may still have the bytes; follow their progress with `weir blob purges`",
+                "some nodes, or the bucket, may still have the bytes; follow their progress with `weir blob purges`",
             );
         }
         Ok(is_erased)

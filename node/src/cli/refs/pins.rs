@@ -164,7 +164,7 @@ impl Add {
                 warn_once(&warning);
             }
         }
-        let mut tally = selection.begin(selection.json)?;
+        let mut tally = selection.begin(selection.json).await?;
         let request = AddPinRequest {
             filter: Some(tally.filter.clone()),
             name: self.name.clone().unwrap_or_default(),
@@ -230,7 +230,7 @@ impl Unpin {
         if name.is_empty() {
             selection.require_condition()?;
         }
-        let mut tally = selection.begin(selection.json)?;
+        let mut tally = selection.begin(selection.json).await?;
         let mut filter = tally.filter.clone();
         // With keys, a ref without the pin has to be told from a key without a ref.
         if filter.pin.is_empty() && filter.keys.is_empty() {

@@ -18,7 +18,7 @@ use crate::{
         NodeArgs,
         admin_client::{self, Client},
         terminal::note,
-        times::moment,
+        times::Moment,
     },
 };
 
@@ -43,8 +43,8 @@ pub(in crate::cli) struct Selection {
     #[arg(long, value_name = "IDENTITY")]
     by: Option<String>,
     /// Only those pushed since this time: 2026-11-02T08:00:00Z, or 2d for two days ago
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    since: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    since: Option<Moment>,
     /// Only this instance and those below it
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
@@ -112,7 +112,7 @@ impl Selection {
     }
 
     /// Reads the keys and builds the filter. `judged` asks which rules keep each ref.
-    pub(in crate::cli) fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
+    pub(in crate::cli) async fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
         // To a node an empty name is no condition.
         let element = self.element.as_deref().map(normal_element);
         let names = [&self.uri, &element, &self.project, &self.by, &self.pin];
@@ -125,10 +125,11 @@ impl Selection {
             Some(file) => key_list::read(file)?,
             None => BTreeSet::new(),
         };
+        let since = Moment::resolve(self.since, &self.node).await?;
         let filter = RefFilter {
             uri: text(&self.uri),
             pushed_by: text(&self.by),
-            pushed_since: self.since.unwrap_or_default(),
+            pushed_since: since.unwrap_or_default(),
             instance: self.instance.clone(),
             project: text(&self.project),
             element: text(&self.element),
@@ -281,8 +282,8 @@ mod tests {
         Selection::from_arg_matches(&matches).unwrap()
     }
 
-    #[test]
-    fn an_empty_name_does_not_select_every_ref() {
+    #[tokio::test]
+    async fn an_empty_name_does_not_select_every_ref() {
         for empty in [
             "",
             "--by=",
@@ -292,10 +293,10 @@ mod tests {
             "--element=.bst",
             "--element=sdk.bst:",
         ] {
-            assert!(selection(empty).begin(false).is_err(), "{empty:?}");
+            assert!(selection(empty).begin(false).await.is_err(), "{empty:?}");
         }
         for meant in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
-            assert!(selection(meant).begin(false).is_ok(), "{meant:?}");
+            assert!(selection(meant).begin(false).await.is_ok(), "{meant:?}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod candidates;
 pub(crate) mod horizon;
+pub(crate) mod permit;
 pub(crate) mod policy;
 pub(crate) mod removal;
 pub(crate) mod shares;
@@ -13,6 +14,7 @@ use weir_cluster::Error;
 use self::{
     candidates::CandidateList,
     horizon::Horizon,
+    permit::EvictionPermit,
     policy::{CandidateId, Demand, Plan},
     removal::Remover,
     shares::Shares,
@@ -44,6 +46,7 @@ pub(crate) struct Eviction {
     pub(crate) horizon: Arc<Horizon>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) remover: Arc<Remover>,
+    pub(crate) permit: Arc<EvictionPermit>,
 }
 
 impl Eviction {
@@ -51,6 +54,7 @@ impl Eviction {
     /// that is less than `need`, since then it would help nobody.
     pub(crate) fn evict(&self, need: u64, demand: Demand) -> Result<Evicted, Error> {
         self.volume.check_writable()?;
+        self.permit.check()?;
         let now = self.clock.now();
         if now < self.index.lease_floor(now) {
             return Ok(Evicted::default());
@@ -126,6 +130,7 @@ impl Eviction {
     /// Returns `true` if they have given enough: so many, or all that was over.
     pub(crate) fn evict_over_shares(&self, want: u64) -> Result<bool, Error> {
         self.volume.check_writable()?;
+        self.permit.check()?;
         let now = self.clock.now();
         match now < self.index.lease_floor(now) {
             true => Ok(false),

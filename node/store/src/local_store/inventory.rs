@@ -179,6 +179,8 @@ impl Inventory for LocalStore {
     }
 
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
+        // Owners decline a copy that has no mark.
+        self.eviction.permit.wait().await?;
         let dropper = Dropper {
             volume: self.volume.clone(),
             clock: self.clock.clone(),

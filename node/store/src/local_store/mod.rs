@@ -210,6 +210,16 @@ impl LocalStore {
         }
     }
 
+    /// Allows eviction, and dropping copies that owners decline, for this long from now. Zero ends
+    /// it at once.
+    pub fn permit_eviction(&self, duration: Duration) {
+        let was_permitted = self.eviction.permit.holds();
+        self.eviction.permit.set(duration);
+        if !was_permitted && !duration.is_zero() {
+            self.maintenance.wake();
+        }
+    }
+
     /// Sets the shares of isolated instances: percent of this store, by namespace.
     pub fn set_shares(&self, percent: HashMap<u32, u8>) {
         self.shares.set(percent);

@@ -22,7 +22,8 @@ use crate::{
     config::StoreConfig,
     error::OpenError,
     eviction::{
-        Eviction, candidates::CandidateList, horizon::Horizon, removal::Remover, shares::Shares,
+        Eviction, candidates::CandidateList, horizon::Horizon, permit::EvictionPermit,
+        removal::Remover, shares::Shares,
     },
     files::OpenFileLimit,
     maintenance::{Evictor, Maintenance},
@@ -48,13 +49,20 @@ impl LocalStore {
     /// Opens the store in the root directory of `disk`, or creates an empty one. Blocks while it
     /// reads what was written since the last checkpoint.
     pub fn open(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Arc<Self>, OpenError> {
-        Self::open_within(config, disk, OpenFiles::of_process())
+        Self::open_within(config, disk, OpenFiles::of_process(), true)
+    }
+
+    /// As [`Self::open`], for a member of a cluster: it may have missed marks while it was closed,
+    /// so it evicts nothing before [`Self::permit_eviction`].
+    pub fn open_member(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Arc<Self>, OpenError> {
+        Self::open_within(config, disk, OpenFiles::of_process(), false)
     }
 
     pub(crate) fn open_within(
         config: StoreConfig,
         disk: Arc<dyn Disk>,
         open_files: OpenFiles,
+        may_evict: bool,
     ) -> Result<Arc<Self>, OpenError> {
         config.check()?;
         let total = disk.total_bytes();
@@ -64,7 +72,7 @@ impl LocalStore {
         let recovered = recover(&config, &volume, open_files.segments)?;
         volume.refresh_limit(recovered.index.checkpoint_len());
         let large_files = OpenFileLimit::new(open_files.large_blobs);
-        let mut store = Self::assemble(&config, volume, recovered, large_files);
+        let mut store = Self::assemble(&config, volume, recovered, large_files, may_evict);
         *store.threads.get_mut() = store.start_threads(&config)?;
         Ok(Arc::new(store))
     }
@@ -74,6 +82,7 @@ impl LocalStore {
         volume: Arc<Volume>,
         recovered: Recovered,
         open_files: OpenFileLimit,
+        may_evict: bool,
     ) -> Self {
         let Recovered {
             time,
@@ -137,7 +146,9 @@ impl LocalStore {
             results: ResultEvents::default(),
             emptying: Mutex::default(),
         });
+        let permit = Arc::new(EvictionPermit::new(may_evict));
         let eviction = Arc::new(Eviction {
+            permit: permit.clone(),
             volume: volume.clone(),
             clock: clock.clone(),
             index: index.clone(),
@@ -185,6 +196,7 @@ impl LocalStore {
             shares: shares.clone(),
             compressor: control,
             horizon,
+            permit,
             kept: Mutex::default(),
         });
         let small_writer = Arc::new(SmallWriter {

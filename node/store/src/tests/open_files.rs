@@ -20,7 +20,7 @@ fn few() -> OpenFiles {
 }
 
 fn open(disk: &SimDisk) -> Arc<LocalStore> {
-    LocalStore::open_within(small(), Arc::new(disk.clone()), few()).unwrap()
+    LocalStore::open_within(small(), Arc::new(disk.clone()), few(), true).unwrap()
 }
 
 /// Blobs of which each takes a segment.
@@ -50,7 +50,7 @@ async fn a_store_keeps_a_bounded_number_of_segments_open() {
     let segments = dir.path().canonicalize().unwrap().join("segments");
     let mut stored = Vec::new();
     for round in 0..2 {
-        let store = LocalStore::open_within(small(), real_disk(&dir), few()).unwrap();
+        let store = LocalStore::open_within(small(), real_disk(&dir), few(), true).unwrap();
         stored.extend(fill(&store, round * 20..round * 20 + 20).await);
         check_readable(&store, &stored).await;
         // The active one may be open besides.

@@ -66,6 +66,31 @@ async fn kept_blobs_stay_until_a_pass_without_them_has_ended() {
     assert_eq!(keep(4).await.unwrap().len(), kept.len() - left);
 }
 
+#[tokio::test]
+async fn a_member_evicts_and_drops_nothing_without_a_permit() {
+    let config = StoreConfig {
+        capacity: Capacity::Bytes(8 << 20),
+        segment_bytes: 64 << 10,
+        ..StoreConfig::default()
+    };
+    let store = LocalStore::open_member(config, Arc::new(SimDisk::new())).unwrap();
+    let large = |seed| put_bytes(&*store, sample(seed, 5 << 20));
+    let first = large(1).await.unwrap();
+    store.clock.advance(LEASE_OVER);
+    // From here on the waits for a permit take no time.
+    tokio::time::pause();
+    let refused = large(2).await.unwrap_err().to_string();
+    assert!(refused.contains("may have missed a pin"), "{refused}");
+    let listed = store.list(&[first.slot()]).await.unwrap();
+    store.drop_copies(&listed).await.unwrap_err();
+    assert!(store.index.contains(&first));
+    tokio::time::resume();
+
+    let permit = async { store.permit_eviction(Duration::from_secs(3_600)) };
+    tokio::join!(biased; large(2), permit).0.unwrap();
+    assert!(!store.index.contains(&first));
+}
+
 /// Else the pass would have reached it, and after a restart none of its marks would count.
 #[tokio::test]
 async fn a_fenced_store_confirms_no_marks() {

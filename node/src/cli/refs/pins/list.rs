@@ -22,7 +22,7 @@ use crate::{
 };
 
 pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
-    let filter = selection.begin(false)?.filter;
+    let filter = selection.begin(false).await?.filter;
     let mut client = PinsClient::new(selection.node.connect().await?);
     let listed = previous_release::started(client.list_pins(filter).await).await;
     let listed = listed.map_err(|status| match status.code() {

@@ -1,0 +1,295 @@
+//! Permits the store to evict only while it has all retention marks.
+//!
+//! ```text
+//!   start, no leader, a new pin, a pass that missed this node
+//!        ─► no eviction ─► read barrier ─► mark what was missed ─► eviction
+//! ```
+//!
+//! A node that follows a leader is taken to receive the marks of pushes, since reading each manifest
+//! again on each node would double their cost. Pins are rare, so every node marks them itself.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
+use weir_cluster::{
+    ClusterId, Error, NodeId,
+    disk::{Disk, read_exact_at, replace_file},
+    raft::Consensus,
+    repair::Repair,
+    retention::{MarkCatchUp, Missed},
+    state::{ClusterState, Command},
+    task::{spawn, spawn_blocking},
+};
+
+use crate::{clock::cluster_now, store::LocalStore};
+
+/// The saved [`Position`]. It is among the Raft files, so that it is set aside with them.
+const FILE: &str = "marks.json";
+const MAX_FILE_BYTES: u64 = 4 << 10;
+
+/// Length of a permit, and the interval at which it is renewed.
+const PERMIT: Duration = Duration::from_secs(3);
+const TICK: Duration = Duration::from_millis(500);
+/// Pause while there is no leader, and after a failure.
+const LEADER_CHECK: Duration = Duration::from_millis(100);
+const RETRY: Duration = Duration::from_secs(1);
+/// Time after which the marks of an applied push have certainly arrived, or the node has noticed
+/// that it is cut off.
+const SETTLING: Duration = Duration::from_secs(30);
+
+/// Handles that the task works with.
+pub(crate) struct MarksParts {
+    pub(crate) me: NodeId,
+    pub(crate) store: Arc<LocalStore>,
+    pub(crate) consensus: Arc<dyn Consensus>,
+    pub(crate) catch_up: MarkCatchUp,
+    pub(crate) repair: Arc<Repair>,
+    pub(crate) directory: Arc<dyn Disk>,
+}
+
+/// The marks that this node has. The default is none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Position {
+    cluster: Option<ClusterId>,
+    /// Those of pushes up to this revision.
+    pushes: Option<u64>,
+    /// Those of pins up to this revision; none if the cluster version did not record it.
+    pins: Option<u64>,
+    /// Those of retention passes up to this one.
+    pass: u32,
+}
+
+/// Pins whose marks a running round of repair may overtake: it copies blobs as they were listed.
+struct Overtakable {
+    /// The position before them.
+    pins: Option<u64>,
+    marked_at: Instant,
+    fetched_blobs: u64,
+}
+
+struct Follower {
+    parts: MarksParts,
+    position: Position,
+    /// `true` if the node has been out of contact since it last caught up.
+    was_away: bool,
+    /// The applied index at a moment; it becomes `position.pushes` after [`SETTLING`].
+    sample: (u64, Instant),
+    /// The last pin that it has marked since its start.
+    latest_pin: Option<u64>,
+    overtakable: Option<Overtakable>,
+    saved: Position,
+    saving: Option<JoinHandle<()>>,
+}
+
+/// Starts the task. The result has the reason why the node cannot catch up, if it cannot.
+pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
+    let (trouble, receiver) = watch::channel(String::new());
+    let position = load(&*parts.directory).unwrap_or_default();
+    let follower = Follower {
+        parts,
+        position,
+        was_away: true,
+        sample: (0, Instant::now()),
+        latest_pin: None,
+        overtakable: None,
+        saved: position,
+        saving: None,
+    };
+    spawn(follower.run(trouble));
+    receiver
+}
+
+fn load(directory: &dyn Disk) -> Option<Position> {
+    let file = directory.open(Path::new(FILE)).ok()?;
+    let bytes = read_exact_at(&*file, file.len().ok()?.min(MAX_FILE_BYTES) as usize, 0);
+    serde_json::from_slice(&bytes.ok()?).ok()
+}
+
+impl Follower {
+    async fn run(mut self, trouble: watch::Sender<String>) {
+        let (mut states, mut looked) = (self.parts.consensus.state(), Instant::now());
+        loop {
+            let (state, roles) = (
+                states.borrow_and_update().clone(),
+                self.parts.consensus.roles(),
+            );
+            if roles.last_applied < self.sample.0 {
+                // The state is being loaded from the leader, and revisions may mean other refs.
+                (self.position, self.sample.0) = (Position::default(), 0);
+            }
+            // A process that was frozen has missed calls too.
+            self.was_away |= roles.leader.is_none() || looked.elapsed() >= PERMIT;
+            self.recheck_after_repair();
+            if self.missed(&state).is_none() {
+                self.parts.store.permit_eviction(PERMIT);
+                self.advance(roles.last_applied);
+                looked = Instant::now();
+                if let Ok(Err(_)) = timeout(TICK, states.changed()).await {
+                    return;
+                }
+                continue;
+            }
+            self.parts.store.permit_eviction(Duration::ZERO);
+            if roles.leader.is_none() {
+                trouble.send_replace(String::new());
+                sleep(LEADER_CHECK).await;
+                continue;
+            }
+            let failure = self.catch_up().await.err().map(|error| error.to_string());
+            looked = Instant::now();
+            let was_failing = !trouble
+                .send_replace(failure.clone().unwrap_or_default())
+                .is_empty();
+            if let Some(error) = failure {
+                if !was_failing {
+                    tracing::warn!(
+                        error,
+                        "the node evicts nothing until it has all retention marks"
+                    );
+                }
+                sleep(RETRY).await;
+            }
+        }
+    }
+
+    /// The refs whose marks this node may lack; none if it has all.
+    fn missed(&self, state: &ClusterState) -> Option<Missed> {
+        let position = self.position;
+        if position.cluster != state.cluster || self.has_missed_pass(state) {
+            return Some(Missed {
+                pushes_after: None,
+                pins_after: None,
+            });
+        }
+        let has_new_pin =
+            state.has_deletion_proofs() && position.pins != Some(state.retention.pinned);
+        (self.was_away || has_new_pin).then_some(Missed {
+            pushes_after: if self.was_away {
+                position.pushes
+            } else {
+                Some(u64::MAX)
+            },
+            pins_after: position.pins,
+        })
+    }
+
+    fn has_missed_pass(&self, state: &ClusterState) -> bool {
+        let reached = state.retention.reached.get(&self.parts.me).copied();
+        reached.unwrap_or(0).max(self.position.pass) < state.retention.pass
+    }
+
+    async fn catch_up(&mut self) -> Result<(), Error> {
+        let consensus = Arc::clone(&self.parts.consensus);
+        consensus.opened().await?;
+        consensus.barrier().await?;
+        let (applied, state) = (
+            consensus.roles().last_applied,
+            consensus.state().borrow().clone(),
+        );
+        let Some(missed) = self.missed(&state) else {
+            return Ok(());
+        };
+        let pins = state
+            .has_deletion_proofs()
+            .then_some(state.retention.pinned);
+        let has_pins = pins.is_none() || pins != missed.pins_after;
+        let has_pushes = missed.pushes_after != Some(u64::MAX);
+        let fetched_blobs = self.parts.repair.report().fetched_blobs;
+        if has_pins || (has_pushes && !state.retention.rules.text.is_empty()) {
+            self.parts.catch_up.run(missed).await?;
+        }
+        // Not when they are marked again, or a steady trickle of repair would never end that.
+        if std::mem::replace(&mut self.latest_pin, pins) != pins && has_pins {
+            let (pins, marked_at) = (self.position.pins, Instant::now());
+            let oldest = Overtakable {
+                pins,
+                marked_at,
+                fetched_blobs,
+            };
+            self.overtakable.get_or_insert(oldest).marked_at = marked_at;
+        }
+        if self.was_away && self.has_missed_pass(&state) {
+            self.request_pass(&state).await;
+        }
+        self.position = Position {
+            cluster: state.cluster,
+            pushes: if has_pushes {
+                Some(applied)
+            } else {
+                self.position.pushes
+            },
+            pins,
+            pass: state.retention.pass,
+        };
+        if has_pushes {
+            self.sample = (applied, Instant::now());
+        }
+        self.was_away = false;
+        if missed.pushes_after.is_none() {
+            self.save();
+        }
+        Ok(())
+    }
+
+    /// Only a pass that reaches this node releases its old marks, and can confirm damage.
+    async fn request_pass(&self, state: &ClusterState) {
+        let (consensus, retention) = (&*self.parts.consensus, &state.retention);
+        let is_urgent = retention.damaged.is_unchecked && !retention.is_pass_pending();
+        let has_old_marks = retention.reached.contains_key(&self.parts.me);
+        if is_urgent || (has_old_marks && state.allows_pass_request(cluster_now(consensus))) {
+            let outcome = consensus.propose(Command::RequestPass).await;
+            tracing::info!(
+                ?outcome,
+                "this node has missed a retention pass: requesting another"
+            );
+        }
+    }
+
+    /// Marks pins again if the round of repair that ran beside them has copied anything.
+    fn recheck_after_repair(&mut self) {
+        let repair = self.parts.repair.report();
+        let round_age = Duration::from_millis(repair.look_age_ms);
+        let has_ended =
+            |it: &mut Overtakable| !round_age.is_zero() && round_age < it.marked_at.elapsed();
+        if let Some(pins) = self.overtakable.take_if(has_ended)
+            && pins.fetched_blobs != repair.fetched_blobs
+        {
+            self.position.pins = pins.pins;
+        }
+    }
+
+    /// Moves on with the pushes that were applied long enough ago.
+    fn advance(&mut self, applied: u64) {
+        let (index, at) = self.sample;
+        if at.elapsed() >= SETTLING {
+            self.position.pushes = Some(index);
+            self.sample = (applied, Instant::now());
+            self.save();
+        }
+    }
+
+    /// Saves the position in the background. An older file only makes the next start slower.
+    fn save(&mut self) {
+        let mut position = self.position;
+        if let Some(overtakable) = &self.overtakable {
+            position.pins = overtakable.pins;
+        }
+        if position == self.saved || self.saving.as_ref().is_some_and(|it| !it.is_finished()) {
+            return;
+        }
+        self.saved = position;
+        let directory = Arc::clone(&self.parts.directory);
+        self.saving = Some(spawn_blocking(move || {
+            let json = serde_json::to_vec(&position).unwrap_or_default();
+            if let Err(error) = replace_file(&*directory, Path::new(FILE), &json) {
+                tracing::debug!(%error, "the position of the retention marks is not saved");
+            }
+        }));
+    }
+}
