@@ -6,7 +6,7 @@
 //! | [`workloads`] | clients: a seeded load generator, BuildStream, Bazel and other build tools |
 //! | [`faults`] | networks, volumes and disks that fail on command, and scripts of faults |
 //! | [`checkers`] | checks of client histories and of the state of a cluster |
-//! | [`chaos`] | the `chaos` program: scenarios, drills and mutation tests |
+//! | [`chaos`] | the `chaos` program: scenarios, drills, operator histories and mutation tests |
 //!
 //! Whatever happens to a test:
 //!

@@ -4,11 +4,13 @@
 //!  cli ── the command line
 //!    ├── scenario ── the table of scenarios; run ── executes one and reports the result
 //!    ├── drill ── one partial failure under real builds, and its cost to users
+//!    ├── histories ── random sequences of operator commands and faults, against a model
 //!    └── mutants ── known bugs, each of which a test must catch
 //! ```
 
 pub mod cli;
 pub mod drill;
+pub mod histories;
 pub mod mutants;
 pub mod run;
 pub mod scenario;

@@ -1,19 +1,22 @@
 //! An S3 server for one test: SeaweedFS from conda-forge, on loopback, with one bucket.
-//!
-//! The test reaches objects with `curl`, so that it shares no code with the S3 client of Weir.
+
+mod bucket;
+mod shared;
 
 use std::{
     fs,
     net::SocketAddr,
+    ops::Deref,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::json;
 
+pub use self::{bucket::Bucket, shared::SharedStorage};
 use crate::{
     Trial,
     harness::{conda, ports, process::Process, tools::require, wait::until},
@@ -23,10 +26,6 @@ use crate::{
 pub const SECRET_KEY: &str = "wJalr-secret-of-the-test-bucket-7MDENG";
 
 const ACCESS_KEY: &str = "weir-test";
-const BUCKET: &str = "weir";
-
-/// Objects of [`ObjectStorage::url`] are below this.
-const PREFIX: &str = "archive";
 
 /// The servers in the one process. Each has an HTTP port and a gRPC port.
 const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
@@ -34,13 +33,11 @@ const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
 /// SeaweedFS delays writes for the first 15 s after each start.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// A running server. Dropping it kills the process.
-///
-/// Names of objects are relative to [`url`](Self::url), like `archive.json` and `packs/…`.
+/// A running server. Dropping it kills the process. It dereferences to its [`Bucket`].
 pub struct ObjectStorage {
     trial: Trial,
     weed: PathBuf,
-    curl: PathBuf,
+    bucket: Bucket,
     dir: PathBuf,
     /// HTTP and gRPC for each of [`SERVERS`].
     ports: [SocketAddr; 8],
@@ -72,7 +69,7 @@ impl ObjectStorage {
         let mut storage = Self {
             trial: trial.clone(),
             weed: prefix.join("bin/weed"),
-            curl,
+            bucket: Bucket::new(curl, ports[0], dir.clone()),
             dir,
             ports,
             process: None,
@@ -123,69 +120,6 @@ impl ObjectStorage {
         self.running()?.signal(Signal::CONT)
     }
 
-    /// The `s3://` URL for an archive.
-    pub fn url(&self) -> String {
-        format!("s3://{BUCKET}/{PREFIX}")
-    }
-
-    pub fn endpoint(&self) -> String {
-        format!("http://{}", self.ports[0])
-    }
-
-    /// A file in AWS's format with the keys that the server accepts.
-    pub fn credentials_file(&self) -> PathBuf {
-        self.dir.join("credentials")
-    }
-
-    /// The bucket flags that follow [`url`](Self::url) in a command of `weir`.
-    pub fn args(&self) -> Vec<String> {
-        self.args_with(&self.credentials_file())
-    }
-
-    /// Like [`args`](Self::args), with another file from [`write_credentials`].
-    pub fn args_with(&self, credentials: &Path) -> Vec<String> {
-        vec![
-            "--endpoint".into(),
-            self.endpoint(),
-            "--credentials".into(),
-            credentials.display().to_string(),
-        ]
-    }
-
-    /// Names and sizes of the objects whose names start with `start`, sorted by name.
-    pub fn list(&self, start: &str) -> Result<Vec<(String, u64)>> {
-        // Older versions of curl sign the query as it is written, so it is in canonical form.
-        let start = start.replace('/', "%2F");
-        let query = format!("?list-type=2&prefix={PREFIX}%2F{start}");
-        let xml = String::from_utf8(self.request(&query, &[])?)?;
-        ensure!(element(&xml, "IsTruncated")? == "false", "too many objects");
-        let objects = xml.split("<Contents>").skip(1).map(|object| {
-            let name = &element(object, "Key")?[PREFIX.len() + 1..];
-            Ok((name.to_owned(), element(object, "Size")?.parse()?))
-        });
-        let mut objects = objects.collect::<Result<Vec<_>>>()?;
-        objects.sort();
-        Ok(objects)
-    }
-
-    pub fn read(&self, name: &str) -> Result<Vec<u8>> {
-        self.request(&format!("/{PREFIX}/{name}"), &[])
-    }
-
-    /// Creates or overwrites an object.
-    pub fn write(&self, name: &str, data: &[u8]) -> Result<()> {
-        let file = tempfile::NamedTempFile::new_in(&self.dir)?;
-        fs::write(&file, data)?;
-        let upload = ["--upload-file", &file.path().display().to_string()];
-        self.request(&format!("/{PREFIX}/{name}"), &upload)?;
-        Ok(())
-    }
-
-    pub fn delete(&self, name: &str) -> Result<()> {
-        self.request(&format!("/{PREFIX}/{name}"), &["--request", "DELETE"])?;
-        Ok(())
-    }
-
     fn launch(&mut self) -> Result<()> {
         let mut command = Command::new(&self.weed);
         // Relative paths, since the path of a Unix socket has at most 107 bytes.
@@ -218,22 +152,13 @@ impl ObjectStorage {
     fn running(&mut self) -> Result<&mut Process> {
         self.process.as_mut().context("SeaweedFS was killed")
     }
+}
 
-    /// Sends a signed request for a path in the bucket, and returns the body of the response.
-    fn request(&self, path: &str, options: &[&str]) -> Result<Vec<u8>> {
-        let url = format!("{}/{BUCKET}{path}", self.endpoint());
-        let output = Command::new(&self.curl)
-            .args(["--disable", "--silent", "--show-error", "--fail"])
-            .args(["--max-time", "60", "--noproxy", "*"])
-            .args(["--aws-sigv4", "aws:amz:us-east-1:s3"])
-            .args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}")])
-            .args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
-            .args(options)
-            .arg(&url)
-            .output()?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{url}: {error}");
-        Ok(output.stdout)
+impl Deref for ObjectStorage {
+    type Target = Bucket;
+
+    fn deref(&self) -> &Bucket {
+        &self.bucket
     }
 }
 
@@ -247,11 +172,4 @@ impl Drop for ObjectStorage {
 pub fn write_credentials(file: &Path, secret_key: &str) -> Result<()> {
     let keys = format!("aws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {secret_key}");
     Ok(fs::write(file, format!("[default]\n{keys}\n"))?)
-}
-
-/// The text of the first XML element with this name.
-fn element<'a>(xml: &'a str, name: &str) -> Result<&'a str> {
-    let rest = xml.split_once(&format!("<{name}>"));
-    let text = rest.and_then(|(_, rest)| rest.split('<').next());
-    text.with_context(|| format!("no {name} in {xml}"))
 }

@@ -19,6 +19,8 @@ pub const PROGRAM_VARIABLE: &str = "WEIR_PROGRAM";
 /// Limit of a build from nothing on two slow cores.
 const BUILD_LIMIT: Duration = Duration::from_secs(900);
 
+static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
+
 /// The path of `weir`, built from the sources as they are now.
 ///
 /// `cargo test` of the whole workspace builds the program by itself, with the
@@ -28,14 +30,21 @@ const BUILD_LIMIT: Duration = Duration::from_secs(900);
 /// it is fresh, once in a process. `cargo test` writes no such list: tests have
 /// cargo build the programs together with a test, which gives them the same features.
 pub fn weir(trial: &Trial) -> Result<PathBuf> {
-    static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
     FOUND
         .get_or_init(|| find_or_build(trial).map_err(|error| format!("{error:#}")))
         .clone()
         .map_err(anyhow::Error::msg)
 }
 
-/// The same before any trial, for programs that this one starts.
+/// Makes [`weir`] return another program. Call it before the first trial.
+pub fn select(program: &Path) -> Result<()> {
+    let found = program.canonicalize();
+    let found = found.with_context(|| format!("cannot find {}", program.display()))?;
+    ensure!(FOUND.set(Ok(found)).is_ok(), "a trial has run already");
+    Ok(())
+}
+
+/// Like [`weir`], before any trial, for programs that this one starts.
 pub fn weir_for_all() -> Result<PathBuf> {
     let (tell, told) = mpsc::channel();
     let limit = BUILD_LIMIT + Duration::from_secs(60);

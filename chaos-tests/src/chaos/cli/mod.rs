@@ -2,6 +2,7 @@
 
 mod drill;
 mod failover;
+mod histories;
 mod mutants;
 mod smoke;
 mod soak;
@@ -53,6 +54,7 @@ const LISTED: usize = 5;
 ///   chaos smoke
 ///   chaos drill
 ///   chaos soak --minutes 60
+///   chaos histories --minutes 60
 ///   chaos failover --kills 200
 ///   chaos run --scenario calm --target nodes.toml
 #[derive(Parser)]
@@ -76,6 +78,9 @@ enum Command {
     Drill(drill::DrillArgs),
     /// Run drawn scenarios with fresh seeds until the timeout.
     Soak(SoakArgs),
+    /// Play random sequences of operator commands and faults, and check that no pinned
+    /// release is lost, that purged bytes are gone, and that status and exit codes are true.
+    Histories(histories::HistoriesArgs),
     /// Kill leaders, one after the other, and say how long the next push took
     /// each time. Use a program that is optimised, and an idle machine.
     Failover(FailoverArgs),
@@ -229,6 +234,7 @@ pub fn main() -> ExitCode {
         Command::Smoke(args) => smoke::run(&args),
         Command::Drill(args) => drill::run(&args),
         Command::Soak(args) => soak::run(&args),
+        Command::Histories(args) => histories::run(&args),
         Command::Failover(args) => failover::run(&args),
         Command::Mutants(args) => mutants::run(&args),
         Command::Replay { dir } => replay(&dir),

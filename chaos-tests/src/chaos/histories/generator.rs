@@ -1,0 +1,131 @@
+//! Draws a history from a seed.
+//!
+//! With equal weights, 30 steps would rarely repeat a feature, and faults need several steps of
+//! two or three features. So each seed leaves out about half of the features and releases, and
+//! weights the remaining steps at random (swarm testing).
+
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+
+use super::{
+    model::{Model, Outcome},
+    releases::{Release, Releases},
+    step::{History, Step},
+};
+
+/// The share of seeds that use each feature, and the base weights of its steps. A step that ends
+/// a state weighs more than the one that begins it, because it is possible less often.
+const FEATURES: &[(f64, &[(&str, u32)])] = &[
+    (
+        1.0,
+        &[("release", 6), ("push", 1), ("pin", 3), ("check", 1)],
+    ),
+    (0.5, &[("unpin", 3)]),
+    (0.4, &[("rules", 2)]),
+    (0.5, &[("fill", 2)]),
+    (0.4, &[("purge", 2)]),
+    (0.25, &[("export", 2), ("import", 2), ("import-partial", 3)]),
+    (
+        0.7,
+        &[("stop", 3), ("kill", 3), ("start", 5), ("restart", 1)],
+    ),
+    (
+        0.35,
+        &[("join", 2), ("drain", 2), ("remove", 2), ("replace", 2)],
+    ),
+    (0.25, &[("clock", 2)]),
+    (0.2, &[("rot", 2)]),
+    (0.35, &[("snapshot", 2), ("rollback", 3)]),
+    (0.3, &[("backup", 2), ("restore", 3)]),
+    (
+        0.2,
+        &[
+            ("backup", 1),
+            ("reinit", 1),
+            ("reinit-from-backup", 2),
+            ("rejoin", 3),
+        ],
+    ),
+    (0.5, &[("recover", 3), ("rejoin", 5)]),
+    (
+        0.65,
+        &[
+            ("archive", 12),
+            ("sync", 4),
+            ("collect", 2),
+            ("take-over", 3),
+            ("bring-back", 3),
+        ],
+    ),
+    (0.5, &[("standby", 3), ("fail-over", 2), ("rebuild", 1)]),
+    (
+        0.35,
+        &[
+            ("flip", 2),
+            ("truncate", 2),
+            ("delete", 1),
+            ("truncate-backup", 1),
+            ("repair", 2),
+        ],
+    ),
+];
+
+/// The share of seeds that use real BuildStream, which takes seconds for each push and pull.
+const BUILDSTREAM_SHARE: f64 = 0.15;
+
+pub fn generate(seed: u64, steps: usize) -> History {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut history = History {
+        nodes: if rng.random() { 1 } else { 3 },
+        has_short_grace: rng.random(),
+        steps: Vec::new(),
+    };
+    let (choices, mut model) = (draw_choices(&mut rng), Model::new(&history));
+    while history.steps.len() < steps {
+        let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
+        let (_, steps) = choices
+            .choose_weighted(&mut rng, |it| it.0)
+            .expect("weights are positive");
+        let possible: Vec<Step> = steps.iter().copied().filter(is_possible).collect();
+        if let Some(step) = possible.choose(&mut rng) {
+            model.apply(*step, &Outcome::default());
+            history.steps.push(*step);
+        }
+    }
+    history
+}
+
+/// The verbs of one seed, each with its weight and its steps.
+fn draw_choices(rng: &mut SmallRng) -> Vec<(u32, Vec<Step>)> {
+    let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
+    let count = rng.random_range(3..=5);
+    let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
+    releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
+    let mut steps = Step::all();
+    steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));
+
+    let mut choices = Vec::new();
+    for (share, verbs) in FEATURES {
+        if rng.random_bool(*share) {
+            for (verb, weight) in *verbs {
+                let steps = steps.iter().copied().filter(|it| it.verb() == *verb);
+                choices.push((weight * rng.random_range(1..=3), steps.collect()));
+            }
+        }
+    }
+    choices
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_seed_fixes_its_history_and_all_verbs_are_drawn() {
+        assert_eq!(generate(1, 30), generate(1, 30));
+        let drawn = (0..200).flat_map(|seed| generate(seed, 30).steps);
+        let drawn: BTreeSet<_> = drawn.map(Step::verb).collect();
+        assert_eq!(drawn, Step::all().into_iter().map(Step::verb).collect());
+    }
+}

@@ -1,0 +1,31 @@
+//! Operator histories: random sequences of what the manual offers, and of faults, on real nodes
+//! and a real bucket.
+//!
+//! ```text
+//!  generator ── draws a history from a seed
+//!  step ── the steps, and the text form of a history
+//!  releases ── the releases and their files
+//!  model ── which steps are possible, and what Weir has promised so far. Pure
+//!  operator ── performs the steps, and checks the promises
+//!  run ── one history in a trial; failure ── its kinds of failure
+//!  shrink ── removes steps while the failure stays
+//! ```
+//!
+//! A seed fixes the steps, but not their timing against the background work of the nodes.
+
+mod failure;
+mod generator;
+mod model;
+mod operator;
+mod releases;
+mod run;
+mod shrink;
+mod step;
+
+pub use self::{
+    failure::{Failure, Kind},
+    generator::generate,
+    run::{Played, play},
+    shrink::shrink,
+    step::History,
+};

@@ -1,0 +1,332 @@
+//! What Weir has promised so far, and which steps are possible. Pure.
+//!
+//! The model does not predict what a cluster holds: eviction and archiving run in the background.
+//! It records promises. A command that exits with 0 makes one, and only an operator's decision or
+//! damage to a release's own bytes ends it. In doubt, the model promises nothing.
+
+use std::collections::BTreeSet;
+
+use super::{
+    releases::{File, Release, Releases},
+    step::{History, MAX_MEMBERS, Rules, Step},
+};
+
+/// Up to this number of members, each has every blob.
+const REPLICAS: usize = 3;
+
+#[derive(Clone, Default)]
+pub(super) struct Model {
+    pub(super) cluster: Cluster,
+    /// Position of the member that is down.
+    pub(super) down: Option<usize>,
+    /// Members of former clusters that still have their blobs.
+    outsiders: usize,
+    clock: i64,
+    snapshot: Option<Cluster>,
+    backup: Option<Cluster>,
+    standby: Option<Cluster>,
+    exports: Releases,
+
+    pub(super) has_short_grace: bool,
+    bucket_is_used: bool,
+    bucket_has_backup: bool,
+    pub(super) bucket_is_damaged: bool,
+    /// The cluster owns the archive, and knows all its history.
+    pub(super) writes_bucket: bool,
+    /// Must be served by a cluster that starts from the bucket.
+    pub(super) archived: Releases,
+    /// Were archived within the grace period.
+    pub(super) recoverable: Releases,
+
+    /// Were pushed at some time.
+    pushed: Releases,
+    /// Unprotected, but no store has had to evict them.
+    cached: Releases,
+    was_filled: bool,
+    /// Contain a purged file, or may depend on damaged bytes in the bucket. They get no promise.
+    pub(super) tainted: Releases,
+    /// A recovery may have lost chunk lists. A purge does not reach chunks that no list names.
+    pub(super) has_unlisted_chunks: bool,
+}
+
+/// The promises that belong to a cluster's state, and so are copied with it.
+#[derive(Clone, Default)]
+pub(super) struct Cluster {
+    pub(super) members: usize,
+    /// Must be listed as pinned, even if they are damaged.
+    pub(super) pins: Releases,
+    /// Must pull.
+    pub(super) whole: Releases,
+    /// Were pushed under the retention rule that is in force.
+    retained: Releases,
+    has_rule: bool,
+    pub(super) purges: BTreeSet<File>,
+    pub(super) has_archive: bool,
+}
+
+/// What the operator learned from a step. The default is plain success.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The command failed, as it may in this state, or the fault had no target.
+    pub(super) has_failed: bool,
+    /// The operator followed the advice to restore the bucket's newest backup.
+    pub(super) has_merged: bool,
+    /// Releases that a restore reported as lost, or whose bytes a fault damaged.
+    pub(super) lost: Releases,
+}
+
+impl Model {
+    pub(super) fn new(history: &History) -> Model {
+        let mut model = Model::default();
+        model.cluster.members = history.nodes;
+        model.has_short_grace = history.has_short_grace;
+        model
+    }
+
+    /// `true` if nothing excuses a failure to pin a release.
+    pub(super) fn can_pin(&self, release: Release) -> bool {
+        self.cached.contains(&release) || self.cluster.whole.contains(&release)
+    }
+
+    /// `true` if the manual offers a step in this state, and the step has something to act on.
+    pub(super) fn allows(&self, step: Step) -> bool {
+        let Cluster {
+            members,
+            pins,
+            whole,
+            has_archive,
+            ..
+        } = &self.cluster;
+        let all_up = self.down.is_none();
+        let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
+        match step {
+            Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup => true,
+            Step::Fill => !self.pushed.is_empty(),
+            Step::Release(it) => !is_purged(it),
+            Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
+            Step::Unpin(it) => pins.contains(&it),
+            Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
+            Step::Export(it) => whole.contains(&it),
+            Step::Import(it) | Step::ImportPartial(it) => self.exports.contains(&it),
+            Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
+                all_up && *members >= 3 && it <= *members
+            }
+            Step::Restart(it) => all_up && it <= *members,
+            Step::Start | Step::Remove | Step::Replace => !all_up,
+            Step::Join => all_up && *members < MAX_MEMBERS,
+            Step::Rejoin => all_up && *members < MAX_MEMBERS && self.outsiders > 0,
+            Step::Clock(seconds) => seconds != self.clock,
+            Step::Rot(it) => all_up && whole.contains(&it),
+            Step::Snapshot => all_up,
+            Step::Rollback => self.snapshot.is_some(),
+            Step::Restore => self.backup.is_some(),
+            Step::Recover(it) => *members >= 3 && it <= *members && self.down != Some(it),
+            Step::Reinit => all_up && *members <= REPLICAS,
+            Step::ReinitFromBackup => self.allows(Step::Reinit) && self.backup.is_some(),
+            Step::Archive => !has_archive,
+            Step::TakeOver => self.bucket_is_used && !self.writes_bucket,
+            Step::Sync | Step::Collect => *has_archive,
+            Step::BringBack(it) => {
+                *has_archive && self.recoverable.contains(&it) && !pins.contains(&it)
+            }
+            Step::Standby => self.bucket_has_backup && self.standby.is_none(),
+            Step::FailOver => self.standby.is_some(),
+            Step::Rebuild | Step::TruncateBackup => self.bucket_has_backup,
+            Step::Flip(file) | Step::Truncate(file) | Step::Delete(file) => {
+                !file.releases().is_disjoint(&self.archived)
+            }
+            Step::Repair => *has_archive && self.bucket_is_damaged,
+        }
+    }
+
+    pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {
+        let was_whole = self.cluster.whole.clone();
+        if outcome.has_merged {
+            self.merge(&self.archived.clone());
+        }
+        if !outcome.has_failed {
+            self.change(step, &outcome.lost);
+        }
+        self.end_promises(&was_whole);
+    }
+
+    fn change(&mut self, step: Step, lost: &Releases) {
+        let cluster = &mut self.cluster;
+        match step {
+            Step::Check | Step::Repair | Step::ImportPartial(_) | Step::Restart(_) => {}
+            Step::Push(it) | Step::Import(it) => self.push(it),
+            Step::Pin(it) => cluster.pin(it),
+            Step::Release(it) => {
+                cluster.pin(it);
+                self.push(it);
+            }
+            Step::Unpin(it) => {
+                cluster.pins.remove(&it);
+                self.archived.remove(&it);
+            }
+            Step::Rules(Rules::None) => cluster.forget_rule(),
+            Step::Rules(_) => cluster.has_rule = true,
+            Step::Fill => (self.was_filled, self.cached) = (true, Releases::new()),
+            Step::Purge(file) => self.purge(file),
+            Step::Export(it) => self.exports.extend([it]),
+            Step::Stop(it) | Step::Kill(it) => self.down = Some(it),
+            Step::Start | Step::Replace => self.down = None,
+            Step::Join => cluster.members += 1,
+            Step::Rejoin => {
+                (cluster.members, self.outsiders) = (cluster.members + 1, self.outsiders - 1)
+            }
+            Step::Drain(_) | Step::Remove => {
+                (cluster.members, self.down) = (cluster.members - 1, None)
+            }
+            Step::Clock(seconds) => self.clock = seconds,
+            Step::Rot(it) => {
+                self.cached.remove(&it);
+                if !(self.writes_bucket && self.archived.contains(&it)) {
+                    cluster.whole.remove(&it);
+                }
+            }
+            Step::Snapshot => self.snapshot = Some(cluster.clone()),
+            Step::Rollback => {
+                let snapshot = self.snapshot.clone();
+                self.continue_as(snapshot.clone().unwrap_or_default(), 0);
+                self.snapshot = snapshot;
+            }
+            Step::Backup => self.backup = Some(cluster.clone()),
+            Step::Restore => {
+                let backup = self.backup.clone().unwrap_or_default();
+                cluster.has_archive |= backup.has_archive;
+                self.merge(&(&backup.pins - lost));
+            }
+            Step::Recover(_) => {
+                let mut recovered = cluster.clone();
+                if cluster.members > REPLICAS {
+                    recovered.whole.clear();
+                    self.has_unlisted_chunks = true;
+                }
+                self.shrink_to_one(recovered);
+            }
+            Step::Reinit => self.shrink_to_one(Cluster::default()),
+            Step::ReinitFromBackup => {
+                let mut restored = self.backup.clone().unwrap_or_default();
+                // The backup may not know that the nodes were allowed to evict a release.
+                if self.bucket_is_used {
+                    restored.whole.clear();
+                }
+                self.shrink_to_one(restored);
+            }
+            Step::Archive | Step::TakeOver => {
+                cluster.has_archive = true;
+                self.writes_bucket = !self.bucket_is_used;
+                self.bucket_is_used = true;
+            }
+            Step::Sync | Step::Collect => {
+                (self.writes_bucket, self.bucket_has_backup) = (true, true);
+                self.archived.extend(&cluster.pins & &cluster.whole);
+                if !self.has_short_grace {
+                    self.recoverable.extend(&self.archived);
+                }
+            }
+            Step::BringBack(it) => self.merge(&[it].into()),
+            Step::Standby => self.standby = Some(self.restored_from_bucket()),
+            Step::FailOver => {
+                let standby = self.standby.take().unwrap_or_default();
+                self.continue_as(standby, 0);
+            }
+            Step::Rebuild => self.continue_as(self.restored_from_bucket(), 0),
+            Step::Flip(_) | Step::Truncate(_) | Step::Delete(_) => {
+                // A release that is pushed later must not be archived on top of the damage.
+                self.tainted.extend(lost & &self.pushed);
+                self.bucket_is_damaged = true;
+            }
+            Step::TruncateBackup => {
+                (self.bucket_has_backup, self.bucket_is_damaged) = (false, true);
+                (self.archived, self.recoverable) = Default::default();
+            }
+        }
+    }
+
+    /// An upload also heals a damaged pin.
+    fn push(&mut self, release: Release) {
+        self.pushed.insert(release);
+        self.cached.extend((!self.was_filled).then_some(release));
+        let cluster = &mut self.cluster;
+        cluster.retained.extend(cluster.has_rule.then_some(release));
+        cluster.whole.insert(release);
+    }
+
+    fn purge(&mut self, file: File) {
+        self.cluster.purges.insert(file);
+        self.tainted.extend(file.releases());
+        let copies = [&mut self.snapshot, &mut self.backup, &mut self.standby];
+        for cluster in copies.into_iter().flatten().chain([&mut self.cluster]) {
+            cluster.pins = &cluster.pins - &file.releases();
+        }
+    }
+
+    /// A restore into the running cluster, which may also replace its rules.
+    fn merge(&mut self, pins: &Releases) {
+        pins.iter().for_each(|it| self.cluster.pin(*it));
+        self.cluster.forget_rule();
+    }
+
+    fn restored_from_bucket(&self) -> Cluster {
+        Cluster {
+            members: 1,
+            pins: self.archived.clone(),
+            whole: self.archived.clone(),
+            has_archive: true,
+            ..Cluster::default()
+        }
+    }
+
+    fn shrink_to_one(&mut self, cluster: Cluster) {
+        let outsiders = self.outsiders + self.cluster.members - 1;
+        self.continue_as(
+            Cluster {
+                members: 1,
+                ..cluster
+            },
+            outsiders,
+        );
+    }
+
+    fn continue_as(&mut self, cluster: Cluster, outsiders: usize) {
+        (self.cluster, self.outsiders) = (cluster, outsiders);
+        (self.down, self.snapshot, self.writes_bucket) = (None, None, false);
+        self.cached.clear();
+    }
+
+    /// Ends the promises that depended on those which a step has ended.
+    fn end_promises(&mut self, was_whole: &Releases) {
+        let protected = &self.cluster.pins | &self.cluster.retained;
+        self.cluster.whole = &self.cluster.whole & &protected;
+        let sets = [&mut self.archived, &mut self.recoverable, &mut self.cached];
+        for set in sets.into_iter().chain([&mut self.cluster.whole]) {
+            *set = &*set - &self.tainted;
+        }
+        // A backup has no blobs, and a snapshot may have left them to the bucket.
+        let ended = was_whole - &self.cluster.whole;
+        let snapshot = self.snapshot.as_mut();
+        let snapshot = snapshot.filter(|it| it.has_archive);
+        for copy in snapshot.into_iter().chain(&mut self.backup) {
+            copy.whole = &copy.whole - &ended;
+        }
+        if let Some(standby) = &mut self.standby {
+            standby.whole = &standby.whole & &self.archived;
+        }
+    }
+}
+
+impl Cluster {
+    fn pin(&mut self, release: Release) {
+        self.pins.insert(release);
+        self.whole.insert(release);
+    }
+
+    fn forget_rule(&mut self) {
+        (self.has_rule, self.retained) = (false, Releases::new());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,231 @@
+//! Performs the steps of a history with the commands of the manual, and checks the model's promises.
+//!
+//! ```text
+//!  refs ── push, pin, rules, fill, purge, export, import
+//!  nodes ── outages, membership, clocks
+//!  disasters ── snapshots, backups, recovery, clusters from the bucket
+//!  archive ── the archive's commands, and the advice that they print
+//!  damage ── faults of packs, backups and volumes
+//!  checks ── the promises; search ── markers on disks and in the bucket
+//!  buildstream ── the release that real BuildStream builds and pulls
+//! ```
+
+mod archive;
+mod buildstream;
+mod checks;
+mod damage;
+mod disasters;
+mod nodes;
+mod refs;
+mod search;
+
+use std::{cell::OnceCell, path::PathBuf, time::Duration};
+
+use anyhow::{Result, ensure};
+
+use self::{buildstream::Builder, damage::Harm};
+use super::{
+    model::{Model, Outcome},
+    step::{History, Step},
+};
+use crate::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::Bucket,
+        wait::eventually,
+    },
+};
+
+/// Of each store. All releases together take half of it.
+const CAPACITY_BYTES: usize = 16 << 20;
+
+/// Time in which a promise has to come true: elections and catching up are shorter, also with
+/// unoptimised nodes on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(40);
+
+/// A bound for a command that hangs.
+const COMMAND_LIMIT: Duration = Duration::from_secs(180);
+
+pub(super) struct Operator {
+    /// Has the nodes of all clusters. Its members are those of the current one.
+    fleet: Fleet,
+    bucket: Bucket,
+    /// As of the end of the previous step.
+    model: Model,
+    /// Numbers in the fleet, by position.
+    members: Vec<usize>,
+    /// Members of former clusters; the last one rejoins first.
+    outsiders: Vec<usize>,
+    snapshot_members: Vec<usize>,
+    standby: Option<usize>,
+    clock_seconds: i64,
+    /// The number of steps that have begun.
+    steps: usize,
+    builder: OnceCell<Builder>,
+}
+
+/// The exit code and the output of a command.
+struct Response {
+    code: Option<i32>,
+    text: String,
+}
+
+impl Operator {
+    pub(super) fn start(trial: &Trial, history: &History, bucket: Bucket) -> Result<Operator> {
+        let settings = [
+            &format!("store.capacity={CAPACITY_BYTES}"),
+            "store.segment_bytes=1MiB",
+            "api.chunk_above_bytes=1MiB",
+            // Packs have a quarter of this size.
+            "api.memory_bytes=16MiB",
+            "raft.heartbeat_ms=200",
+            "raft.election_min_ms=800",
+            "raft.election_max_ms=1200",
+        ];
+        let options = Options {
+            nodes: history.nodes,
+            settings: settings.map(String::from).to_vec(),
+            cluster: vec!["lease=1s".into()],
+            may_fill: true,
+            clocks: history.steps.iter().any(|it| matches!(it, Step::Clock(_))),
+            ..Options::default()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        Ok(Operator {
+            members: fleet.members(),
+            fleet,
+            bucket,
+            model: Model::new(history),
+            outsiders: Vec::new(),
+            snapshot_members: Vec::new(),
+            standby: None,
+            clock_seconds: 0,
+            steps: 0,
+            builder: OnceCell::new(),
+        })
+    }
+
+    /// Performs a step. Returns `false` if it is impossible or has had no effect.
+    pub(super) fn perform(&mut self, step: Step) -> Result<bool> {
+        if !self.model.allows(step) {
+            return Ok(false);
+        }
+        self.steps += 1;
+        let outcome = self.act(step)?;
+        self.model.apply(step, &outcome);
+        self.check_pins()?;
+        if matches!(step, Step::Sync | Step::Collect | Step::Repair) {
+            self.check_bucket()?;
+        }
+        Ok(!outcome.has_failed)
+    }
+
+    fn act(&mut self, step: Step) -> Result<Outcome> {
+        match step {
+            Step::Pin(it) => return self.pin(it),
+            Step::Release(it) => return self.release(it),
+            Step::Purge(file) => return self.purge(file),
+            Step::Import(it) => return self.import(it),
+            Step::Restore => return self.restore(),
+            Step::Archive => return self.set_archive(false),
+            Step::TakeOver => return self.set_archive(true),
+            Step::Sync => return self.sync(),
+            Step::Collect => return self.collect(),
+            Step::Flip(file) => return self.damage_pack(file, Harm::Flip),
+            Step::Truncate(file) => return self.damage_pack(file, Harm::Truncate),
+            Step::Delete(file) => return self.damage_pack(file, Harm::Delete),
+            Step::Push(it) => self.push(it),
+            Step::Unpin(it) => self.unpin(it),
+            Step::Rules(rules) => self.set_rules(rules),
+            Step::Fill => self.fill(),
+            Step::Export(it) => self.export(it),
+            Step::ImportPartial(it) => self.import_partial(it),
+            Step::Check => self.check(),
+            Step::Stop(position) => self.take_down(position, Fleet::stop),
+            Step::Kill(position) => self.take_down(position, |it, node| it.kill_all(&[node])),
+            Step::Start => self.start_down_member(),
+            Step::Restart(position) => self.restart(position),
+            Step::Join => self.join(),
+            Step::Drain(position) => self.drain(position),
+            Step::Remove => self.remove(),
+            Step::Replace => self.replace(),
+            Step::Clock(seconds) => self.set_clocks(seconds),
+            Step::Rot(it) => self.rot(it),
+            Step::Snapshot => self.snapshot(),
+            Step::Rollback => self.roll_back(),
+            Step::Backup => self.back_up(),
+            Step::Recover(position) => self.recover(position),
+            Step::Reinit => self.reinit(&[]),
+            Step::ReinitFromBackup => self.reinit(&["--restore", &self.backup_file()]),
+            Step::Rejoin => self.rejoin(),
+            Step::BringBack(it) => self.bring_back(it),
+            Step::Standby => self.start_standby(),
+            Step::FailOver => self.fail_over(),
+            Step::Rebuild => self.rebuild(),
+            Step::TruncateBackup => self.truncate_backup(),
+            Step::Repair => self.repair(),
+        }?;
+        Ok(Outcome::default())
+    }
+
+    /// The running member that gets the requests of this step. Members take turns.
+    fn gateway(&self) -> usize {
+        let running = self.fleet.healthy();
+        running[self.steps % running.len()]
+    }
+
+    /// Runs a command against the cluster.
+    fn run(&self, words: &[&str]) -> Result<Response> {
+        let gateway = self.gateway();
+        self.run_on(
+            gateway,
+            &[words, &["--node", &self.fleet.node(gateway).admin]].concat(),
+        )
+    }
+
+    /// Runs a command on the machine of a node.
+    fn run_on(&self, node: usize, words: &[impl AsRef<str>]) -> Result<Response> {
+        let (status, text) = self.fleet.begin_weir(node, words)?.end(COMMAND_LIMIT)?;
+        Ok(Response {
+            code: status.code(),
+            text,
+        })
+    }
+
+    /// Repeats a command until it succeeds, since an election may interrupt it.
+    fn insist(&self, words: &[&str]) -> Result<()> {
+        let what = format!("weir {}", words.join(" "));
+        eventually(what, PATIENCE, || self.run(words)?.success())
+    }
+
+    /// A path in the trial's directory.
+    fn path(&self, name: &str) -> PathBuf {
+        self.fleet.trial().dir().join(name)
+    }
+}
+
+impl Response {
+    fn is_success(&self) -> bool {
+        self.code == Some(0)
+    }
+
+    fn success(&self) -> Result<()> {
+        ensure!(
+            self.is_success(),
+            "exit code {:?}: {}",
+            self.code,
+            self.text.trim()
+        );
+        Ok(())
+    }
+}
+
+impl Outcome {
+    fn failed_if(has_failed: bool) -> Outcome {
+        Outcome {
+            has_failed,
+            ..Outcome::default()
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The commands of the archive. Where one is rejected, the operator does what its message advises.
+
+use std::{thread, time::Duration};
+
+use anyhow::{Context, Result, anyhow};
+
+use super::{Operator, PATIENCE};
+use crate::{
+    chaos::histories::{failure::Kind, model::Outcome, releases::Release},
+    harness::wait::until,
+};
+
+/// The grace period counts whole seconds, so this is sure to end one of a second.
+const SHORT_GRACE_END: Duration = Duration::from_secs(2);
+
+/// Times that the operator follows the same advice.
+const MAX_MERGES: usize = 3;
+
+impl Operator {
+    /// The URL and the options of the bucket.
+    pub(super) fn bucket_words(&self) -> Vec<String> {
+        [vec![self.bucket.url()], self.bucket.args()].concat()
+    }
+
+    pub(super) fn set_archive(&self, takes_over: bool) -> Result<Outcome> {
+        self.follow_advice(Some(takes_over), false)
+    }
+
+    pub(super) fn sync(&self) -> Result<Outcome> {
+        self.follow_advice(None, true)
+    }
+
+    pub(super) fn collect(&self) -> Result<Outcome> {
+        let first = self.sync()?;
+        if self.model.has_short_grace {
+            thread::sleep(SHORT_GRACE_END);
+        }
+        let mut second = self.sync()?;
+        second.has_merged |= first.has_merged;
+        Ok(second)
+    }
+
+    /// Runs `weir archive set`, with `--take-over` if `set` is `Some(true)`, and then
+    /// `weir archive sync` if `syncs`.
+    fn follow_advice(&self, mut set: Option<bool>, syncs: bool) -> Result<Outcome> {
+        let bucket = self.bucket_words();
+        let bucket: Vec<_> = bucket.iter().map(String::as_str).collect();
+        let grace = if self.model.has_short_grace {
+            "1s"
+        } else {
+            "1d"
+        };
+        let set_words = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
+        let (mut merges, mut last) = (0, String::new());
+        let has_failed = until("the archive", 2 * PATIENCE, || {
+            let response = match set {
+                Some(true) => self.run(&[&set_words[..], &["--take-over"]].concat())?,
+                Some(false) => self.run(&set_words)?,
+                None => self.run(&["archive", "sync"])?,
+            };
+            if response.is_success() {
+                return Ok((set.take().is_none() || !syncs).then_some(false));
+            }
+            last = response.text;
+            let (advises_restore, advises_take_over) =
+                (last.contains("weir restore"), last.contains("--take-over"));
+            if advises_restore {
+                if merges == MAX_MERGES {
+                    return Err(anyhow!("after {merges} restores").context(Kind::AdviceFails));
+                }
+                merges += 1;
+                self.restore_from(&bucket).context(Kind::AdviceFails)?;
+            }
+            if advises_take_over {
+                set = Some(true);
+            }
+            let has_advice = advises_restore || advises_take_over;
+            Ok((!has_advice && set.is_none() && self.has_doubtful_refs()?).then_some(true))
+        });
+        Ok(Outcome {
+            has_failed: has_failed.with_context(|| last.trim().to_owned())?,
+            has_merged: merges > 0,
+            ..Outcome::default()
+        })
+    }
+
+    pub(super) fn bring_back(&self, release: Release) -> Result<()> {
+        let (name, bucket) = (release.to_string(), self.bucket_words());
+        let bucket: Vec<_> = bucket.iter().map(String::as_str).collect();
+        let restore = || {
+            if self.run(&["restore", "--help"])?.text.contains("--release") {
+                self.insist(&[&["restore", "--release", &name], &bucket[..]].concat())?;
+            } else {
+                // Version 1.1 can only restore whole backups.
+                for (backup, _) in self.bucket.list("backups/")? {
+                    let url = format!("{}/{backup}", bucket[0]);
+                    self.run(&[&["restore", &url], &bucket[1..]].concat())?;
+                }
+            }
+            self.ensure_pinned(&[release].into())
+        };
+        restore().context(Kind::NotRecoverable)
+    }
+
+    /// It exits with 1 if it finds damage. The checks after the step show what it has done.
+    pub(super) fn repair(&self) -> Result<()> {
+        self.run(&["archive", "verify", "--repair"]).map(drop)
+    }
+}

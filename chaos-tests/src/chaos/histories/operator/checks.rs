@@ -1,0 +1,180 @@
+//! Compares the cluster, its disks and the bucket with the promises of the model.
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use weir_proto::cluster::RefRow;
+
+use super::{
+    Operator, PATIENCE,
+    search::{Found, search},
+};
+use crate::{
+    chaos::histories::{
+        failure::Kind,
+        releases::{File, Release, Releases},
+    },
+    harness::wait::eventually,
+    workloads::client::BlockingClient,
+};
+
+impl Operator {
+    /// Checks everything, and then that the bucket alone has what was archived. Returns `true` if
+    /// BuildStream has pulled a release.
+    pub(in crate::chaos::histories) fn finish(&mut self) -> Result<bool> {
+        self.check()?;
+        self.check_bucket()?;
+        if !self.model.archived.is_empty() {
+            let drill = self.start_from_bucket()?;
+            for release in &self.model.archived {
+                self.wait_pull(*release, drill)
+                    .context(Kind::NotRestorable)?;
+            }
+        }
+        Ok((&self.model.cluster.whole | &self.model.archived).contains(&Release::BUILT))
+    }
+
+    pub(super) fn check(&mut self) -> Result<()> {
+        for node in self.fleet.healthy() {
+            self.fleet.insist_running(node)?;
+        }
+        for release in &self.model.cluster.whole {
+            self.wait_pull(*release, self.gateway())
+                .context(Kind::ReleaseLost)?;
+        }
+        for release in &self.listed(|row| row.pin.is_some())? - &self.model.cluster.whole {
+            self.check_health(release).context(Kind::FalseHealth)?;
+        }
+        for file in &self.model.cluster.purges {
+            eventually("the erasure", PATIENCE, || self.ensure_on_no_disk(*file))
+                .context(Kind::SecretOnDisk)?;
+        }
+        self.check_pins()
+    }
+
+    /// A listing changes nothing, so this follows every step.
+    pub(super) fn check_pins(&self) -> Result<()> {
+        self.ensure_pinned(&self.model.cluster.pins)
+            .context(Kind::PinLost)
+    }
+
+    pub(super) fn ensure_pinned(&self, releases: &Releases) -> Result<()> {
+        match (releases - &self.listed(|row| row.pin.is_some())?).first() {
+            Some(release) => bail!("{release} is not pinned"),
+            None => Ok(()),
+        }
+    }
+
+    /// The bucket has what it has to keep, and nothing that was purged.
+    pub(super) fn check_bucket(&self) -> Result<()> {
+        let model = &self.model;
+        for release in &model.archived | &model.recoverable {
+            // A listing that spans the rewriting of a pack may show neither of the two.
+            let what = format!("the bytes of {release} in the bucket");
+            eventually(what, PATIENCE / 8, || self.ensure_in_bucket(release))
+                .context(Kind::DeletedFromBucket)?;
+        }
+        for file in model.cluster.purges.iter().filter(|_| model.writes_bucket) {
+            eventually("the erasure", PATIENCE, || self.ensure_in_no_pack(*file))
+                .context(Kind::SecretInBucket)?;
+        }
+        Ok(())
+    }
+
+    /// For a purge that has exited with 0.
+    pub(super) fn check_erased_at_once(&self, file: File) -> Result<()> {
+        self.ensure_on_no_disk(file).context(Kind::SecretOnDisk)?;
+        if !self.model.cluster.has_archive {
+            return Ok(());
+        }
+        self.ensure_in_no_pack(file).map_err(|error| {
+            let status = self.fleet.status(self.gateway()).unwrap_or_default();
+            match status["archive"]["purge_pending"] == true {
+                true => error.context(Kind::FalseSuccess),
+                false => error.context(Kind::SecretInBucket),
+            }
+        })
+    }
+
+    /// `true` if there may be damage, which commands of the archive and purges may report.
+    pub(super) fn has_doubtful_refs(&self) -> Result<bool> {
+        let kept = self.listed(|row| row.pin.is_some() || row.archive != 0)?;
+        Ok(self.model.bucket_is_damaged || !kept.is_subset(&self.model.cluster.whole))
+    }
+
+    pub(super) fn wait_pull(&self, release: Release, node: usize) -> Result<()> {
+        eventually(format!("a pull of {release}"), PATIENCE, || {
+            self.pull(release, node)
+        })
+    }
+
+    fn pull(&self, release: Release, node: usize) -> Result<()> {
+        let node = self.fleet.node(node);
+        match release {
+            Release::BUILT => self.builder()?.pull(node),
+            _ => release.artifact().pull(&BlockingClient::of(node)?),
+        }
+    }
+
+    /// A pinned release without a promise either pulls, or is reported as damaged.
+    fn check_health(&self, release: Release) -> Result<()> {
+        eventually(format!("status to name {release}"), PATIENCE, || {
+            let Err(miss) = self.pull(release, self.gateway()) else {
+                return Ok(());
+            };
+            let damaged = &self.fleet.status(self.gateway())?["damaged_refs"];
+            ensure!(damaged.to_string().contains(&release.uri()), "{miss:#}");
+            for words in [
+                &["status", "--check"][..],
+                &["ref", "verify", &(release.uri() + "*")],
+            ] {
+                let response = self.run(words)?;
+                ensure!(!response.is_success(), "{miss:#}, but: {}", response.text);
+            }
+            Ok(())
+        })
+    }
+
+    /// The releases that have a ref with this property.
+    fn listed(&self, has_property: impl Fn(&RefRow) -> bool) -> Result<Releases> {
+        let mut rows = eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))?;
+        rows.retain(has_property);
+        let is_listed = |it: &Release| rows.iter().any(|row| row.uri.starts_with(&it.uri()));
+        Ok(Release::all().filter(is_listed).collect())
+    }
+
+    fn ensure_in_bucket(&self, release: Release) -> Result<()> {
+        let found = search(&self.download_packs()?, release.files())?;
+        for file in release.files() {
+            // Later markers may be split between two chunks.
+            if let Some(marker) = file.markers().first() {
+                ensure!(
+                    found.iter().any(|it| it.marker == *marker),
+                    "no pack has {file}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn ensure_in_no_pack(&self, file: File) -> Result<()> {
+        none_found(file, &search(&self.download_packs()?, [file])?)
+    }
+
+    fn ensure_on_no_disk(&self, file: File) -> Result<()> {
+        if self.model.has_unlisted_chunks && !file.is_small() {
+            return Ok(());
+        }
+        for node in self.fleet.healthy() {
+            none_found(file, &search(&self.fleet.node(node).data(), [file])?)?;
+        }
+        Ok(())
+    }
+}
+
+fn none_found(file: File, found: &[Found]) -> Result<()> {
+    found.first().map_or(Ok(()), |first| {
+        let (count, all, path) = (found.len(), file.markers().len(), first.path.display());
+        Err(anyhow!(
+            "{count} markers of the {all} of {file} remain, such as in {path}"
+        ))
+    })
+}

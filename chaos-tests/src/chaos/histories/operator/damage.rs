@@ -1,0 +1,77 @@
+//! Damage to packs, backups and the blobs of nodes.
+
+use std::{fs, os::unix::fs::FileExt};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Operator, search::search};
+use crate::chaos::histories::{
+    model::Outcome,
+    releases::{File, Release, Releases},
+};
+
+/// Distance of a damaged byte from the start of its file. The marker stays intact.
+const DAMAGE_OFFSET: u64 = 100;
+
+pub(super) enum Harm {
+    Flip,
+    Truncate,
+    Delete,
+}
+
+impl Operator {
+    /// Damages a pack that has a small file, and reports the releases that may need the bytes.
+    pub(super) fn damage_pack(&self, file: File, harm: Harm) -> Result<Outcome> {
+        let Some(found) = search(&self.download_packs()?, [file])?.pop() else {
+            return Ok(Outcome::failed_if(true));
+        };
+        let name = found.path.file_name().context("a pack has a name")?;
+        let (name, mut pack) = (format!("packs/{}", name.display()), fs::read(&found.path)?);
+        let all: Releases = Release::all().collect();
+        let lost = match harm {
+            Harm::Flip => {
+                pack[usize::try_from(found.offset + DAMAGE_OFFSET)?] ^= 1;
+                self.bucket.write(&name, &pack)?;
+                file.releases()
+            }
+            Harm::Truncate => {
+                let last = File::all().find(|it| it.is_small() && pack.ends_with(&it.bytes()));
+                self.bucket.write(&name, &pack[..pack.len() - 1])?;
+                last.map_or(all, File::releases)
+            }
+            Harm::Delete => {
+                self.bucket.delete(&name)?;
+                all
+            }
+        };
+        fs::remove_file(found.path)?;
+        Ok(Outcome {
+            lost,
+            ..Outcome::default()
+        })
+    }
+
+    pub(super) fn truncate_backup(&self) -> Result<()> {
+        let (name, _) = self.bucket.list("backups/")?.pop().context("no backup")?;
+        let backup = self.bucket.read(&name)?;
+        self.bucket.write(&name, &backup[..backup.len() / 2])
+    }
+
+    pub(super) fn rot(&mut self, release: Release) -> Result<()> {
+        self.settle()?;
+        for node in &self.members {
+            let blobs = self.fleet.node(*node).data().join("blobs");
+            for found in search(&blobs, [release.own_file()])? {
+                // The node may have compacted the segment since the search.
+                if let Ok(segment) = fs::File::options().write(true).open(found.path) {
+                    let damaged = !release.own_file().bytes()[DAMAGE_OFFSET as usize];
+                    segment.write_all_at(&[damaged], found.offset + DAMAGE_OFFSET)?;
+                }
+            }
+        }
+        // Until a node has noticed the damage, it does not accept the blob again.
+        let response = self.run(&["scrub", "--now", "--wait"])?;
+        ensure!(response.code != Some(2), "{}", response.text);
+        Ok(())
+    }
+}

@@ -1,0 +1,192 @@
+//! Snapshots, backups, and the procedures of docs/operations/disaster-recovery.md.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Operator, PATIENCE};
+use crate::{
+    chaos::histories::{
+        failure::Kind,
+        model::Outcome,
+        releases::{Release, Releases},
+    },
+    harness::wait::eventually,
+};
+
+impl Operator {
+    /// The nodes are paused, so that the copies are of one instant.
+    pub(super) fn snapshot(&mut self) -> Result<()> {
+        self.snapshot_members = self.members.clone();
+        for node in &self.members {
+            self.fleet.pause(*node)?;
+        }
+        for node in self.members.iter().map(|node| self.fleet.node(*node)) {
+            // A system call that began before the pause may still rename a file.
+            eventually("a copy", PATIENCE, || {
+                copy(&node.data(), &node.dir.join("snapshot"))
+            })?;
+        }
+        for node in &self.members {
+            self.fleet.resume(*node)?;
+        }
+        self.wait_quorum()
+    }
+
+    pub(super) fn roll_back(&mut self) -> Result<()> {
+        let members = self.snapshot_members.clone();
+        self.lose_all_volumes()?;
+        for node in &members {
+            self.fleet.set_member(*node, true);
+            let node = self.fleet.node(*node);
+            copy(&node.dir.join("snapshot"), &node.data())?;
+        }
+        self.members.clone_from(&members);
+        self.start_nodes(&members)
+    }
+
+    pub(super) fn backup_file(&self) -> String {
+        self.path("backup.json").display().to_string()
+    }
+
+    pub(super) fn back_up(&self) -> Result<()> {
+        let new = self.path(&format!("backup-{}.json", self.steps));
+        self.insist(&["backup", &new.display().to_string(), "--require-quorum"])?;
+        Ok(fs::rename(new, self.backup_file())?)
+    }
+
+    pub(super) fn restore(&self) -> Result<Outcome> {
+        Ok(Outcome {
+            lost: self.restore_from(&[&self.backup_file()])?,
+            ..Outcome::default()
+        })
+    }
+
+    /// Runs `weir restore`, and returns the releases whose pins it reports as lost.
+    pub(super) fn restore_from(&self, source: &[&str]) -> Result<Releases> {
+        eventually("the restore", PATIENCE, || {
+            let response = self.run(&[&["restore"], source].concat())?;
+            let is_lost =
+                |it: &Release| !response.is_success() && response.text.contains(&it.uri());
+            let lost: Releases = Release::all().filter(is_lost).collect();
+            if lost.is_empty() {
+                response.success()?;
+            }
+            Ok(lost)
+        })
+    }
+
+    pub(super) fn recover(&mut self, position: usize) -> Result<()> {
+        let survivor = self.members[position - 1];
+        self.leave_alone(survivor)?;
+        let mut words = self.fleet.with_config("recover", survivor);
+        words.push("--yes".into());
+        let mut response = self.run_on(survivor, &words)?;
+        if !response.is_success() && response.text.contains("--force-lose") {
+            words.push("--force-lose".into());
+            response = self.run_on(survivor, &words)?;
+        }
+        response.success().context(Kind::AdviceFails)?;
+        self.start_nodes(&[survivor])
+    }
+
+    pub(super) fn reinit(&mut self, options: &[&str]) -> Result<()> {
+        let first = self.members[0];
+        self.leave_alone(first)?;
+        let keep = ["--keep-blobs", "--setting", "initial_nodes=1"];
+        self.fleet.init_with(first, &[&keep, options].concat())?;
+        self.start_nodes(&[first])
+    }
+
+    pub(super) fn rejoin(&mut self) -> Result<()> {
+        let node = self.outsiders.pop().context("no former member is left")?;
+        let through = self.fleet.node(self.gateway()).admin.clone();
+        eventually("the join", PATIENCE, || {
+            self.fleet
+                .join_with(node, &["--keep-blobs", "--node", &through])
+        })?;
+        self.members.push(node);
+        self.start_nodes(&[node])
+    }
+
+    pub(super) fn start_standby(&mut self) -> Result<()> {
+        self.standby = Some(self.start_from_bucket()?);
+        Ok(())
+    }
+
+    pub(super) fn fail_over(&mut self) -> Result<()> {
+        let standby = self.standby.take().context("there is no standby")?;
+        self.lose_all_volumes()?;
+        self.adopt(standby)
+    }
+
+    pub(super) fn rebuild(&mut self) -> Result<()> {
+        self.lose_all_volumes()?;
+        let node = self.start_from_bucket()?;
+        self.adopt(node)
+    }
+
+    /// Starts a cluster of one node that is not the current cluster.
+    pub(super) fn start_from_bucket(&mut self) -> Result<usize> {
+        let (node, source) = (self.new_machine()?, self.bucket_words());
+        let source = source.iter().map(String::as_str);
+        let words: Vec<_> = ["--restore"].into_iter().chain(source).collect();
+        // A collection may delete the backup between the listing and the download.
+        eventually("weir init --restore", PATIENCE, || {
+            self.fleet.init_with(node, &words)
+        })
+        .context(Kind::NotRestorable)?;
+        self.fleet.set_member(node, false);
+        self.fleet.start_all(&[node])?;
+        Ok(node)
+    }
+
+    fn adopt(&mut self, node: usize) -> Result<()> {
+        self.fleet.set_member(node, true);
+        self.members = vec![node];
+        self.wait_quorum()
+    }
+
+    /// Kills all members, and makes outsiders of all but one.
+    fn leave_alone(&mut self, survivor: usize) -> Result<()> {
+        self.settle()?;
+        self.wait_quorum()?;
+        let running = self.fleet.healthy();
+        self.fleet.kill_all(&running)?;
+        let mut others = std::mem::replace(&mut self.members, vec![survivor]);
+        others.retain(|node| *node != survivor);
+        // The member that was down has the oldest blobs, so it rejoins first.
+        others.sort_by_key(|node| !running.contains(node));
+        others
+            .iter()
+            .for_each(|node| self.fleet.set_member(*node, false));
+        self.outsiders.extend(others);
+        Ok(())
+    }
+
+    fn lose_all_volumes(&mut self) -> Result<()> {
+        self.fleet.kill_all(&self.members)?;
+        for node in self.members.drain(..).chain(self.outsiders.drain(..)) {
+            self.fleet.set_member(node, false);
+            self.fleet.erase(node)?;
+        }
+        Ok(())
+    }
+}
+
+/// Replaces a directory by a copy of another, with the modes of its files.
+pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
+    if to.exists() {
+        fs::remove_dir_all(to)?;
+    }
+    let output = Command::new("cp")
+        .arg("--archive")
+        .args([from, to])
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}

@@ -1,0 +1,163 @@
+//! Steps of clients and of the commands for refs and blobs.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{CAPACITY_BYTES, Operator, PATIENCE, Response, disasters::copy};
+use crate::{
+    chaos::histories::{
+        failure::Kind,
+        model::Outcome,
+        releases::{File, Release},
+        step::Rules,
+    },
+    harness::{support::sample, wait::eventually},
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+
+const FILLER_BYTES: usize = 500_000;
+
+impl Operator {
+    pub(super) fn push(&self, release: Release) -> Result<()> {
+        let node = self.fleet.node(self.gateway());
+        if release == Release::BUILT {
+            return self.builder()?.push(node);
+        }
+        let (artifact, client) = (release.artifact(), BlockingClient::of(node)?);
+        eventually("the push", PATIENCE, || artifact.push(&client)).context(Kind::UploadsRejected)
+    }
+
+    pub(super) fn pin(&self, release: Release) -> Result<Outcome> {
+        self.try_pin(release, self.model.can_pin(release))
+    }
+
+    pub(super) fn release(&self, release: Release) -> Result<Outcome> {
+        self.push(release)?;
+        self.try_pin(release, !self.model.tainted.contains(&release))
+    }
+
+    fn try_pin(&self, release: Release, must_succeed: bool) -> Result<Outcome> {
+        let (uris, name) = (release.uri() + "*", release.to_string());
+        let words = ["ref", "pin", &uris, "--name", &name];
+        match must_succeed {
+            true => self.insist(&words).map(|()| Outcome::default()),
+            false => Ok(Outcome::failed_if(!self.run(&words)?.is_success())),
+        }
+    }
+
+    pub(super) fn unpin(&self, release: Release) -> Result<()> {
+        self.insist(&[
+            "ref",
+            "unpin",
+            "--name",
+            &release.to_string(),
+            "--allow-empty",
+        ])
+    }
+
+    pub(super) fn set_rules(&self, rules: Rules) -> Result<()> {
+        let rule = "[[rule]]\nname = 'all'\nuri = 'urn:*'\nkeep = 'forever'\n";
+        let rules = match rules {
+            Rules::None => "# No rules.\n".into(),
+            Rules::Keep => rule.into(),
+            Rules::Archive => format!("{rule}archive = true\n"),
+        };
+        // A mark outlasts the pass during which it was set.
+        for _ in 0..2 {
+            self.fleet.set_retention(&rules)?;
+            if self.model.down.is_none() {
+                self.fleet
+                    .wait_status(self.gateway(), "a retention pass", |status| {
+                        status["retention_pass_pending"] == false
+                    })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn fill(&self) -> Result<()> {
+        let client = BlockingClient::of(self.fleet.node(self.gateway()))?;
+        // With four members, each gets three quarters of it.
+        let bytes = CAPACITY_BYTES * (self.members.len().max(3) + 1) / 3;
+        for number in 0..bytes / FILLER_BYTES {
+            let blob = sample((self.steps * 1_000 + number) as u64, FILLER_BYTES);
+            eventually("space for an upload", PATIENCE, || {
+                Ok(client.upload(blob.clone())?)
+            })
+            .context(Kind::UploadsRejected)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn purge(&self, file: File) -> Result<Outcome> {
+        let path = self.path("secret");
+        fs::write(&path, file.bytes())?;
+        let (model, path) = (&self.model, path.display().to_string());
+        let is_blocked =
+            model.down.is_some() || (model.cluster.has_archive && !model.writes_bucket);
+        let may_be_pending = is_blocked || self.has_doubtful_refs()?;
+        let timeout = if may_be_pending { "3s" } else { "20s" };
+        let mut words = vec!["blob", "purge", &path, "--yes", "--timeout", timeout];
+        let response = eventually("the purge", PATIENCE, || {
+            let mut response = self.run(&words)?;
+            if !response.is_success() && response.text.contains("--include-pinned") {
+                words.truncate(6);
+                words.push("--include-pinned");
+                response = self.run(&words)?;
+            }
+            // Exit code 1 may also mean that the purge is in force, and refs were not checked.
+            if !(may_be_pending && (response.code == Some(3) || response.text.contains("purged;")))
+            {
+                response.success()?;
+            }
+            Ok(response)
+        })?;
+        if response.is_success() {
+            self.check_erased_at_once(file)?;
+        }
+        Ok(Outcome::default())
+    }
+
+    pub(super) fn export(&self, release: Release) -> Result<()> {
+        let dir = self.path(&format!("export-{release}"));
+        self.insist(&["ref", "export", &dir.display().to_string(), &release.uri()])
+    }
+
+    pub(super) fn import(&self, release: Release) -> Result<Outcome> {
+        let may_fail = self.model.tainted.contains(&release);
+        let response = eventually("the import", PATIENCE, || {
+            let response = self.run_import(&format!("export-{release}"))?;
+            if !may_fail {
+                response.success()?;
+            }
+            Ok(response)
+        })?;
+        self.check_import(release, &response)?;
+        Ok(Outcome::failed_if(!response.is_success()))
+    }
+
+    /// It may succeed, if the cluster has the missing file.
+    pub(super) fn import_partial(&self, release: Release) -> Result<()> {
+        let partial = self.path("partial");
+        copy(&self.path(&format!("export-{release}")), &partial)?;
+        let hash = Digest::of(&release.own_file().bytes()).hex();
+        fs::remove_file(partial.join(format!("cas/objects/{}/{}", &hash[..2], &hash[2..])))?;
+        let response = self.run_import("partial")?;
+        ensure!(matches!(response.code, Some(0 | 1)), "{}", response.text);
+        self.check_import(release, &response)
+    }
+
+    fn run_import(&self, dir: &str) -> Result<Response> {
+        let (gateway, dir) = (self.gateway(), self.path(dir).display().to_string());
+        self.run_on(gateway, &["import", &dir, &self.fleet.node(gateway).client])
+    }
+
+    fn check_import(&self, release: Release, response: &Response) -> Result<()> {
+        if response.is_success() {
+            self.wait_pull(release, self.gateway())
+                .context(Kind::FalseSuccess)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,158 @@
+//! The releases that histories push, and their files.
+//!
+//! Releases share small files, chunks of large files, and a run of zeros. Files contain markers:
+//! random text by which `grep` finds them in a data directory or a pack. The bytes around a marker
+//! are incompressible, so compression leaves it as it is.
+
+use std::{collections::BTreeSet, fmt, sync::LazyLock};
+
+use bytes::Bytes;
+
+use crate::{
+    harness::random,
+    workloads::{load::content::Digest, synthetic_artifact::SyntheticArtifact},
+};
+
+const SMALL_BYTES: usize = 3_000;
+
+/// The common start of the large files.
+const BASE_BYTES: usize = 1_200_000;
+
+/// The largest chunk. Twice as many zeros always contain one such chunk.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Distance between markers: the smallest chunk.
+const MARKER_EVERY: usize = 64 << 10;
+const MARKER_BYTES: usize = 20;
+
+/// The files of each release. The last one is in no other release.
+const RELEASES: [(char, &[File]); 8] = [
+    ('a', &[File("libc"), File("a.txt")]),
+    ('b', &[File("libc"), File("b.txt")]),
+    ('c', &[File("libc"), File("key"), File("c.txt")]),
+    ('d', &[File("zeros"), File("d.txt")]),
+    ('e', &[File("e.img"), File("e.txt")]),
+    ('f', &[File("f.img"), File("f.txt")]),
+    ('g', &[File("disk"), File("g.txt")]),
+    ('h', &[File("h.img")]),
+];
+
+static CONTENTS: LazyLock<Vec<(File, Content)>> = LazyLock::new(|| {
+    let files: BTreeSet<File> = Release::all().flat_map(Release::files).collect();
+    let contents = files.into_iter().map(|file| (file, Content::of(file)));
+    contents.collect()
+});
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Release(usize);
+
+pub(super) type Releases = BTreeSet<Release>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct File(&'static str);
+
+struct Content {
+    bytes: Bytes,
+    /// They are in no other file.
+    markers: Vec<String>,
+}
+
+impl Release {
+    /// The release that real BuildStream builds and pulls, as the element `h.img.bst`.
+    pub(super) const BUILT: Release = Release(7);
+
+    pub(super) fn all() -> impl Iterator<Item = Release> + Clone {
+        (0..RELEASES.len()).map(Release)
+    }
+
+    pub(super) fn files(self) -> impl Iterator<Item = File> {
+        RELEASES[self.0].1.iter().copied()
+    }
+
+    pub(super) fn own_file(self) -> File {
+        self.files().last().expect("a release has files")
+    }
+
+    /// Its URI, or for [`BUILT`](Self::BUILT) the start of its URIs.
+    pub(super) fn uri(self) -> String {
+        match self {
+            Release::BUILT => "urn:fdc:buildstream.build:2020:artifact:".into(),
+            _ => format!("urn:release:{self}"),
+        }
+    }
+
+    pub(super) fn artifact(self) -> SyntheticArtifact {
+        SyntheticArtifact::new(&self.uri(), self.files().map(File::bytes))
+    }
+}
+
+impl File {
+    /// The files that histories purge. The second is stored as chunks.
+    pub(super) const SECRETS: [File; 2] = [File("key"), File("disk")];
+
+    pub(super) fn all() -> impl Iterator<Item = File> {
+        CONTENTS.iter().map(|(file, _)| *file)
+    }
+
+    pub(super) fn releases(self) -> Releases {
+        let has_it = |release: &Release| release.files().any(|file| file == self);
+        Release::all().filter(has_it).collect()
+    }
+
+    pub(super) fn bytes(self) -> Bytes {
+        self.content().bytes.clone()
+    }
+
+    pub(super) fn is_small(self) -> bool {
+        self.content().bytes.len() == SMALL_BYTES
+    }
+
+    pub(super) fn markers(self) -> &'static [String] {
+        &self.content().markers
+    }
+
+    fn content(self) -> &'static Content {
+        let found = CONTENTS.iter().find(|(file, _)| *file == self);
+        &found.expect("every file is in a release").1
+    }
+}
+
+impl Content {
+    /// Together, `e.img` and `f.img` fill three quarters of a pack, and `disk` crosses its end.
+    fn of(File(name): File) -> Content {
+        let (base, own, zeros) = match name {
+            "zeros" => (0, 0, CHUNK_BYTES),
+            "e.img" | "f.img" => (BASE_BYTES, 800_000, 0),
+            "h.img" => (BASE_BYTES, 100_000, 0),
+            "disk" => (BASE_BYTES / 2, 1_800_000, 2 * CHUNK_BYTES + 1),
+            _ => (0, SMALL_BYTES, 0),
+        };
+        let seed = Digest::of(name.as_bytes()).hash;
+        let seed = seed[..8]
+            .iter()
+            .fold(0, |all, it| all << 8 | u64::from(*it));
+        let (mut own, mut markers) = (random::bytes(seed, own), Vec::new());
+        for part in own.chunks_mut(MARKER_EVERY) {
+            let marker = Digest::of(part).hex()[..MARKER_BYTES].to_owned();
+            part[..MARKER_BYTES].copy_from_slice(marker.as_bytes());
+            markers.push(marker);
+        }
+        let bytes = [random::bytes(0, base), own, vec![0; zeros]].concat();
+        Content {
+            bytes: bytes.into(),
+            markers,
+        }
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        RELEASES[self.0].0.fmt(out)
+    }
+}
+
+impl fmt::Display for File {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}

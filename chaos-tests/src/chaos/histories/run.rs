@@ -1,0 +1,82 @@
+//! Plays one history in a trial of its own.
+
+use std::{sync::mpsc, time::Duration};
+
+use anyhow::{Context, Result};
+
+use super::{
+    failure::{Failure, Kind},
+    operator::Operator,
+    step::History,
+};
+use crate::{
+    Trial,
+    harness::{object_storage::Bucket, tools::Missing},
+};
+
+/// Bounds for a hang. The first includes the installation of BuildStream.
+const BASE_LIMIT: Duration = Duration::from_secs(900);
+const STEP_LIMIT: Duration = Duration::from_secs(30);
+
+/// The result of a history.
+#[derive(Debug, Default)]
+pub struct Played {
+    /// Steps that were impossible, or had no effect, because of the result of an earlier step.
+    pub skipped: Vec<String>,
+    /// `true` if real BuildStream pulled a release at the end.
+    pub has_pulled_with_buildstream: bool,
+    pub failure: Option<Failure>,
+}
+
+/// Plays a history with a new prefix in a bucket. An error means that it could not be played.
+pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played> {
+    let bucket = bucket.with_prefix(&format!("history-{:016x}", rand::random::<u64>()));
+    let (mut played, mut steps) = (Played::default(), 0);
+    let mut operator = Operator::start(trial, history, bucket)?;
+    let mut play_all = || {
+        for step in &history.steps {
+            steps += 1;
+            trial.step(step);
+            if !operator.perform(*step).with_context(|| step.to_string())? {
+                played.skipped.push(step.to_string());
+            }
+        }
+        trial.step("final check");
+        played.has_pulled_with_buildstream = operator.finish().context("final check")?;
+        anyhow::Ok(())
+    };
+    match play_all() {
+        Ok(()) => {}
+        Err(error) if error.is::<Missing>() => return Err(error),
+        Err(error) => {
+            trial.keep();
+            played.failure = Some(Failure {
+                kind: error.downcast_ref().copied().unwrap_or(Kind::StepFails),
+                steps,
+                message: format!("{error:#}"),
+                kept: trial.dir().to_owned(),
+            });
+        }
+    }
+    Ok(played)
+}
+
+impl History {
+    /// The time after which its trial counts as hung.
+    pub fn limit(&self) -> Duration {
+        BASE_LIMIT + STEP_LIMIT * self.steps.len() as u32
+    }
+
+    /// The command that plays it again.
+    pub fn replay_command(&self) -> String {
+        format!("chaos histories --replay '{self}'")
+    }
+
+    /// Like [`play`], in a trial of its own.
+    pub fn attempt(&self, bucket: &Bucket) -> Result<Played> {
+        let (history, bucket, (sender, played)) = (self.clone(), bucket.clone(), mpsc::channel());
+        let body = move |trial: &Trial| Ok(sender.send(play(trial, &history, &bucket)?)?);
+        Trial::attempt("history", self.limit(), body).map_err(|(error, _)| error)?;
+        Ok(played.recv()?)
+    }
+}

@@ -1,0 +1,101 @@
+//! Shrinks a failed history. Each attempt starts a cluster, so large cuts are tried first.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::{
+    model::{Model, Outcome},
+    releases::Release,
+    step::{History, Step},
+};
+
+/// Returns the smallest history found that still fails. The original failed within `steps` steps.
+/// `fails` plays a history, and returns the same number if it fails in the same way.
+pub fn shrink(
+    history: &History,
+    steps: usize,
+    mut fails: impl FnMut(&History) -> Option<usize>,
+) -> History {
+    let start = |history: &History, steps| history.with_steps(history.steps[..steps].to_vec());
+    let (mut smallest, mut tried) = (start(history, steps), HashSet::new());
+    // A cut that did not work once rarely works later, so each round goes on after a success.
+    loop {
+        let before = smallest.clone();
+        for cut in cuts(&smallest) {
+            let candidate = possible_part(&cut.apply(&smallest));
+            if candidate != smallest
+                && tried.insert(candidate.to_string())
+                && let Some(steps) = fails(&candidate)
+            {
+                smallest = start(&candidate, steps);
+            }
+        }
+        if smallest == before {
+            return smallest;
+        }
+    }
+}
+
+enum Cut {
+    OneNode,
+    /// The steps that concern this release and no other.
+    Release(Release),
+    Verb(String),
+    Position(usize),
+}
+
+fn cuts(history: &History) -> Vec<Cut> {
+    let verbs: BTreeSet<_> = history.steps.iter().map(|it| it.verb()).collect();
+    let mut cuts = vec![Cut::OneNode];
+    cuts.extend(Release::all().map(Cut::Release));
+    cuts.extend(verbs.into_iter().map(Cut::Verb));
+    cuts.extend((0..history.steps.len()).rev().map(Cut::Position));
+    cuts
+}
+
+impl Cut {
+    fn apply(&self, history: &History) -> History {
+        let stays = |(position, step): &(usize, Step)| match self {
+            Cut::OneNode => true,
+            Cut::Release(release) => step.releases() != [*release].into(),
+            Cut::Verb(verb) => step.verb() != *verb,
+            Cut::Position(removed) => position != removed,
+        };
+        let steps = history.steps.iter().copied().enumerate().filter(stays);
+        let mut cut = history.with_steps(steps.map(|(_, step)| step));
+        if matches!(self, Cut::OneNode) {
+            cut.nodes = 1;
+        }
+        cut
+    }
+}
+
+/// Leaves out the steps that a cut has made impossible.
+fn possible_part(history: &History) -> History {
+    let mut model = Model::new(history);
+    history.with_steps(history.steps.iter().copied().filter(|step| {
+        let is_possible = model.allows(*step);
+        if is_possible {
+            model.apply(*step, &Outcome::default());
+        }
+        is_possible
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_steps_that_cause_the_failure_and_their_preconditions_remain() {
+        let history = "nodes 3, grace long: release a, fill, snapshot, release b, stop 2, push c, \
+                       start, rollback, fill, release b, rollback, unpin a, backup";
+        let fails = |history: &History| {
+            let position = |text| history.steps.iter().position(|it| it.to_string() == text);
+            let (release, rollback) = (position("release b")?, position("rollback")?);
+            (release < rollback).then_some(rollback + 1)
+        };
+        let shrunk = shrink(&history.parse().unwrap(), 8, fails);
+        let expected = "nodes 1, grace long: snapshot, release b, rollback";
+        assert_eq!(shrunk.to_string(), expected);
+    }
+}

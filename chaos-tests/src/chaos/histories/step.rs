@@ -1,0 +1,299 @@
+//! Histories and their steps, as values and as text:
+//!
+//! ```text
+//! nodes 3, grace short: release a, stop 3, archive, sync, start, rebuild
+//! ```
+
+use std::{fmt, str::FromStr};
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::releases::{File, Release, Releases};
+
+/// One more than the number of replicas, so that blobs move between nodes.
+pub(super) const MAX_MEMBERS: usize = 4;
+
+/// Offset of a wrong clock. S3 accepts requests that are up to 15 minutes off.
+const CLOCK_SECONDS: i64 = 600;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct History {
+    /// Members at the start.
+    pub(super) nodes: usize,
+    /// `true` if the archive's grace period ends during `collect`; otherwise it never ends.
+    pub(super) has_short_grace: bool,
+    pub(super) steps: Vec<Step>,
+}
+
+/// Nodes are named by their position among the members, from 1, so a step keeps its meaning when
+/// earlier steps are removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Push(Release),
+    Pin(Release),
+    /// Pushes and pins.
+    Release(Release),
+    Unpin(Release),
+    /// Sets retention rules, and waits for two retention passes.
+    Rules(Rules),
+    /// Uploads more than the stores hold.
+    Fill,
+    Purge(File),
+    Export(Release),
+    Import(Release),
+    /// Imports an export from which a file is missing.
+    ImportPartial(Release),
+    /// Checks all promises. It is not done after every step, because a pull renews leases and
+    /// marks, and would hide faults.
+    Check,
+
+    Stop(usize),
+    Kill(usize),
+    /// Starts the member that is down.
+    Start,
+    /// Kills a member and starts it at once.
+    Restart(usize),
+    Join,
+    /// Drains a member and removes it.
+    Drain(usize),
+    /// Removes the member that is down.
+    Remove,
+    /// Replaces the member that is down by an empty one.
+    Replace,
+    /// Sets the clocks of all nodes so many seconds off.
+    Clock(i64),
+    /// Damages every copy of a release's own file on the nodes, and scrubs.
+    Rot(Release),
+
+    /// Copies the volumes of all members.
+    Snapshot,
+    /// Starts the members of the snapshot from it.
+    Rollback,
+    Backup,
+    /// Merges the backup file into the running cluster.
+    Restore,
+    /// Kills all other members, and recovers this one.
+    Recover(usize),
+    /// Creates a cluster without state on the blobs of the first member.
+    Reinit,
+    /// The same, with the state of the backup file.
+    ReinitFromBackup,
+    /// A member of a former cluster joins with its blobs.
+    Rejoin,
+
+    /// `weir archive set`.
+    Archive,
+    TakeOver,
+    Sync,
+    /// Syncs before and after a short grace period.
+    Collect,
+    /// Restores a release from the bucket by its name.
+    BringBack(Release),
+    /// Starts a second cluster from the bucket.
+    Standby,
+    /// Loses every volume of the cluster, and continues with the standby.
+    FailOver,
+    /// Loses every volume, and starts a cluster from the bucket.
+    Rebuild,
+    /// Flips a bit of a file in its pack.
+    Flip(File),
+    /// Removes the last byte of the pack that has a file.
+    Truncate(File),
+    /// Deletes the pack that has a file.
+    Delete(File),
+    /// Cuts the newest backup in the bucket in half.
+    TruncateBackup,
+    /// `weir archive verify --repair`.
+    Repair,
+}
+
+/// A retention rule for all releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rules {
+    None,
+    Keep,
+    Archive,
+}
+
+impl History {
+    pub fn step_count(&self) -> usize {
+        self.steps.len()
+    }
+
+    pub(super) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
+        History {
+            steps: steps.into_iter().collect(),
+            ..*self
+        }
+    }
+}
+
+impl Step {
+    /// Every step, with every argument.
+    pub(super) fn all() -> Vec<Step> {
+        use Step::*;
+        let mut all = vec![
+            Fill, Check, Start, Join, Remove, Replace, Snapshot, Rollback,
+        ];
+        all.extend([
+            Backup,
+            Restore,
+            Reinit,
+            ReinitFromBackup,
+            Rejoin,
+            Archive,
+            TakeOver,
+        ]);
+        all.extend([
+            Sync,
+            Collect,
+            Standby,
+            FailOver,
+            Rebuild,
+            TruncateBackup,
+            Repair,
+        ]);
+        all.extend([self::Rules::None, self::Rules::Keep, self::Rules::Archive].map(Rules));
+        all.extend([-CLOCK_SECONDS, 0, CLOCK_SECONDS].map(Clock));
+        all.extend(File::SECRETS.map(Purge));
+        for it in self::Release::all() {
+            all.extend([Push(it), Pin(it), Release(it), Unpin(it), BringBack(it)]);
+            if it != self::Release::BUILT {
+                all.extend([Export(it), Import(it), ImportPartial(it), Rot(it)]);
+            }
+        }
+        for it in File::all().filter(|file| file.is_small()) {
+            all.extend([Flip(it), Truncate(it), Delete(it)]);
+        }
+        for it in 1..=MAX_MEMBERS {
+            all.extend([Stop(it), Kill(it), Restart(it), Drain(it), Recover(it)]);
+        }
+        all
+    }
+
+    /// Its name in kebab case.
+    pub(super) fn verb(self) -> String {
+        let mut verb = String::new();
+        for letter in format!("{self:?}").chars().take_while(|it| *it != '(') {
+            if letter.is_ascii_uppercase() && !verb.is_empty() {
+                verb.push('-');
+            }
+            verb.push(letter.to_ascii_lowercase());
+        }
+        verb
+    }
+
+    /// The releases that its argument stands for.
+    pub(super) fn releases(self) -> Releases {
+        let of_file = self.file().map(File::releases).unwrap_or_default();
+        of_file.into_iter().chain(self.release()).collect()
+    }
+
+    fn release(self) -> Option<Release> {
+        use Step::*;
+        match self {
+            Push(it) | Pin(it) | Release(it) | Unpin(it) | Export(it) | Import(it)
+            | ImportPartial(it) | Rot(it) | BringBack(it) => Some(it),
+            _ => None,
+        }
+    }
+
+    fn file(self) -> Option<File> {
+        use Step::*;
+        match self {
+            Purge(it) | Flip(it) | Truncate(it) | Delete(it) => Some(it),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Step::*;
+        out.write_str(&self.verb())?;
+        match (self, self.release(), self.file()) {
+            (_, Some(release), _) => write!(out, " {release}"),
+            (_, _, Some(file)) => write!(out, " {file}"),
+            (Stop(it) | Kill(it) | Restart(it) | Drain(it) | Recover(it), ..) => {
+                write!(out, " {it}")
+            }
+            (Clock(seconds), ..) => write!(out, " {seconds:+}"),
+            (Rules(rules), ..) => write!(out, " {}", format!("{rules:?}").to_lowercase()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let grace = if self.has_short_grace {
+            "short"
+        } else {
+            "long"
+        };
+        let steps: Vec<_> = self.steps.iter().map(Step::to_string).collect();
+        write!(
+            out,
+            "nodes {}, grace {grace}: {}",
+            self.nodes,
+            steps.join(", ")
+        )
+    }
+}
+
+impl FromStr for History {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<History> {
+        let expected = || anyhow!("expected \"nodes NUMBER, grace short|long: STEP, STEP\"");
+        let (head, steps) = text.split_once(':').ok_or_else(expected)?;
+        let head: Vec<_> = head.split([' ', ',']).filter(|it| !it.is_empty()).collect();
+        let ["nodes", nodes, "grace", grace @ ("short" | "long")] = head[..] else {
+            return Err(expected());
+        };
+        let nodes = nodes.parse().map_err(|_| expected())?;
+        ensure!(
+            (1..=MAX_MEMBERS).contains(&nodes),
+            "expected 1 to {MAX_MEMBERS} nodes"
+        );
+        let all = Step::all();
+        let steps = steps.split(',').map(str::trim).filter(|it| !it.is_empty());
+        let steps = steps.map(|text| {
+            let step = all.iter().find(|step| step.to_string() == text);
+            step.copied()
+                .with_context(|| format!("unknown step {text:?}"))
+        });
+        Ok(History {
+            nodes,
+            has_short_grace: grace == "short",
+            steps: steps.collect::<Result<_>>()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_step_is_parsed_from_its_text() {
+        let history = History {
+            nodes: 3,
+            has_short_grace: true,
+            steps: Step::all(),
+        };
+        assert_eq!(history.to_string().parse::<History>().unwrap(), history);
+    }
+
+    #[test]
+    fn a_malformed_history_is_rejected_with_the_cause() {
+        for (text, cause) in [
+            ("push a", "expected \"nodes"),
+            ("nodes 9, grace long: push a", "1 to 4 nodes"),
+            ("nodes 1, grace long: push z", "unknown step \"push z\""),
+        ] {
+            let error = text.parse::<History>().unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! One server for the concurrent trials of a process, since each start takes 15 s.
+
+use std::{
+    sync::{Arc, Weak, mpsc},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use anyhow::{Result, anyhow};
+use parking_lot::Mutex;
+
+use super::{Bucket, ObjectStorage};
+use crate::Trial;
+
+/// The trials that use the server have limits of their own.
+const LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+static RUNNING: Mutex<Weak<SharedStorage>> = Mutex::new(Weak::new());
+
+/// A server in a trial of its own. It stops when its last user drops it.
+pub struct SharedStorage {
+    bucket: Bucket,
+    stop: mpsc::Sender<()>,
+    trial: Option<JoinHandle<Result<()>>>,
+}
+
+impl SharedStorage {
+    /// Returns the running server, or starts one.
+    pub fn get() -> Result<Arc<SharedStorage>> {
+        let mut running = RUNNING.lock();
+        if let Some(storage) = running.upgrade() {
+            return Ok(storage);
+        }
+        let ((ready, bucket), (stop, stopped)) = (mpsc::channel(), mpsc::channel());
+        let serve = move |trial: &Trial| {
+            let storage = ObjectStorage::start(trial)?;
+            ready.send(Bucket::clone(&storage))?;
+            Ok(stopped.recv()?)
+        };
+        let trial =
+            thread::spawn(|| Trial::attempt("s3", LIMIT, serve).map_err(|(error, _)| error));
+        let Ok(bucket) = bucket.recv() else {
+            let error = trial.join().ok().and_then(Result::err);
+            return Err(error.unwrap_or_else(|| anyhow!("the S3 server did not start")));
+        };
+        let storage = Arc::new(SharedStorage {
+            bucket,
+            stop,
+            trial: Some(trial),
+        });
+        *running = Arc::downgrade(&storage);
+        Ok(storage)
+    }
+
+    /// Each user needs [a prefix of its own](Bucket::with_prefix).
+    pub fn bucket(&self) -> &Bucket {
+        &self.bucket
+    }
+}
+
+impl Drop for SharedStorage {
+    fn drop(&mut self) {
+        // Both fail only if the trial has ended, and has reported why.
+        let _ = self.stop.send(());
+        let _ = self.trial.take().map(JoinHandle::join);
+    }
+}
