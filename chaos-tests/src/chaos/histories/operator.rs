@@ -86,7 +86,7 @@ impl Operator {
         let options = Options {
             nodes: history.nodes,
             settings: settings.map(String::from).to_vec(),
-            cluster: vec!["lease=1s".into()],
+            cluster: vec!["lease=5s".into()],
             may_fill: true,
             clocks: history.steps.iter().any(|it| matches!(it, Step::Clock(_))),
             ..Options::default()
