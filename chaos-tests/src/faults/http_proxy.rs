@@ -1,10 +1,11 @@
-//! A proxy on loopback for plain HTTP/1.1. It records requests, and holds a chosen one back so that
-//! a fault can happen at exactly that point.
+//! A proxy on loopback for plain HTTP/1.1. It records requests, holds a chosen one back so that a
+//! fault can happen at exactly that point, or responds in place of the server.
 //!
 //! Bytes pass unchanged, so signatures stay valid. A request is recognized by a read that begins
 //! with a request line, which is enough for clients that do not pipeline.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
@@ -28,13 +29,23 @@ pub struct HttpProxy {
     _tasks: Runtime,
 }
 
-/// The first line of a request.
+/// The head of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub method: String,
     /// Path and query.
     pub target: String,
+    /// Names in lower case, and values.
+    pub headers: BTreeMap<String, String>,
 }
+
+/// A response of the proxy itself. It closes the connection.
+pub struct Response {
+    pub status: u16,
+    pub body: Vec<u8>,
+}
+
+type Interceptor = Box<dyn FnMut(&Request) -> Option<Response> + Send>;
 
 /// Holds one request back until it is dropped.
 pub struct Trap {
@@ -46,6 +57,7 @@ pub struct Trap {
 struct Shared {
     requests: Vec<Request>,
     armed: Option<Armed>,
+    interceptor: Option<Interceptor>,
 }
 
 struct Armed {
@@ -75,6 +87,11 @@ impl HttpProxy {
     }
 
     #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    #[must_use]
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
@@ -82,6 +99,12 @@ impl HttpProxy {
     /// The requests since the previous call.
     pub fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.shared.lock().requests)
+    }
+
+    /// From now on, requests for which `respond` has a response do not reach the server. All other
+    /// requests wait while it runs.
+    pub fn intercept(&self, respond: impl FnMut(&Request) -> Option<Response> + Send + 'static) {
+        self.shared.lock().interceptor = Some(Box::new(respond));
     }
 
     /// Holds back the next request that matches. The previous trap must have been dropped.
@@ -115,14 +138,33 @@ impl Request {
         let end = bytes.iter().position(|byte| *byte == b'\r')?;
         let line = std::str::from_utf8(&bytes[..end]).ok()?;
         let (method, target) = line.strip_suffix(" HTTP/1.1")?.split_once(' ')?;
+        let lines = bytes.split(|byte| *byte == b'\n').skip(1);
+        let headers = lines.map_while(|line| {
+            let (name, value) = std::str::from_utf8(line).ok()?.split_once(':')?;
+            Some((name.to_lowercase(), value.trim().to_owned()))
+        });
         Some(Self {
             method: method.into(),
             target: target.into(),
+            headers: headers.collect(),
         })
     }
 }
 
+impl Response {
+    fn to_bytes(&self) -> Vec<u8> {
+        let (status, length) = (self.status, self.body.len());
+        let head =
+            format!("HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
+        [head.as_bytes(), &self.body].concat()
+    }
+}
+
 impl Shared {
+    fn intercept(&mut self, request: &Request) -> Option<Response> {
+        self.interceptor.as_mut()?(request)
+    }
+
     /// Records a request. If the trap catches it, returns what it has to wait for.
     fn record(&mut self, request: Request) -> Option<oneshot::Receiver<()>> {
         let caught = self.armed.take_if(|armed| (armed.matches)(&request));
@@ -139,8 +181,9 @@ async fn forward(
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let (mut from_client, mut to_client) = client.split();
+    let (mut from_client, to_client) = client.split();
     let (from_server, mut to_server) = server.split();
+    let to_client = tokio::sync::Mutex::new(to_client);
     let requests = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -148,18 +191,35 @@ async fn forward(
             if count == 0 {
                 return to_server.shutdown().await;
             }
-            let request = Request::parse(&buffer[..count]);
-            if let Some(released) = request.and_then(|it| shared.lock().record(it)) {
-                // The trap releases it by dropping the sender.
-                let _ = released.await;
+            if let Some(request) = Request::parse(&buffer[..count]) {
+                let response = shared.lock().intercept(&request);
+                let released = shared.lock().record(request);
+                if let Some(released) = released {
+                    // The trap releases it by dropping the sender.
+                    let _ = released.await;
+                }
+                if let Some(response) = response {
+                    to_client
+                        .lock()
+                        .await
+                        .write_all(&response.to_bytes())
+                        .await?;
+                    // Closing with an unread body would reset the connection, and lose the response.
+                    tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
+                    return to_server.shutdown().await;
+                }
             }
             to_server.write_all(&buffer[..count]).await?;
         }
     };
     let responses = async {
-        let mut from_server = tokio::io::BufReader::with_capacity(BUFFER_BYTES, from_server);
-        tokio::io::copy_buf(&mut from_server, &mut to_client).await?;
-        to_client.shutdown().await
+        let (mut from_server, mut buffer) = (from_server, vec![0; BUFFER_BYTES]);
+        loop {
+            match from_server.read(&mut buffer).await? {
+                0 => return to_client.lock().await.shutdown().await,
+                count => to_client.lock().await.write_all(&buffer[..count]).await?,
+            }
+        }
     };
     tokio::try_join!(requests, responses).map(drop)
 }

@@ -1,20 +1,24 @@
 //! The archive in object storage, with SeaweedFS as the bucket.
 //!
-//! Each test has several steps, because a bucket takes 15 s to start.
+//! A server takes 15 s to start, so a test either shares one or has several steps.
 
+mod bucket_faults;
 mod disaster;
 mod eviction;
 mod maintenance;
+mod restricted_buckets;
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use weir_chaos_tests::{
+    Trial,
+    faults::http_proxy::Response,
     harness::{
-        fleet::Fleet,
-        object_storage::ObjectStorage,
-        support::{ask, report},
+        fleet::{Fleet, Options},
+        object_storage::Bucket,
+        support::{ask, one_node, report, sample},
         wait::eventually,
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
@@ -25,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 
 /// Runs `weir archive set` for the bucket.
-fn set_archive(fleet: &Fleet, bucket: &ObjectStorage, flags: &[&str]) -> Result<()> {
+fn set_archive(fleet: &Fleet, bucket: &Bucket, flags: &[&str]) -> Result<()> {
     let (url, args) = (bucket.url(), bucket.args());
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
@@ -81,4 +85,40 @@ fn ensure_intact(fleet: &Fleet) -> Result<()> {
     let has_packs = found["packs"].as_u64() > Some(0);
     ensure!(exit.success() && has_packs, "{exit}: {found}");
     Ok(())
+}
+
+/// An artifact of one file that is small enough to be stored in one piece.
+fn release(uri: &str, seed: u64) -> SyntheticArtifact {
+    SyntheticArtifact::new(uri, [sample(seed, 50_000)])
+}
+
+/// A cluster of one node that has archived these releases, each in a pack of its own.
+fn cluster_with(trial: &Trial, bucket: &Bucket, releases: &[&SyntheticArtifact]) -> Result<Fleet> {
+    let fleet = Fleet::on_loopback(trial, one_node(false))?;
+    set_archive(&fleet, bucket, &[])?;
+    for release in releases {
+        push_and_pin(&fleet, release)?;
+        sync(&fleet)?;
+    }
+    Ok(fleet)
+}
+
+/// Starts a new cluster of one node from nothing but the bucket.
+fn restore_one_node(trial: &Trial, bucket: &Bucket) -> Result<Fleet> {
+    let (url, args) = (bucket.url(), bucket.args());
+    let mut words = vec!["--restore", &url];
+    words.extend(args.iter().map(String::as_str));
+    let options = Options {
+        folder: "restored",
+        ..one_node(false)
+    };
+    Fleet::restored(trial, options, &words)
+}
+
+fn s3_error(status: u16, code: &str) -> Response {
+    let body = format!("<Error><Code>{code}</Code><Message>A test.</Message></Error>");
+    Response {
+        status,
+        body: body.into(),
+    }
 }

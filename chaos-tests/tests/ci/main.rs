@@ -21,6 +21,7 @@ mod divergence;
 mod exclusive;
 mod fleet;
 mod format1;
+mod histories;
 mod identity;
 mod import;
 mod nightly_images;

@@ -30,7 +30,7 @@ pub struct Played {
 
 /// Plays a history with a new prefix in a bucket. An error means that it could not be played.
 pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played> {
-    let bucket = bucket.with_prefix(&format!("history-{:016x}", rand::random::<u64>()));
+    let bucket = bucket.with_new_prefix();
     let (mut played, mut steps) = (Played::default(), 0);
     let mut operator = Operator::start(trial, history, bucket)?;
     let mut play_all = || {

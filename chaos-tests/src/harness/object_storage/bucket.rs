@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use super::{ACCESS_KEY, SECRET_KEY};
+use crate::faults::http_proxy::HttpProxy;
 
 /// A prefix in a bucket. Names of objects are relative to it, like `archive.json` and `packs/…`.
 #[derive(Clone)]
@@ -33,11 +34,11 @@ impl Bucket {
         }
     }
 
-    /// Another prefix in the same bucket, of letters, digits and `-`.
+    /// A new, empty prefix in the same bucket.
     #[must_use]
-    pub fn with_prefix(&self, prefix: &str) -> Bucket {
+    pub fn with_new_prefix(&self) -> Bucket {
         Bucket {
-            prefix: prefix.into(),
+            prefix: format!("archive-{:016x}", rand::random::<u64>()),
             ..self.clone()
         }
     }
@@ -53,8 +54,17 @@ impl Bucket {
         Ok(bucket)
     }
 
-    pub fn address(&self) -> SocketAddr {
-        self.address
+    /// The same objects through a new proxy.
+    pub fn behind_proxy(&self) -> Result<(HttpProxy, Bucket)> {
+        let proxy = HttpProxy::to(self.address)?;
+        let address = proxy.address();
+        Ok((
+            proxy,
+            Bucket {
+                address,
+                ..self.clone()
+            },
+        ))
     }
 
     /// The path of an object, for [`request`](Self::request).

@@ -25,6 +25,20 @@ pub struct SharedStorage {
 }
 
 impl SharedStorage {
+    /// Like [`Trial::run`], with an empty prefix on the shared server.
+    pub fn run_trial(
+        name: &'static str,
+        limit: Duration,
+        body: impl FnOnce(&Trial, &Bucket) -> Result<()> + Send + 'static,
+    ) {
+        // Before the wait for a turn, so that the server runs until the last waiting test has ended.
+        let storage = SharedStorage::get();
+        Trial::run(name, limit, move |trial| {
+            let storage = storage?;
+            body(trial, &storage.bucket.with_new_prefix())
+        });
+    }
+
     /// Returns the running server, or starts one.
     pub fn get() -> Result<Arc<SharedStorage>> {
         let mut running = RUNNING.lock();
@@ -52,7 +66,7 @@ impl SharedStorage {
         Ok(storage)
     }
 
-    /// Each user needs [a prefix of its own](Bucket::with_prefix).
+    /// Each user needs [a prefix of its own](Bucket::with_new_prefix).
     pub fn bucket(&self) -> &Bucket {
         &self.bucket
     }

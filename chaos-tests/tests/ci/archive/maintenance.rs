@@ -15,8 +15,8 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, ensure_intact, is_archived, push_and_pin, set_archive, status, sync,
-    wait_archived, wait_status,
+    LIMIT, STEP_LIMIT, ensure_intact, is_archived, push_and_pin, release, set_archive, status,
+    sync, wait_archived, wait_status,
 };
 
 /// The directory of the cluster, with its logs, its data and the output of every command.
@@ -187,11 +187,6 @@ fn search_for_the_secret_key(fleet: &mut Fleet, bucket: &ObjectStorage) -> Resul
         ensure!(!contains(&object, secret), "it is in {name}");
     }
     Ok(())
-}
-
-/// An artifact of one file that is small enough to be stored in one piece.
-fn release(uri: &str, seed: u64) -> SyntheticArtifact {
-    SyntheticArtifact::new(uri, [sample(seed, 50_000)])
 }
 
 fn archive(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {

@@ -1,0 +1,133 @@
+//! Protects: buckets with Object Lock or without the permission to delete work, and a purge says
+//! what they still hold.
+
+use std::{thread, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    harness::{
+        object_storage::{Bucket, SharedStorage},
+        support::{ask, says},
+        wait::{eventually, until},
+    },
+    workloads::load::content::Digest,
+};
+
+use super::{
+    LIMIT, STEP_LIMIT, cluster_with, ensure_intact, push_and_pin, release, s3_error, set_archive,
+    status, sync, wait_archived,
+};
+
+/// Time for the first three retries of a failed round.
+const IDLE: Duration = Duration::from_secs(15);
+
+/// Amazon S3 requires that in a bucket with a default retention period. SeaweedFS does not.
+#[test]
+fn every_upload_has_the_checksum_that_object_lock_requires() {
+    SharedStorage::run_trial("checksums", LIMIT, |trial, bucket| {
+        let (proxy, proxied) = bucket.behind_proxy()?;
+        proxy.intercept(|request| {
+            let is_checksum =
+                |name: &String| name == "content-md5" || name.starts_with("x-amz-checksum-");
+            let is_rejected = request.method == "PUT" && !request.headers.keys().any(is_checksum);
+            is_rejected.then(|| s3_error(400, "InvalidRequest"))
+        });
+        ensure_intact(&cluster_with(trial, &proxied, &[&release("urn:v1", 1)])?)
+    });
+}
+
+#[test]
+fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
+    SharedStorage::run_trial("denied-deletions", LIMIT, |trial, bucket| {
+        let (proxy, proxied) = bucket.behind_proxy()?;
+        proxy.intercept(|it| (it.method == "DELETE").then(|| s3_error(403, "AccessDenied")));
+        let (old, new) = (release("urn:old", 1), release("urn:new", 2));
+        let fleet = cluster_with(trial, &proxied, &[&old])?;
+        set_archive(&fleet, &proxied, &["--grace", "1s"])?;
+        ask(&fleet, 0, &["ref", "unpin", &old.uri])?;
+        until("a denied deletion of the pack", STEP_LIMIT, || {
+            sync(&fleet)?;
+            let mut requests = proxy.take_requests().into_iter();
+            Ok(requests.find(|it| it.method == "DELETE" && it.target.contains("packs/")))
+        })?;
+
+        let before = bucket.list("backups/")?;
+        thread::sleep(IDLE);
+        let after = bucket.list("backups/")?;
+        ensure!(
+            after.len() <= before.len() + 1,
+            "{before:?} became {after:?}"
+        );
+        push_and_pin(&fleet, &new)?;
+        wait_archived(&fleet, &new)
+    });
+}
+
+#[test]
+fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() {
+    SharedStorage::run_trial("locked-pack", LIMIT, |trial, bucket| {
+        let bucket = bucket.create_with_object_lock("locked")?;
+        let leaky = release("urn:leaky", 1);
+        let fleet = cluster_with(trial, &bucket, &[&leaky])?;
+        let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
+        set_legal_hold(&bucket, &pack, "ON")?;
+
+        let (hash, admin) = (Digest::of(&leaky.files[0]).hex(), &fleet.node(0).admin);
+        let purge = [
+            "blob",
+            "purge",
+            &hash,
+            "--yes",
+            "--include-pinned",
+            "--timeout",
+            "5s",
+        ];
+        let purge = [&purge[..], &["--node", admin]].concat();
+        eventually("the purge to name the pack", STEP_LIMIT, || {
+            let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
+            assert_eq!(exit.code(), Some(3), "{printed}");
+            says(&printed, &pack)
+        })?;
+        ensure!(
+            status(&fleet)?["purge_pending"] == true,
+            "the purge has ended"
+        );
+        ensure!(has_version(&bucket, &pack)?, "the lock has no effect");
+
+        set_legal_hold(&bucket, &pack, "OFF")?;
+        sync(&fleet)?;
+        eventually("the end of the purge", STEP_LIMIT, || {
+            fleet.weir(0, &purge, STEP_LIMIT)
+        })?;
+        ensure!(!has_version(&bucket, &pack)?, "the pack is only hidden");
+        Ok(())
+    });
+}
+
+fn set_legal_hold(bucket: &Bucket, name: &str, state: &str) -> Result<()> {
+    let body = format!(
+        "<LegalHold xmlns='http://s3.amazonaws.com/doc/2006-03-01/'><Status>{state}</Status></LegalHold>"
+    );
+    let options = [
+        "--request",
+        "PUT",
+        "--header",
+        "content-type: application/xml",
+        "--data",
+        &body,
+    ];
+    bucket
+        .request(&(bucket.path(name) + "?legal-hold="), &options)
+        .map(drop)
+}
+
+/// `true` if the bucket has the bytes of an object, even behind a delete marker.
+fn has_version(bucket: &Bucket, name: &str) -> Result<bool> {
+    let listing = String::from_utf8(bucket.request("?versions=", &[])?)?;
+    let mut versions = listing.split("<Version>").skip(1);
+    Ok(versions.any(|it| {
+        it.split("</Version>")
+            .next()
+            .is_some_and(|it| it.contains(name))
+    }))
+}

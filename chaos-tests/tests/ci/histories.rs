@@ -1,0 +1,123 @@
+//! Operator histories: a few seeds, and the shortest history of each fault that Weir has had.
+//!
+//! Every history ends with a check of all promises, including a restore from the bucket alone.
+
+use anyhow::{bail, ensure};
+use weir_chaos_tests::{
+    chaos::histories::{History, Played, generate, play},
+    harness::object_storage::SharedStorage,
+};
+
+fn assert_passes(history: History, accept: fn(&Played) -> anyhow::Result<()>) {
+    SharedStorage::run_trial("history", history.limit(), move |trial, bucket| {
+        trial.step(history.replay_command());
+        let played = play(trial, &history, bucket)?;
+        match &played.failure {
+            Some(failure) => bail!("{failure}\n  again: {}", history.replay_command()),
+            None => accept(&played),
+        }
+    });
+}
+
+/// Every step must take effect, or the history would not test what its name says.
+fn check(history: &str) {
+    assert_passes(history.parse().unwrap(), |played| {
+        ensure!(played.skipped.is_empty(), "no effect: {:?}", played.skipped);
+        Ok(())
+    });
+}
+
+#[test]
+fn generated_histories_keep_every_promise() {
+    std::thread::scope(|scope| {
+        for seed in [1, 2, 3] {
+            let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
+            let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
+            test.spawn_scoped(scope, body).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_pin_that_a_node_missed_survives_recovery_from_that_node() {
+    check("nodes 3, grace long: push e, stop 3, pin e, start, recover 3, fill");
+}
+
+#[test]
+fn a_full_cache_with_a_node_down_evicts_and_takes_pushes() {
+    check("nodes 3, grace long: release a, kill 2, fill, release e, fill, release b");
+}
+
+#[test]
+fn a_damaged_pin_is_named_and_heals_with_an_upload() {
+    check("nodes 1, grace long: release a, rot a, check, rules none, fill, push a");
+}
+
+#[test]
+fn an_import_with_a_missing_file_fails() {
+    check("nodes 1, grace long: release a, export a, unpin a, rules none, fill, import-partial a");
+}
+
+#[test]
+fn a_purge_spares_a_pinned_file_that_equals_one_of_its_chunks() {
+    check("nodes 1, grace long: release d, push g, purge disk");
+}
+
+#[test]
+fn a_node_that_rejoins_erases_the_chunks_of_a_purge() {
+    check("nodes 3, grace long: push g, kill 3, purge disk, recover 1, rejoin, check, purge disk");
+}
+
+#[test]
+fn a_purge_erases_chunks_whose_list_has_left_the_bucket() {
+    check(
+        "nodes 1, grace short: release e, release f, release g, archive, sync, unpin g, collect, \
+         purge disk",
+    );
+}
+
+#[test]
+fn a_cluster_from_a_snapshot_keeps_newer_releases_in_the_bucket() {
+    check(
+        "nodes 1, grace short: archive, release a, sync, snapshot, release d, sync, rollback, collect",
+    );
+}
+
+#[test]
+fn a_stale_standby_keeps_newer_releases_after_a_take_over() {
+    check(
+        "nodes 1, grace short: archive, release a, sync, standby, release d, sync, fail-over, \
+         take-over, collect",
+    );
+}
+
+#[test]
+fn the_advice_of_a_rejected_take_over_works() {
+    check("nodes 1, grace long: archive, release a, sync, reinit, take-over, sync");
+}
+
+#[test]
+fn a_corrected_clock_hides_no_backup_and_buildstream_pulls_from_it() {
+    check("nodes 1, grace long: clock +600, archive, release a, sync, clock +0, release h, sync");
+}
+
+#[test]
+fn a_release_that_was_unpinned_comes_back_within_the_grace_period() {
+    check(
+        "nodes 1, grace long: archive, release d, sync, unpin d, sync, release a, sync, release b, \
+         sync, release c, sync, rebuild, bring-back d",
+    );
+}
+
+#[test]
+fn a_truncated_pack_costs_only_the_release_at_its_end() {
+    check(
+        "nodes 1, grace short: release a, release b, release c, archive, sync, truncate a, \
+         rebuild, check, take-over, repair, collect",
+    );
+}
+
+#[test]
+fn a_new_release_does_not_rely_on_damaged_bytes_of_an_old_pack() {
+    check("nodes 1, grace long: archive, release a, sync, flip libc, release b, sync");
+}
