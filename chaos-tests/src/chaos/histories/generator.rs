@@ -1,7 +1,7 @@
 //! Draws a history from a seed.
 //!
 //! With equal weights, 30 steps would rarely repeat a feature, and faults need several steps of
-//! two or three features. So each seed leaves out about half of the features and releases, and
+//! two or three features. So each seed leaves out about half of the features and some releases, and
 //! weights the remaining steps at random (swarm testing).
 
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
@@ -14,64 +14,37 @@ use super::{
 
 /// The share of seeds that use each feature, and the base weights of its steps. A step that ends
 /// a state weighs more than the one that begins it, because it is possible less often.
+#[rustfmt::skip]
 const FEATURES: &[(f64, &[(&str, u32)])] = &[
-    (
-        1.0,
-        &[("release", 6), ("push", 1), ("pin", 3), ("check", 1)],
-    ),
-    (0.5, &[("unpin", 3)]),
-    (0.4, &[("rules", 2)]),
-    (0.5, &[("fill", 2)]),
+    (1.0, &[("release", 5), ("push", 1), ("pin", 3), ("check", 2)]),
+    (0.6, &[("unpin", 3)]),
+    (0.3, &[("rules", 2)]),
+    (0.4, &[("fill", 2)]),
     (0.4, &[("purge", 2)]),
-    (0.25, &[("export", 2), ("import", 2), ("import-partial", 3)]),
-    (
-        0.7,
-        &[("stop", 3), ("kill", 3), ("start", 5), ("restart", 1)],
-    ),
-    (
-        0.35,
-        &[("join", 2), ("drain", 2), ("remove", 2), ("replace", 2)],
-    ),
-    (0.25, &[("clock", 2)]),
+    (0.25, &[("export", 1), ("import", 2), ("import-partial", 8)]),
+    (0.7, &[("stop", 3), ("kill", 3), ("start", 4), ("restart", 2)]),
+    (0.3, &[("join", 2), ("drain", 2), ("remove", 2), ("replace", 2)]),
+    (0.3, &[("clock", 2)]),
     (0.2, &[("rot", 2)]),
-    (0.35, &[("snapshot", 2), ("rollback", 3)]),
-    (0.3, &[("backup", 2), ("restore", 3)]),
-    (
-        0.2,
-        &[
-            ("backup", 1),
-            ("reinit", 1),
-            ("reinit-from-backup", 2),
-            ("rejoin", 3),
-        ],
-    ),
-    (0.5, &[("recover", 3), ("rejoin", 5)]),
-    (
-        0.65,
-        &[
-            ("archive", 12),
-            ("sync", 4),
-            ("collect", 2),
-            ("take-over", 3),
-            ("bring-back", 3),
-        ],
-    ),
-    (0.5, &[("standby", 3), ("fail-over", 2), ("rebuild", 1)]),
-    (
-        0.35,
-        &[
-            ("flip", 2),
-            ("truncate", 2),
-            ("delete", 1),
-            ("truncate-backup", 1),
-            ("repair", 2),
-        ],
-    ),
+    (0.4, &[("snapshot", 1), ("rollback", 2)]),
+    (0.3, &[("backup", 1), ("restore", 3)]),
+    (0.2, &[("backup", 1), ("reinit", 1), ("reinit-from-backup", 2), ("rejoin", 3)]),
+    (0.6, &[("recover", 2), ("rejoin", 6)]),
+    (0.7, &[("archive", 12), ("sync", 6), ("collect", 4), ("take-over", 3), ("bring-back", 2)]),
+    (0.5, &[("standby", 3), ("fail-over", 1), ("rebuild", 1)]),
+    (0.4, &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
 ];
+
+/// The chance that a drawn step is taken although it changes nothing in the model.
+const REPEAT_CHANCE: f64 = 0.2;
+
+/// The end of every history. Data that has lost its protection stays until something deletes it.
+const DELETIONS: [Step; 2] = [Step::Collect, Step::Fill];
 
 /// The share of seeds that use real BuildStream, which takes seconds for each push and pull.
 const BUILDSTREAM_SHARE: f64 = 0.15;
 
+/// Draws so many steps, and ends the history with a collection and full stores.
 pub fn generate(seed: u64, steps: usize) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut history = History {
@@ -87,17 +60,23 @@ pub fn generate(seed: u64, steps: usize) -> History {
             .expect("weights are positive");
         let possible: Vec<Step> = steps.iter().copied().filter(is_possible).collect();
         if let Some(step) = possible.choose(&mut rng) {
+            let before = model.clone();
             model.apply(*step, &Outcome::default());
-            history.steps.push(*step);
+            if model != before || rng.random_bool(REPEAT_CHANCE) {
+                history.steps.push(*step);
+            }
         }
     }
+    history
+        .steps
+        .extend(DELETIONS.into_iter().filter(|it| model.allows(*it)));
     history
 }
 
 /// The verbs of one seed, each with its weight and its steps.
 fn draw_choices(rng: &mut SmallRng) -> Vec<(u32, Vec<Step>)> {
     let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
-    let count = rng.random_range(3..=5);
+    let count = rng.random_range(4..=synthetic.len());
     let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
     releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
     let mut steps = Step::all();

@@ -14,7 +14,7 @@ use super::{
 /// Up to this number of members, each has every blob.
 const REPLICAS: usize = 3;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Model {
     pub(super) cluster: Cluster,
     /// Position of the member that is down.
@@ -50,7 +50,7 @@ pub(super) struct Model {
 }
 
 /// The promises that belong to a cluster's state, and so are copied with it.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Cluster {
     pub(super) members: usize,
     /// Must be listed as pinned, even if they are damaged.

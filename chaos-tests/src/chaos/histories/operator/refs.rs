@@ -12,7 +12,10 @@ use crate::{
         releases::{File, Release},
         step::Rules,
     },
-    harness::{support::sample, wait::eventually},
+    harness::{
+        support::{sample, says},
+        wait::eventually,
+    },
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
@@ -25,7 +28,13 @@ impl Operator {
             return self.builder()?.push(node);
         }
         let (artifact, client) = (release.artifact(), BlockingClient::of(node)?);
-        eventually("the push", PATIENCE, || artifact.push(&client)).context(Kind::UploadsRejected)
+        let push = || match artifact.push(&client) {
+            Err(error) if self.model.tainted.contains(&release) => {
+                says(&error.to_string(), "purged")
+            }
+            pushed => pushed,
+        };
+        eventually("the push", PATIENCE, push).context(Kind::UploadsRejected)
     }
 
     pub(super) fn pin(&self, release: Release) -> Result<Outcome> {
