@@ -38,6 +38,9 @@ pub(super) struct HistoriesArgs {
     /// Play this history, as a failure prints it.
     #[arg(long, value_name = "HISTORY", conflicts_with_all = ["minutes", "seed", "steps"])]
     replay: Option<History>,
+    /// Print this number of histories, and play none.
+    #[arg(long, value_name = "NUMBER", conflicts_with_all = ["minutes", "replay"])]
+    list: Option<u16>,
     /// Start more histories after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -63,6 +66,15 @@ struct Totals {
 pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     let limit = args.minutes.map(minutes).transpose()?;
     let first_seed = args.seed.map_or_else(fresh_seed, Ok)?;
+    if let Some(count) = args.list {
+        for seed in (0..count).map(|it| first_seed.wrapping_add(it.into())) {
+            say(format!(
+                "seed {seed}: {}",
+                generate(seed, args.steps.into())
+            ));
+        }
+        return Ok(true);
+    }
     if let Some(weir) = &args.weir {
         program::select(weir)?;
     }

@@ -12,27 +12,30 @@ use super::{
     step::{History, Step},
 };
 
-/// The share of seeds that use each feature, and the base weights of its steps. A step that ends
-/// a state weighs more than the one that begins it, because it is possible less often.
+/// The chances that a history which starts with one node and with three uses a feature, and the
+/// base weights of its verbs.
+type Feature = ([f64; 2], &'static [(&'static str, u32)]);
+
+/// A step that ends a state weighs more than the one that begins it, since it is possible less often.
 #[rustfmt::skip]
-const FEATURES: &[(f64, &[(&str, u32)])] = &[
-    (1.0, &[("release", 5), ("push", 1), ("pin", 3), ("check", 2)]),
-    (0.6, &[("unpin", 3)]),
-    (0.3, &[("rules", 2)]),
-    (0.4, &[("fill", 2)]),
-    (0.4, &[("purge", 2)]),
-    (0.25, &[("export", 1), ("import", 2), ("import-partial", 8)]),
-    (0.7, &[("stop", 3), ("kill", 3), ("start", 4), ("restart", 2)]),
-    (0.3, &[("join", 2), ("drain", 2), ("remove", 2), ("replace", 2)]),
-    (0.3, &[("clock", 2)]),
-    (0.2, &[("rot", 2)]),
-    (0.4, &[("snapshot", 1), ("rollback", 2)]),
-    (0.3, &[("backup", 1), ("restore", 3)]),
-    (0.2, &[("backup", 1), ("reinit", 1), ("reinit-from-backup", 2), ("rejoin", 3)]),
-    (0.6, &[("recover", 2), ("rejoin", 6)]),
-    (0.7, &[("archive", 12), ("sync", 6), ("collect", 4), ("take-over", 3), ("bring-back", 2)]),
-    (0.5, &[("standby", 3), ("fail-over", 1), ("rebuild", 1)]),
-    (0.4, &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
+const FEATURES: &[Feature] = &[
+    ([1.0, 1.0], &[("release", 5), ("push", 2), ("pin", 3), ("check", 1)]),
+    ([0.6, 0.5], &[("unpin", 3)]),
+    ([0.3, 0.25], &[("rules", 2)]),
+    ([0.4, 0.3], &[("fill", 2)]),
+    ([0.4, 0.5], &[("purge", 3)]),
+    ([0.3, 0.1], &[("export", 1), ("import", 2), ("import-partial", 8)]),
+    ([0.3, 1.0], &[("stop", 3), ("kill", 3), ("start", 3), ("restart", 2)]),
+    ([0.15, 0.35], &[("join", 2), ("drain", 1), ("remove", 1), ("replace", 2)]),
+    ([0.3, 0.15], &[("clock", 2)]),
+    ([0.2, 0.15], &[("rot", 2)]),
+    ([0.45, 0.2], &[("snapshot", 1), ("rollback", 2)]),
+    ([0.3, 0.2], &[("backup", 1), ("restore", 3)]),
+    ([0.2, 0.15], &[("backup", 1), ("reinit", 1), ("reinit-from-backup", 2), ("rejoin", 8)]),
+    ([0.5, 0.7], &[("recover", 2), ("rejoin", 10)]),
+    ([0.9, 0.45], &[("archive", 12), ("sync", 6), ("collect", 4), ("take-over", 3), ("bring-back", 2)]),
+    ([0.5, 0.3], &[("standby", 3), ("fail-over", 1), ("rebuild", 1)]),
+    ([0.4, 0.3], &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
 ];
 
 /// The chance that a drawn step is taken although it changes nothing in the model.
@@ -52,7 +55,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
         has_short_grace: rng.random(),
         steps: Vec::new(),
     };
-    let (choices, mut model) = (draw_choices(&mut rng), Model::new(&history));
+    let (choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
     while history.steps.len() < steps {
         let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
         let (_, steps) = choices
@@ -74,17 +77,20 @@ pub fn generate(seed: u64, steps: usize) -> History {
 }
 
 /// The verbs of one seed, each with its weight and its steps.
-fn draw_choices(rng: &mut SmallRng) -> Vec<(u32, Vec<Step>)> {
+fn draw_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
     let count = rng.random_range(4..=synthetic.len());
     let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
     releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
     let mut steps = Step::all();
     steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));
+    // With fewer victims, steps meet on the same node more often.
+    let spared = rng.random_range(2..=3);
+    steps.retain(|it| it.position() != Some(spared));
 
     let mut choices = Vec::new();
-    for (share, verbs) in FEATURES {
-        if rng.random_bool(*share) {
+    for (chances, verbs) in FEATURES {
+        if rng.random_bool(chances[usize::from(nodes > 1)]) {
             for (verb, weight) in *verbs {
                 let steps = steps.iter().copied().filter(|it| it.verb() == *verb);
                 choices.push((weight * rng.random_range(1..=3), steps.collect()));

@@ -189,6 +189,15 @@ impl Step {
         of_file.into_iter().chain(self.release()).collect()
     }
 
+    /// The member that it acts on.
+    pub(super) fn position(self) -> Option<usize> {
+        use Step::*;
+        match self {
+            Stop(it) | Kill(it) | Restart(it) | Drain(it) | Recover(it) => Some(it),
+            _ => None,
+        }
+    }
+
     fn release(self) -> Option<Release> {
         use Step::*;
         match self {
@@ -209,18 +218,17 @@ impl Step {
 
 impl fmt::Display for Step {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use Step::*;
+        let argument = match self {
+            Step::Clock(seconds) => Some(format!("{seconds:+}")),
+            Step::Rules(rules) => Some(format!("{rules:?}").to_lowercase()),
+            _ => None,
+        };
+        let argument = argument
+            .or(self.release().map(|it| it.to_string()))
+            .or(self.file().map(|it| it.to_string()))
+            .or(self.position().map(|it| it.to_string()));
         out.write_str(&self.verb())?;
-        match (self, self.release(), self.file()) {
-            (_, Some(release), _) => write!(out, " {release}"),
-            (_, _, Some(file)) => write!(out, " {file}"),
-            (Stop(it) | Kill(it) | Restart(it) | Drain(it) | Recover(it), ..) => {
-                write!(out, " {it}")
-            }
-            (Clock(seconds), ..) => write!(out, " {seconds:+}"),
-            (Rules(rules), ..) => write!(out, " {}", format!("{rules:?}").to_lowercase()),
-            _ => Ok(()),
-        }
+        argument.map_or(Ok(()), |argument| write!(out, " {argument}"))
     }
 }
 
