@@ -112,7 +112,7 @@ fn a_release_that_was_unpinned_comes_back_within_the_grace_period() {
 #[test]
 fn a_truncated_pack_costs_only_the_release_at_its_end() {
     check(
-        "nodes 1, grace short: release a, release b, release c, archive, sync, truncate a, \
+        "nodes 1, grace short: release a, release b, release c, archive, sync, truncate a.txt, \
          rebuild, check, take-over, repair, collect",
     );
 }
