@@ -1,0 +1,116 @@
+//! Draws a history from a seed.
+//!
+//! With equal weights, 30 steps would rarely repeat a feature, and faults need several steps of
+//! two or three features. So each seed leaves out about half of the features and some releases, and
+//! weights the remaining steps at random (swarm testing).
+
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+
+use super::{
+    model::{Model, Outcome},
+    releases::{Release, Releases},
+    step::{History, Step},
+};
+
+/// The chances that a history which starts with one node and with three uses a feature, and the
+/// base weights of its verbs.
+type Feature = ([f64; 2], &'static [(&'static str, u32)]);
+
+/// A step that ends a state weighs more than the one that begins it, since it is possible less often.
+#[rustfmt::skip]
+const FEATURES: &[Feature] = &[
+    ([1.0, 1.0], &[("release", 5), ("push", 2), ("pin", 3), ("check", 1)]),
+    ([0.6, 0.5], &[("unpin", 3)]),
+    ([0.3, 0.25], &[("rules", 2)]),
+    ([0.4, 0.3], &[("fill", 2)]),
+    ([0.4, 0.5], &[("purge", 3)]),
+    ([0.3, 0.1], &[("export", 1), ("import", 2), ("import-partial", 8)]),
+    ([0.3, 1.0], &[("stop", 3), ("kill", 3), ("start", 3), ("restart", 2)]),
+    ([0.15, 0.35], &[("join", 2), ("drain", 1), ("remove", 1), ("replace", 2)]),
+    ([0.3, 0.15], &[("clock", 2)]),
+    ([0.2, 0.15], &[("rot", 2)]),
+    ([0.45, 0.2], &[("snapshot", 1), ("rollback", 2)]),
+    ([0.3, 0.2], &[("backup", 1), ("restore", 3)]),
+    ([0.2, 0.15], &[("backup", 1), ("reinit", 1), ("reinit-from-backup", 2), ("rejoin", 8)]),
+    ([0.5, 0.7], &[("recover", 2), ("rejoin", 10)]),
+    ([0.9, 0.45], &[("archive", 12), ("sync", 6), ("collect", 4), ("take-over", 3), ("bring-back", 2)]),
+    ([0.5, 0.3], &[("standby", 3), ("fail-over", 1), ("rebuild", 1)]),
+    ([0.4, 0.3], &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
+];
+
+/// The chance that a drawn step is taken although it changes nothing in the model.
+const REPEAT_CHANCE: f64 = 0.2;
+
+/// The end of every history. Data that has lost its protection stays until something deletes it.
+const DELETIONS: [Step; 2] = [Step::Collect, Step::Fill];
+
+/// The share of seeds that use real BuildStream, which takes seconds for each push and pull.
+const BUILDSTREAM_SHARE: f64 = 0.15;
+
+/// Draws so many steps, and ends the history with a collection and full stores.
+pub fn generate(seed: u64, steps: usize) -> History {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut history = History {
+        nodes: if rng.random() { 1 } else { 3 },
+        has_short_grace: rng.random(),
+        steps: Vec::new(),
+    };
+    let (choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
+    while history.steps.len() < steps {
+        let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
+        let (_, steps) = choices
+            .choose_weighted(&mut rng, |it| it.0)
+            .expect("weights are positive");
+        let possible: Vec<Step> = steps.iter().copied().filter(is_possible).collect();
+        if let Some(step) = possible.choose(&mut rng) {
+            let before = model.clone();
+            model.apply(*step, &Outcome::default());
+            if model != before || rng.random_bool(REPEAT_CHANCE) {
+                history.steps.push(*step);
+            }
+        }
+    }
+    history
+        .steps
+        .extend(DELETIONS.into_iter().filter(|it| model.allows(*it)));
+    history
+}
+
+/// The verbs of one seed, each with its weight and its steps.
+fn draw_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
+    let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
+    let count = rng.random_range(4..=synthetic.len());
+    let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
+    releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
+    let mut steps = Step::all();
+    steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));
+    // With fewer victims, steps meet on the same node more often.
+    let spared = rng.random_range(2..=3);
+    steps.retain(|it| it.position() != Some(spared));
+
+    let mut choices = Vec::new();
+    for (chances, verbs) in FEATURES {
+        if rng.random_bool(chances[usize::from(nodes > 1)]) {
+            for (verb, weight) in *verbs {
+                let steps = steps.iter().copied().filter(|it| it.verb() == *verb);
+                choices.push((weight * rng.random_range(1..=3), steps.collect()));
+            }
+        }
+    }
+    choices
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_seed_fixes_its_history_and_all_verbs_are_drawn() {
+        assert_eq!(generate(1, 30), generate(1, 30));
+        let drawn = (0..200).flat_map(|seed| generate(seed, 30).steps);
+        let drawn: BTreeSet<_> = drawn.map(Step::verb).collect();
+        assert_eq!(drawn, Step::all().into_iter().map(Step::verb).collect());
+    }
+}
