@@ -1,4 +1,4 @@
-//! Finds out whether a ref has lost a blob, and ends the record of damaged refs that have healed.
+//! Finds out whether a ref has lost a blob, and keeps the record of damaged refs current.
 
 use std::{sync::Weak, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::{
 use tonic::Status;
 use weir_cluster::{
     Digest,
-    retention::RulesSource,
+    retention::{RulesSource, report_damage},
     state::{Command, Ref, archive::ArchiveStep, damage::Damage},
 };
 
@@ -34,6 +34,28 @@ impl Admin {
             admin: self,
             archive: OnceCell::new(),
         }
+    }
+
+    /// Reports the archived refs that have lost a blob. Garbage collection does that too, but runs
+    /// only where the cluster may write to the bucket.
+    async fn find_damaged_in_archive(&self) -> Result<(), Status> {
+        let (checker, mut pages) = (self.checker(), self.parts.archive.pages());
+        checker.archive().await?;
+        while let Some(page) = pages.next().await.map_err(to_status)? {
+            let state = self.parts.consensus.state().borrow().clone();
+            let mut damaged = Vec::new();
+            for (key, found) in page {
+                if state.relies_on_archive(&key, &found)
+                    && let Ok(Some(blob)) = checker.keep(&found).await
+                {
+                    let revision = found.revision;
+                    damaged.push((key, Damage { revision, blob }));
+                }
+            }
+            let reported = report_damage(&*self.parts.consensus, damaged).await;
+            reported.map_err(to_status)?;
+        }
+        Ok(())
     }
 
     /// Reports the damaged refs that are whole again, gone, or no longer protected. The bucket is asked
@@ -105,8 +127,18 @@ impl<'a> Checker<'a> {
         if !state.is_archived(found) {
             return parts.retention.keep(found, pass).await.map_err(to_status);
         }
-        let Some(absent) = self.absent_from_archive(found).await? else {
-            return Ok(found.value.manifest);
+        let absent = match self.absent_from_archive(found).await {
+            Ok(Some(absent)) => absent,
+            Ok(None) => return Ok(found.value.manifest),
+            // An outage of the bucket does not matter if the nodes have everything.
+            Err(outage) => {
+                let unarchived = Ref {
+                    archive: None,
+                    ..found.clone()
+                };
+                let lacks = parts.retention.keep(&unarchived, pass).await;
+                return lacks.ok().filter(Option::is_none).ok_or(outage);
+            }
         };
         if absent.is_empty() {
             return Ok(None);
@@ -118,7 +150,8 @@ impl<'a> Checker<'a> {
             .mark(&absent, pass)
             .await
             .map_err(to_status)?;
-        if lost.is_none() {
+        let can_collect = state.archive.iter().all(|it| it.progress.error.is_none());
+        if lost.is_none() && can_collect {
             self.admin.propose(Command::ChangeArchive { step }).await?;
         }
         Ok(lost)
@@ -148,23 +181,29 @@ pub(super) fn unreadable(error: anyhow::Error) -> Status {
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
 pub(super) async fn watch_in_background(weak: Weak<Admin>) {
-    let (mut pause, mut seen) = (PAUSE, None);
+    let (mut pause, mut seen, mut searched) = (PAUSE, None, None);
     loop {
         sleep(pause).await;
         let Some(admin) = weak.upgrade() else { return };
         let (consensus, begun) = (&admin.parts.consensus, Instant::now());
         let state = consensus.state().borrow().clone();
-        if !state.retention.damaged.refs.is_empty()
-            && consensus.roles().leader == Some(admin.parts.me)
+        if consensus.roles().leader != Some(admin.parts.me) || !state.has_deletion_proofs() {
+            continue;
+        }
+        let archive = state.archive.as_ref();
+        let failed = archive.filter(|it| it.progress.error.is_some());
+        if let Some(request) = failed.map(|it| it.progress.covered)
+            && searched.replace(request) != Some(request)
+            && let Err(status) = admin.find_damaged_in_archive().await
         {
-            let round = state
-                .archive
-                .as_ref()
-                .map(|it| (it.round, it.progress.covered));
+            tracing::debug!(%status, "cannot check the archived refs");
+        }
+        if !state.retention.damaged.refs.is_empty() {
+            let round = archive.map(|it| (it.round, it.progress.covered));
             match admin.find_healed(round != seen).await {
                 Ok(()) => seen = round,
                 Err(status) => {
-                    tracing::debug!(%status, "cannot check the damaged refs; will retry")
+                    tracing::debug!(%status, "cannot check the damaged refs; will retry");
                 }
             }
         }

@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
-use weir_cluster::state::archive::PackId;
+use weir_cluster::{Digest, state::archive::PackId};
 
 use super::{bucket::Tag, pack::Entry};
 
@@ -31,8 +31,8 @@ pub(super) struct Checks {
 pub(super) struct Doubts {
     /// Packs with an entry that did not match its hash.
     pub(super) packs: BTreeSet<PackId>,
-    /// `true` if no pack had a blob of an archived ref.
-    pub(super) has_gap: bool,
+    /// A blob of an archived ref that no pack had.
+    pub(super) gap: Option<Digest>,
 }
 
 struct PackCheck {
@@ -103,8 +103,8 @@ impl Checks {
         self.has_doubts.notify_one();
     }
 
-    pub(super) fn note_gap(&self) {
-        self.doubts.lock().has_gap = true;
+    pub(super) fn note_gap(&self, blob: Digest) {
+        self.doubts.lock().gap = Some(blob);
         self.has_doubts.notify_one();
     }
 

@@ -330,8 +330,8 @@ impl BlobSource for ArchiveReader {
         (loaded.catalog.as_ref()).is_some_and(|it| it.bucket.is_throttled())
     }
 
-    fn report_gap(&self) {
-        self.checks.note_gap();
+    fn report_gap(&self, blob: Digest) {
+        self.checks.note_gap(blob);
     }
 
     fn report_mismatch(&self, blob: Digest) {

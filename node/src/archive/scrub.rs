@@ -3,7 +3,7 @@
 //! A damaged pack is retired. The next collection then writes again whatever relied on it, and
 //! reports the refs for which that is not possible.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use weir_cluster::state::{
@@ -13,12 +13,11 @@ use weir_cluster::state::{
 
 use super::{Archive, objects, round::propose};
 
-/// Interval at which the leader checks whether a pack is due.
+/// Interval at which the leader checks whether a pack is due, and shortest time between two reports.
 const TICK: Duration = Duration::from_secs(5);
-/// Rest when nothing is left to verify, or the bucket fails.
+/// Rest when nothing is left to verify or the bucket fails, and before a missing blob is reported
+/// again.
 const IDLE: Duration = Duration::from_secs(600);
-/// Shortest time between two collections that a node requests for missing blobs.
-const GAP_PAUSE: Duration = Duration::from_secs(60);
 const DAY_SECONDS: u64 = 86_400;
 
 /// Scrubs while this node leads, until it stops.
@@ -56,20 +55,24 @@ pub(super) async fn run(archive: Arc<Archive>) {
 
 /// Tells the cluster what this node's reads have found, until the node stops.
 pub(super) async fn report_doubts(archive: Arc<Archive>) {
-    let mut requested: Option<Instant> = None;
+    let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
         let doubts = archive.reader.checks.doubts().await;
+        if since.elapsed() >= IDLE {
+            (reported, since) = (HashSet::new(), Instant::now());
+        }
         let mut outcome = archive.retire_damaged(doubts.packs).await;
-        if doubts.has_gap && requested.is_none_or(|at| at.elapsed() >= GAP_PAUSE) {
+        if let Some(blob) = doubts.gap.filter(|blob| !reported.contains(blob)) {
             let step = ArchiveStep::Request;
             outcome = propose(&archive, Command::ChangeArchive { step })
                 .await
                 .map(drop);
-            requested = outcome.is_ok().then(Instant::now);
+            reported.extend(outcome.is_ok().then_some(blob));
         }
         if let Err(error) = outcome {
             tracing::debug!(%error, "damage in the archive waits for the next read");
         }
+        sleep(TICK).await;
     }
 }
 

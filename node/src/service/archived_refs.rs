@@ -38,8 +38,8 @@ impl ArchivedRefs {
         };
         let transfers = &self.sources.transfers;
         if let Err(error) = check_in_time(transfers, &archive, found).await {
-            if matches!(error, SourceError::NotFound(_)) {
-                archive.blobs.report_gap();
+            if let SourceError::NotFound(blob) = error {
+                archive.blobs.report_gap(blob);
             }
             let revision = found.revision;
             tracing::debug!(revision, ?error, "an archived ref cannot be served");

@@ -60,7 +60,7 @@ pub(crate) trait BlobSource: Send + Sync + 'static {
     fn report_mismatch(&self, blob: Digest);
 
     /// Reports that the source lacks a blob that it should have.
-    fn report_gap(&self) {}
+    fn report_gap(&self, _blob: Digest) {}
 
     /// `true` if the source works, and is slow because it asks for fewer requests.
     fn is_throttled(&self) -> bool {
