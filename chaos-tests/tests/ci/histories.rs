@@ -27,10 +27,11 @@ fn check(history: &str) {
     });
 }
 
+/// Version 1.1.0 fails each of these seeds in a different way.
 #[test]
 fn generated_histories_keep_every_promise() {
     std::thread::scope(|scope| {
-        for seed in [1, 2, 3] {
+        for seed in [102, 109, 112] {
             let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
             let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
             test.spawn_scoped(scope, body).unwrap();

@@ -7,9 +7,10 @@
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use super::{
+    history::History,
     model::{Model, Outcome},
     releases::{Release, Releases},
-    step::{History, Step},
+    step::Step,
 };
 
 /// The chances that a history which starts with one node and with three uses a feature, and the

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  generator ── draws a history from a seed
-//!  step ── the steps, and the text form of a history
+//!  history, step ── a history and its steps, as values and as text
 //!  releases ── the releases and their files
 //!  model ── which steps are possible, and what Weir has promised so far. Pure
 //!  operator ── performs the steps, and checks the promises
@@ -15,6 +15,7 @@
 
 mod failure;
 mod generator;
+mod history;
 mod model;
 mod operator;
 mod releases;
@@ -25,7 +26,7 @@ mod step;
 pub use self::{
     failure::{Failure, Kind},
     generator::generate,
+    history::History,
     run::{Played, play},
     shrink::shrink,
-    step::History,
 };

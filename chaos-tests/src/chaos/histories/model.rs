@@ -4,11 +4,14 @@
 //! It records promises. A command that exits with 0 makes one, and only an operator's decision or
 //! damage to a release's own bytes ends it. In doubt, the model promises nothing.
 
+mod preconditions;
+
 use std::collections::BTreeSet;
 
 use super::{
+    history::History,
     releases::{File, Release, Releases},
-    step::{History, MAX_MEMBERS, Rules, Step},
+    step::{Rules, Step},
 };
 
 /// Up to this number of members, each has every blob.
@@ -86,57 +89,6 @@ impl Model {
     /// `true` if nothing excuses a failure to pin a release.
     pub(super) fn can_pin(&self, release: Release) -> bool {
         self.cached.contains(&release) || self.cluster.whole.contains(&release)
-    }
-
-    /// `true` if the manual offers a step in this state, and the step has something to act on.
-    pub(super) fn allows(&self, step: Step) -> bool {
-        let Cluster {
-            members,
-            pins,
-            whole,
-            has_archive,
-            ..
-        } = &self.cluster;
-        let all_up = self.down.is_none();
-        let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
-        match step {
-            Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup => true,
-            Step::Fill => !self.pushed.is_empty(),
-            Step::Release(it) => !is_purged(it),
-            Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
-            Step::Unpin(it) => pins.contains(&it),
-            Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
-            Step::Export(it) => whole.contains(&it),
-            Step::Import(it) | Step::ImportPartial(it) => self.exports.contains(&it),
-            Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
-                all_up && *members >= 3 && it <= *members
-            }
-            Step::Restart(it) => all_up && it <= *members,
-            Step::Start | Step::Remove | Step::Replace => !all_up,
-            Step::Join => all_up && *members < MAX_MEMBERS,
-            Step::Rejoin => all_up && *members < MAX_MEMBERS && self.outsiders > 0,
-            Step::Clock(seconds) => seconds != self.clock,
-            Step::Rot(it) => all_up && whole.contains(&it),
-            Step::Snapshot => all_up,
-            Step::Rollback => self.snapshot.is_some(),
-            Step::Restore => self.backup.is_some(),
-            Step::Recover(it) => *members >= 3 && it <= *members && self.down != Some(it),
-            Step::Reinit => all_up && *members <= REPLICAS,
-            Step::ReinitFromBackup => self.allows(Step::Reinit) && self.backup.is_some(),
-            Step::Archive => !has_archive,
-            Step::TakeOver => self.bucket_is_used && !self.writes_bucket,
-            Step::Sync | Step::Collect => *has_archive,
-            Step::BringBack(it) => {
-                *has_archive && self.recoverable.contains(&it) && !pins.contains(&it)
-            }
-            Step::Standby => self.bucket_has_backup && self.standby.is_none(),
-            Step::FailOver => self.standby.is_some(),
-            Step::Rebuild | Step::TruncateBackup => self.bucket_has_backup,
-            Step::Flip(file) | Step::Truncate(file) | Step::Delete(file) => {
-                !file.releases().is_disjoint(&self.archived)
-            }
-            Step::Repair => *has_archive && self.bucket_is_damaged,
-        }
     }
 
     pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {

@@ -25,8 +25,9 @@ use anyhow::{Result, ensure};
 
 use self::{buildstream::Builder, damage::Harm};
 use super::{
+    history::History,
     model::{Model, Outcome},
-    step::{History, Step},
+    step::Step,
 };
 use crate::{
     Trial,

@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 
 use super::{
     failure::{Failure, Kind},
+    history::History,
     operator::Operator,
-    step::History,
 };
 use crate::{
     Trial,

@@ -3,9 +3,10 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::{
+    history::History,
     model::{Model, Outcome},
     releases::Release,
-    step::{History, Step},
+    step::Step,
 };
 
 /// Returns the smallest history found that still fails. The original failed within `steps` steps.

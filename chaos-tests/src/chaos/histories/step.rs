@@ -1,12 +1,6 @@
-//! Histories and their steps, as values and as text:
-//!
-//! ```text
-//! nodes 3, grace short: release a, stop 3, archive, sync, start, rebuild
-//! ```
+//! The steps of a history, and their text.
 
-use std::{fmt, str::FromStr};
-
-use anyhow::{Context, Result, anyhow, ensure};
+use std::fmt;
 
 use super::releases::{File, Release, Releases};
 
@@ -15,15 +9,6 @@ pub(super) const MAX_MEMBERS: usize = 4;
 
 /// Offset of a wrong clock. S3 accepts requests that are up to 15 minutes off.
 const CLOCK_SECONDS: i64 = 600;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct History {
-    /// Members at the start.
-    pub(super) nodes: usize,
-    /// `true` if the archive's grace period ends during `collect`; otherwise it never ends.
-    pub(super) has_short_grace: bool,
-    pub(super) steps: Vec<Step>,
-}
 
 /// Nodes are named by their position among the members, from 1, so a step keeps its meaning when
 /// earlier steps are removed.
@@ -113,19 +98,6 @@ pub(super) enum Rules {
     None,
     Keep,
     Archive,
-}
-
-impl History {
-    pub fn step_count(&self) -> usize {
-        self.steps.len()
-    }
-
-    pub(super) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
-        History {
-            steps: steps.into_iter().collect(),
-            ..*self
-        }
-    }
 }
 
 impl Step {
@@ -229,79 +201,5 @@ impl fmt::Display for Step {
             .or(self.position().map(|it| it.to_string()));
         out.write_str(&self.verb())?;
         argument.map_or(Ok(()), |argument| write!(out, " {argument}"))
-    }
-}
-
-impl fmt::Display for History {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let grace = if self.has_short_grace {
-            "short"
-        } else {
-            "long"
-        };
-        let steps: Vec<_> = self.steps.iter().map(Step::to_string).collect();
-        write!(
-            out,
-            "nodes {}, grace {grace}: {}",
-            self.nodes,
-            steps.join(", ")
-        )
-    }
-}
-
-impl FromStr for History {
-    type Err = anyhow::Error;
-
-    fn from_str(text: &str) -> Result<History> {
-        let expected = || anyhow!("expected \"nodes NUMBER, grace short|long: STEP, STEP\"");
-        let (head, steps) = text.split_once(':').ok_or_else(expected)?;
-        let head: Vec<_> = head.split([' ', ',']).filter(|it| !it.is_empty()).collect();
-        let ["nodes", nodes, "grace", grace @ ("short" | "long")] = head[..] else {
-            return Err(expected());
-        };
-        let nodes = nodes.parse().map_err(|_| expected())?;
-        ensure!(
-            (1..=MAX_MEMBERS).contains(&nodes),
-            "expected 1 to {MAX_MEMBERS} nodes"
-        );
-        let all = Step::all();
-        let steps = steps.split(',').map(str::trim).filter(|it| !it.is_empty());
-        let steps = steps.map(|text| {
-            let step = all.iter().find(|step| step.to_string() == text);
-            step.copied()
-                .with_context(|| format!("unknown step {text:?}"))
-        });
-        Ok(History {
-            nodes,
-            has_short_grace: grace == "short",
-            steps: steps.collect::<Result<_>>()?,
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_step_is_parsed_from_its_text() {
-        let history = History {
-            nodes: 3,
-            has_short_grace: true,
-            steps: Step::all(),
-        };
-        assert_eq!(history.to_string().parse::<History>().unwrap(), history);
-    }
-
-    #[test]
-    fn a_malformed_history_is_rejected_with_the_cause() {
-        for (text, cause) in [
-            ("push a", "expected \"nodes"),
-            ("nodes 9, grace long: push a", "1 to 4 nodes"),
-            ("nodes 1, grace long: push z", "unknown step \"push z\""),
-        ] {
-            let error = text.parse::<History>().unwrap_err().to_string();
-            assert!(error.contains(cause), "{error}");
-        }
     }
 }

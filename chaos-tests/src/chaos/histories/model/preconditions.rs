@@ -1,0 +1,60 @@
+//! The steps that are possible in a state.
+
+use super::{Cluster, Model, REPLICAS};
+use crate::chaos::histories::{
+    releases::Release,
+    step::{MAX_MEMBERS, Step},
+};
+
+impl Model {
+    /// `true` if the manual offers a step in this state, and the step has something to act on.
+    pub(in crate::chaos::histories) fn allows(&self, step: Step) -> bool {
+        let Cluster {
+            members,
+            pins,
+            whole,
+            has_archive,
+            ..
+        } = &self.cluster;
+        let all_up = self.down.is_none();
+        let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
+        match step {
+            Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup => true,
+            Step::Fill => !self.pushed.is_empty(),
+            Step::Release(it) => !is_purged(it),
+            Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
+            Step::Unpin(it) => pins.contains(&it),
+            Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
+            Step::Export(it) => whole.contains(&it),
+            Step::Import(it) | Step::ImportPartial(it) => self.exports.contains(&it),
+            Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
+                all_up && *members >= 3 && it <= *members
+            }
+            Step::Restart(it) => all_up && it <= *members,
+            Step::Start | Step::Remove | Step::Replace => !all_up,
+            Step::Join => all_up && *members < MAX_MEMBERS,
+            Step::Rejoin => all_up && *members < MAX_MEMBERS && self.outsiders > 0,
+            Step::Clock(seconds) => seconds != self.clock,
+            Step::Rot(it) => all_up && whole.contains(&it),
+            Step::Snapshot => all_up,
+            Step::Rollback => self.snapshot.is_some(),
+            Step::Restore => self.backup.is_some(),
+            Step::Recover(it) => *members >= 3 && it <= *members && self.down != Some(it),
+            Step::Reinit => all_up && *members <= REPLICAS,
+            Step::ReinitFromBackup => self.allows(Step::Reinit) && self.backup.is_some(),
+            Step::Archive => !has_archive,
+            Step::TakeOver => self.bucket_is_used && !self.writes_bucket,
+            Step::Sync | Step::Collect => *has_archive,
+            Step::BringBack(it) => {
+                *has_archive && self.recoverable.contains(&it) && !pins.contains(&it)
+            }
+            Step::Standby => self.bucket_has_backup && self.standby.is_none(),
+            Step::FailOver => self.standby.is_some(),
+            Step::Rebuild | Step::TruncateBackup => self.bucket_has_backup,
+            Step::Flip(file) | Step::Truncate(file) | Step::Delete(file) => {
+                !file.releases().is_disjoint(&self.archived)
+            }
+            Step::Repair => *has_archive && self.bucket_is_damaged,
+        }
+    }
+}
