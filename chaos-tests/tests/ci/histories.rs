@@ -56,7 +56,7 @@ fn a_damaged_pin_is_named_and_heals_with_an_upload() {
 
 #[test]
 fn an_import_with_a_missing_file_fails() {
-    check("nodes 1, grace long: release a, export a, unpin a, rules none, fill, import-partial a");
+    check("nodes 1, grace long: snapshot, release a, export a, rollback, import-partial a");
 }
 
 #[test]
