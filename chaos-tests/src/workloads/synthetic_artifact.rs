@@ -74,7 +74,8 @@ impl SyntheticArtifact {
         Ok(client.find_missing(&digests)?.len())
     }
 
-    fn blobs(&self) -> impl Iterator<Item = &Bytes> {
+    /// The blobs of its closure.
+    pub fn blobs(&self) -> impl Iterator<Item = &Bytes> {
         [&self.target, &self.root].into_iter().chain(&self.files)
     }
 }

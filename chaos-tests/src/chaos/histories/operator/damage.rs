@@ -3,15 +3,25 @@
 use std::{fs, os::unix::fs::FileExt};
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 
 use super::{Operator, search::search};
-use crate::chaos::histories::{
-    model::Outcome,
-    releases::{File, Release, Releases},
+use crate::{
+    chaos::histories::{
+        model::Outcome,
+        releases::{File, Release, Releases},
+    },
+    harness::support::contains,
+    workloads::load::content::Digest,
 };
 
 /// Distance of a damaged byte from the start of its file. The marker stays intact.
 const DAMAGE_OFFSET: u64 = 100;
+
+/// The layout of a pack's table (docs/formats.md). The header ends with the number of rows.
+const MAGIC: &[u8] = b"weirpack\x01";
+const HEADER_BYTES: usize = 21;
+const ROW_BYTES: usize = 50;
 
 pub(super) enum Harm {
     Flip,
@@ -35,9 +45,8 @@ impl Operator {
                 file.releases()
             }
             Harm::Truncate => {
-                let last = File::all().find(|it| it.is_small() && pack.ends_with(&it.bytes()));
                 self.bucket.write(&name, &pack[..pack.len() - 1])?;
-                last.map_or(all, File::releases)
+                needing_last_entry(&pack)?.unwrap_or(all)
             }
             Harm::Delete => {
                 self.bucket.delete(&name)?;
@@ -74,4 +83,18 @@ impl Operator {
         ensure!(response.code != Some(2), "{}", response.text);
         Ok(())
     }
+}
+
+/// The releases that need the last entry of a pack; `None` for a chunk, a manifest or a blob of
+/// BuildStream, whose digests are unknown here.
+fn needing_last_entry(pack: &[u8]) -> Result<Option<Releases>> {
+    ensure!(pack.starts_with(MAGIC), "the pack has an unknown format");
+    let rows = u32::from_be_bytes(pack[HEADER_BYTES - 4..HEADER_BYTES].try_into()?) as usize;
+    let row = &pack[HEADER_BYTES + (rows - 1) * ROW_BYTES..][..ROW_BYTES];
+    // The file of zeros is also a chunk of other files.
+    let is_last = |blob: &Bytes| blob.len() < 1 << 20 && contains(row, &Digest::of(blob).hash);
+    let needing: Releases = Release::all()
+        .filter(|it| it.artifact().blobs().any(is_last))
+        .collect();
+    Ok((!needing.is_empty()).then_some(needing))
 }
