@@ -27,10 +27,11 @@ fn check(history: &str) {
     });
 }
 
+/// Version 1.1.0 fails each of these seeds in a different way.
 #[test]
 fn generated_histories_keep_every_promise() {
     std::thread::scope(|scope| {
-        for seed in [1, 2, 3] {
+        for seed in [102, 109, 112] {
             let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
             let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
             test.spawn_scoped(scope, body).unwrap();
@@ -55,7 +56,7 @@ fn a_damaged_pin_is_named_and_heals_with_an_upload() {
 
 #[test]
 fn an_import_with_a_missing_file_fails() {
-    check("nodes 1, grace long: release a, export a, unpin a, rules none, fill, import-partial a");
+    check("nodes 1, grace long: snapshot, release a, export a, rollback, import-partial a");
 }
 
 #[test]
