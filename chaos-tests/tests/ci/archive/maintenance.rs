@@ -36,7 +36,8 @@ fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
         bucket.wait_ready()?;
 
         reject_wrong_credentials(&fleet, &bucket)?;
-        set_archive(&fleet, &bucket, &["--grace", "1h"])?;
+        // The scrub would heal the damage that `weir archive verify` is to find.
+        set_archive(&fleet, &bucket, &["--grace", "1h", "--scrub", "0"])?;
         erase_a_purged_blob(&fleet, &bucket)?;
         collect_an_unpinned_release(&fleet, &bucket)?;
         heal_damaged_packs(&fleet, &bucket)?;
