@@ -165,7 +165,7 @@ fn a_repeated_export_replaces_a_damaged_file() {
 }
 
 #[test]
-fn an_artifact_that_was_pushed_without_a_file_is_not_exported() {
+fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
     Trial::run("export-incomplete", LIMIT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
@@ -194,6 +194,9 @@ fn an_artifact_that_was_pushed_without_a_file_is_not_exported() {
         refused(&fleet, 0, &export, &Digest::of(&file).hex())?;
         let listed = fs::read_to_string(format!("{archive}/refs.jsonl"))?;
         ensure!(listed.is_empty(), "{listed}");
+        for command in ["pin", "verify"] {
+            refused(&fleet, 0, &["ref", command, &uri], &Digest::of(&file).hex())?;
+        }
 
         client.upload(file.clone())?;
         ask(&fleet, 0, &export)?;

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
     harness::{
-        fleet::Fleet,
+        fleet::{Fleet, Options},
         support::{ask, documents, one_node, refused, sample, says, write_file},
         wait::until,
     },
-    workloads::{client::BlockingClient, load::content::Digest},
+    workloads::{
+        client::BlockingClient, load::content::Digest, synthetic_artifact::SyntheticArtifact,
+    },
 };
 
 /// Bounds for a hang.
@@ -27,6 +29,36 @@ fn with_refs(trial: &Trial, uris: &[&str]) -> Result<Fleet> {
     let blob = client.upload(sample(1, 99))?;
     uris.iter().try_for_each(|uri| client.push(uri, blob))?;
     Ok(fleet)
+}
+
+#[test]
+fn verify_reports_the_fewest_copies_and_zones() {
+    Trial::run("pins-verify", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let release = SyntheticArtifact::new("urn:release", [sample(1, 99), sample(2, 2 << 20)]);
+        release.push(&BlockingClient::of(fleet.node(0))?)?;
+        ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
+        let wait_for = |fleet: &Fleet, copies: u64| {
+            until(format!("{copies} copies"), STEP_LIMIT, || {
+                let verify = ["ref", "verify", "--pin", "1.0", "--read", "--stale"];
+                let found = documents(fleet, &verify)?.remove(0);
+                ensure!(
+                    found["state"] == "ok" && found["archive"] == "none",
+                    "{found}"
+                );
+                Ok((found["copies"] == copies && found["zones"] == copies).then_some(()))
+            })
+        };
+        wait_for(&fleet, 3)?;
+        fleet.kill_all(&[2])?;
+        wait_for(&fleet, 2)?;
+        refused(
+            &fleet,
+            0,
+            &["ref", "verify", "--pin", "2.0", "--stale"],
+            "no ref matches",
+        )
+    });
 }
 
 #[test]

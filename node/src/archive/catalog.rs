@@ -66,6 +66,9 @@ pub(super) struct Catalog {
 /// The copy of a small blob, or of a piece of a large one.
 pub(super) type Place = (PackFile, Entry);
 
+/// The pack of a run, the number of its entries, and those that are intact.
+type ReadRun = (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>);
+
 /// The result of reading blobs.
 #[derive(Default)]
 pub(super) struct Read {
@@ -302,13 +305,8 @@ impl Catalog {
         Ok((missing, places.into_values().collect()))
     }
 
-    /// Reads entries, with one request for each run of neighbours. Yields the pack of each run, the
-    /// number of its entries, and those that are intact.
-    fn read_places(
-        &self,
-        mut places: Vec<Place>,
-        requests: usize,
-    ) -> BoxStream<'_, (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>)> {
+    /// Reads entries, with one request for each run of neighbours.
+    fn read_places(&self, mut places: Vec<Place>, requests: usize) -> BoxStream<'_, ReadRun> {
         places.sort_unstable_by_key(|(file, entry)| (file.id, entry.offset));
         let mut runs = Vec::new();
         for of_pack in places.chunk_by(|one, other| one.0 == other.0) {

@@ -1,6 +1,9 @@
 //! `weir ref verify`: checks that refs can be pulled, and how safe they are.
 
-use std::process::ExitCode;
+use std::{
+    process::ExitCode,
+    time::{Duration, Instant},
+};
 
 use clap::Args;
 use serde_json::json;
@@ -16,6 +19,9 @@ use crate::{
     },
     status::bytes_text,
 };
+
+/// A check that is faster than this shows no progress.
+const QUIET: Duration = Duration::from_secs(1);
 
 /// Check every blob of refs, on the nodes and in the archive
 ///
@@ -59,6 +65,7 @@ impl Verify {
             .map_err(explain)?
             .into_inner();
         let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
+        let started = Instant::now();
         while let Some(update) = updates.message().await.map_err(admin_client::explain)? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
@@ -75,11 +82,10 @@ impl Verify {
                     let (copies, zones) = fewest.unwrap_or((u32::MAX, u32::MAX));
                     fewest = Some((copies.min(verified.copies), zones.min(verified.zones)));
                 }
+            } else if started.elapsed() >= QUIET {
+                let (refs, blobs) = (tally.selected, update.checked_blobs);
+                progress.show(&format!("checked {refs} refs and {blobs} blobs"));
             }
-            progress.show(&format!(
-                "{} refs, {} blobs",
-                tally.selected, update.checked_blobs
-            ));
         }
         progress.end();
         let (intact, all) = (tally.succeeded(), tally.selected);
