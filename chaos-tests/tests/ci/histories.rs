@@ -112,10 +112,13 @@ fn a_release_that_was_unpinned_comes_back_within_the_grace_period() {
 
 #[test]
 fn a_truncated_pack_costs_only_the_release_at_its_end() {
-    check(
-        "nodes 1, grace short: release a, release b, release c, archive, sync, truncate a.txt, \
-         rebuild, check, take-over, repair, collect",
-    );
+    let history = "nodes 1, grace short: release a, release b, release c, archive, sync, \
+                   truncate a.txt, rebuild, check, take-over, repair, collect";
+    assert_passes(history.parse().unwrap(), |played| {
+        // The collection runs, and exits with 1 for the damaged release.
+        ensure!(played.skipped == ["collect"], "{:?}", played.skipped);
+        Ok(())
+    });
 }
 
 #[test]
