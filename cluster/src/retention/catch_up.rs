@@ -28,7 +28,7 @@ pub struct Missed {
     pub pins_after: Option<u64>,
 }
 
-/// See the [module](self).
+/// Marks a node's own copies of what rules and pins keep.
 pub struct MarkCatchUp {
     blobs: Arc<dyn ClusterBlobs>,
     local: Arc<dyn BlobStore>,

@@ -164,7 +164,7 @@ pub enum Command {
     },
     /// Removes the action results that fit, wherever they are.
     PurgeResults { results: ResultFilter },
-    /// The same at a Unix second, from which its number is derived; see [`super::Purges::add_at`].
+    /// The same at a Unix second, from which its number is derived.
     PurgeResultsAt { results: ResultFilter, at: u64 },
     /// Purges one blob, known by one hash or by one per digest function. `at` is a Unix second.
     PurgeBlob {
