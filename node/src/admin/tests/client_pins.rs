@@ -179,10 +179,10 @@ async fn a_client_neither_sees_nor_weakens_the_pins_of_others() {
             ..unpin("*")
         };
         assert_eq!(other.unpin(everything).await.unwrap()[0].removed.len(), 2);
-        // Only the log index of the latest pin has changed.
-        let mut after = cluster.consensus.applied_ref(&key).unwrap().unwrap();
-        after.pinned = before.as_ref().unwrap().pinned;
-        assert_eq!(Some(after), before);
+        // Only the revision of the latest pin has changed.
+        let mut expected = before.clone().unwrap();
+        expected.pinned = cluster.state().retention.pinned;
+        assert_eq!(cluster.consensus.applied_ref(&key).unwrap(), Some(expected));
     }
     let mut observer = Caller::new(&cluster, Identity::Anonymous, Port::Admin, true);
     let owners = observer.owners(by_uri("")).await.unwrap();

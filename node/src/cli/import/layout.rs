@@ -21,7 +21,7 @@ use weir_cluster::Digest;
 
 use crate::cli::blob_directory::BlobDirectory;
 
-/// Folders with something else: results of actions, which are named like blobs.
+/// Directories with something else: results of actions, which are named like blobs.
 const OTHERS: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
 
 /// Directories of buildbox-casd and BuildStream without blobs or refs, whatever their files are
@@ -76,11 +76,11 @@ pub(super) struct BlobFile {
     pub(super) is_compressed: bool,
 }
 
-/// Everything below a folder, one after the other.
+/// Everything below a directory, one after the other.
 pub(super) struct Walk {
     /// Each with the directory of refs that it is in.
-    folders: Vec<(PathBuf, Option<RefDirectory>)>,
-    /// The rest of the current folder, and the directory of refs that this is in.
+    directories: Vec<(PathBuf, Option<RefDirectory>)>,
+    /// The rest of the current directory, and the directory of refs that this is in.
     files: Vec<PathBuf>,
     refs: Option<RefDirectory>,
 }
@@ -88,14 +88,14 @@ pub(super) struct Walk {
 impl Walk {
     pub(super) fn below(root: &Path) -> Self {
         Self {
-            folders: vec![(root.to_owned(), None)],
+            directories: vec![(root.to_owned(), None)],
             files: Vec::new(),
             refs: None,
         }
     }
 
-    fn enter(&mut self, folder: &Path) -> io::Result<()> {
-        for entry in fs::read_dir(folder)? {
+    fn enter(&mut self, directory: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(directory)? {
             let entry = entry?;
             let (kind, path) = (entry.file_type()?, entry.path());
             if kind.is_file() {
@@ -104,7 +104,7 @@ impl Walk {
                 let refs = self.refs.clone().or_else(|| RefDirectory::at(&path));
                 // Refs are named after projects and elements, which may be called anything.
                 if refs.is_some() || !is_other(&path) {
-                    self.folders.push((path, refs));
+                    self.directories.push((path, refs));
                 }
             }
         }
@@ -128,9 +128,9 @@ impl Iterator for Walk {
                     return found;
                 }
             }
-            let folder;
-            (folder, self.refs) = self.folders.pop()?;
-            if let Err(error) = self.enter(&folder) {
+            let directory;
+            (directory, self.refs) = self.directories.pop()?;
+            if let Err(error) = self.enter(&directory) {
                 return Some(Err(error));
             }
         }
@@ -180,22 +180,22 @@ fn casd_above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
     above(path, name).filter(|base| base.join("cas").is_dir())
 }
 
-/// `true` for a folder without blobs. Among those that are named by two digits of a hash is
+/// `true` for a directory without blobs. Among those that are named by two digits of a hash is
 /// `ac`, too.
-fn is_other(folder: &Path) -> bool {
-    let is_by_hash = folder.parent().is_some_and(|parent| {
+fn is_other(directory: &Path) -> bool {
+    let is_by_hash = directory.parent().is_some_and(|parent| {
         let by_hash = ["objects", "cas", "cas.v2"];
         by_hash.iter().any(|name| parent.ends_with(name))
     });
-    let is = |name: &&str| folder.ends_with(name) && !(is_by_hash && *name == "ac");
-    let is_of_casd = |name: &&str| casd_above(folder, name).is_some();
+    let is = |name: &&str| directory.ends_with(name) && !(is_by_hash && *name == "ac");
+    let is_of_casd = |name: &&str| casd_above(directory, name).is_some();
     OTHERS.iter().any(is) || OTHERS_OF_CASD.iter().any(is_of_casd)
 }
 
 /// The blob in a file; none if it is none. A file that has gone meanwhile is none, too.
 fn blob(path: &Path) -> io::Result<Option<BlobFile>> {
     let name = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
-    let (Some(file), Some(folder)) = (name(path), path.parent().and_then(name)) else {
+    let (Some(file), Some(directory)) = (name(path), path.parent().and_then(name)) else {
         return Ok(None);
     };
     let (file, is_plain) = match file.strip_suffix(".v1") {
@@ -204,8 +204,8 @@ fn blob(path: &Path) -> io::Result<Option<BlobFile>> {
     };
     let words: Vec<&str> = file.split('-').collect();
     let (hash, size, is_compressed) = match words[..] {
-        // Without the two digits that are the name of the folder.
-        [rest] if rest.len() == 62 => (folder + rest, None, false),
+        // Without the two digits that are the name of the directory.
+        [rest] if rest.len() == 62 => (directory + rest, None, false),
         [hash] | [hash, _] => (hash.to_owned(), None, false),
         [hash, size, _] if !is_plain => (hash.to_owned(), Some(size), true),
         [hash, _, _] => (hash.to_owned(), None, false),

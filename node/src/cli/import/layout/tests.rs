@@ -15,8 +15,12 @@ fn files_of_each_server_are_known_by_their_paths() {
         (format!("bazel/cas.v2/{two}/{hash}-556677.v1"), false),
         (format!("old/cas/{two}/{hash}"), false),
     ];
-    for folder in ["cas/objects/ac", "cas.v2/ac", "ac/ac"] {
-        assert_eq!(is_other(Path::new(folder)), folder == "ac/ac", "{folder}");
+    for directory in ["cas/objects/ac", "cas.v2/ac", "ac/ac"] {
+        assert_eq!(
+            is_other(Path::new(directory)),
+            directory == "ac/ac",
+            "{directory}"
+        );
     }
     let others = [
         format!("bazel/ac.v2/{two}/{hash}-x7Y"),
