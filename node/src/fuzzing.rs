@@ -248,6 +248,7 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
         identity: Identity::Anonymous,
         is_secure: true,
         is_tls: false,
+        route: Default::default(),
         access: ACCESS.now(),
         notes: None,
         via: Default::default(),

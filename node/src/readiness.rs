@@ -13,8 +13,14 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
+use axum::{Router, extract::State, routing::get};
+use http::StatusCode;
 use tokio::sync::watch;
 use weir_cluster::{placement::view::View, raft::Consensus};
+
+/// Paths of the two checks, on the admin port and on the client ports.
+pub(crate) const READY_PATH: &str = "/readyz";
+pub(crate) const QUORUM_PATH: &str = "/readyz/quorum";
 
 /// The state behind `/readyz` and the gRPC health service.
 pub struct Readiness {
@@ -49,6 +55,22 @@ impl Readiness {
         let leaderless = || self.consensus.roles().leader.is_none();
         self.why_not()
             .or_else(|| leaderless().then_some("this node is not in contact with a quorum"))
+    }
+
+    /// Serves both checks, to anybody.
+    pub(crate) fn routes(self: &Arc<Self>) -> Router {
+        let check = |why_not: fn(&Self) -> Option<&'static str>| {
+            get(
+                async move |State(this): State<Arc<Self>>| match why_not(&this) {
+                    None => (StatusCode::OK, "ok\n".to_owned()),
+                    Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+                },
+            )
+        };
+        Router::new()
+            .route(READY_PATH, check(Self::why_not))
+            .route(QUORUM_PATH, check(Self::why_no_quorum))
+            .with_state(Arc::clone(self))
     }
 
     /// Reports not ready from now on.

@@ -1,15 +1,23 @@
 //! The life of a running node: its ports, and its orderly shutdown.
 //!
-//! Shutdown goes from the outside in: the health service reports not ready,
-//! leadership is handed over while clients are sent elsewhere (GOAWAY) and get some
-//! seconds to finish, then Raft, the other listeners and the store stop. All of
-//! it takes less than the ten seconds after which service managers kill a process; a
-//! killed node takes longer to start, and loses nothing.
+//! Shutdown goes from the outside in:
+//!
+//! 1. readiness checks fail and leadership is handed over, while the node keeps serving for
+//!    `shutdown.delay_seconds`, in which load balancers take it out;
+//! 2. the client ports close, clients are sent elsewhere (GOAWAY), and their calls get
+//!    `shutdown.grace_seconds` to finish;
+//! 3. Raft, the other listeners and the store stop.
+//!
+//! By default that takes less than the ten seconds after which Docker kills a process. A killed node
+//! takes longer to start, and loses nothing.
 
-use std::{iter, net::SocketAddr, sync::Arc};
+use std::{iter, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::{join_all, try_join_all};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
 use tower::Layer;
 use tracing::{error, info, warn};
 use weir_cluster::task::spawn;
@@ -34,7 +42,7 @@ struct Listeners {
     admin: Listener,
 }
 
-/// Runs a node until SIGTERM or SIGINT. An error if the cluster bars it.
+/// Runs a node until SIGTERM, or SIGINT, which skips the shutdown delay. An error if the cluster bars it.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -86,17 +94,21 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         "serving"
     );
     let mut raft = spawn(raft.run());
-    let barred = tokio::select! {
-        _ = interrupt.recv() => None,
-        _ = terminate.recv() => None,
-        barred = &mut raft => Some(barred?),
+    let (delay, barred) = tokio::select! {
+        _ = interrupt.recv() => (Duration::ZERO, None),
+        _ = terminate.recv() => (config.shutdown.delay(), None),
+        barred = &mut raft => (Duration::ZERO, Some(barred?)),
     };
     raft.abort();
     if let Some(error) = &barred {
         error!(%error, "this node may not participate in the cluster");
     }
-    info!("stopping");
-    let clients = join_all(clients.into_iter().map(RunningServer::stop));
+    info!(delay_seconds = delay.as_secs(), "stopping");
+    let clients = async {
+        // Ctrl-C ends the delay early.
+        let _ = timeout(delay, interrupt.recv()).await;
+        join_all(clients.into_iter().map(RunningServer::stop)).await;
+    };
     tokio::join!(node.leave(), clients);
     telemetry::raft_ends();
     node.stop_raft().await;
@@ -127,14 +139,18 @@ impl Listeners {
         let listen = &config.listen;
         let window = config.api.upload_window_bytes;
         let peer = PortSettings::peer(listen.peer).with_upload_window(window);
-        let admin = PortSettings::admin(listen.admin).with_tls(&config.tls, tls);
+        let outside = |port: PortSettings| {
+            let port = port.with_tls(&config.tls, tls);
+            port.with_trusted_proxies(&listen.trusted_proxies)
+        };
+        let admin = outside(PortSettings::admin(listen.admin));
         let bind = |port: PortSettings| Listener::bind(port.with_connections(listen.connections));
         let clients = iter::once(&listen.client).chain(&listen.client_extra);
         let client =
             |address: &SocketAddr| PortSettings::client(*address).with_upload_window(window);
         let connections = connections_per_client_port(config);
         let clients = clients.map(|address| {
-            let port = client(address).with_tls(&config.tls, tls);
+            let port = outside(client(address)).with_stop_limit(config.shutdown.grace());
             let port = port.with_gzip(listen.gzip_ports.contains(&address.port()));
             Listener::bind(port.with_connections(connections))
         });

@@ -31,9 +31,12 @@ mod store;
 mod tests;
 mod upload;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use tokio::sync::{Semaphore, watch};
@@ -42,7 +45,7 @@ pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
 pub use crate::blob::{ChunkList, ListRecord};
 use crate::{
-    Digest,
+    BlobHash, Digest,
     blob::{ClusterBlobs, Lease},
     state::{ClusterState, ClusterVersion},
     types::key::BlobKind,
@@ -81,11 +84,13 @@ pub struct ChunkCounters {
 struct Resources {
     lists: ListCache,
     /// See [`Chunked::set_erased_chunks`]. A blocking mutex: held to take or put a pointer.
-    erased: parking_lot::Mutex<Arc<std::collections::BTreeSet<[u8; 32]>>>,
+    erased: parking_lot::Mutex<Arc<BTreeSet<[u8; 32]>>>,
     /// One permit for each upload.
     uploads: Arc<Semaphore>,
     /// One permit for each MiB that uploads and reads hold to work ahead. Nobody waits for these.
     spare_mib: Arc<Semaphore>,
+    /// The uploads whose tails are being stored.
+    interrupted: watch::Sender<BTreeSet<BlobHash>>,
     uploaded_bytes: AtomicU64,
     new_bytes: AtomicU64,
 }
@@ -112,6 +117,7 @@ impl Chunked {
             erased: parking_lot::Mutex::default(),
             uploads: permits(config.memory_bytes / upload::MEMORY_BYTES),
             spare_mib: permits((config.memory_bytes / 4) >> 20),
+            interrupted: watch::Sender::default(),
             uploaded_bytes: AtomicU64::new(0),
             new_bytes: AtomicU64::new(0),
         });

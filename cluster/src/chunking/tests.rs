@@ -278,20 +278,15 @@ async fn another_gateway_resumes_an_interrupted_upload() {
     let cluster = Cluster::new();
     let bytes = sample(11, 13 * MIB);
     let (blob, other) = (Digest::of(&bytes), cluster.gateway(2));
-    let mut upload = begin(&cluster.gateway(1), blob).await;
+    let gateway = cluster.gateway(1);
+    let mut upload = begin(&gateway, blob).await;
     assert!(upload.record_progress("name"));
     upload.write(bytes.slice(..12 * MIB)).await.unwrap();
     drop(upload);
-    let recorded = async {
-        loop {
-            match other.progress(blob, "name").await.unwrap() {
-                0 => sleep(Duration::from_millis(5)).await,
-                offset => return offset,
-            }
-        }
-    };
-    let offset = timeout(Duration::from_secs(30), recorded).await.unwrap();
-    assert!((8 << 20..=9 << 20).contains(&offset), "{offset}");
+    // The gateway of an upload waits for its last progress.
+    let offset = gateway.progress(blob, "name").await.unwrap();
+    assert_eq!(offset, 12 << 20);
+    assert_eq!(other.progress(blob, "name").await.unwrap(), offset);
     assert_eq!(other.progress(blob, "another name").await.unwrap(), 0);
     let beyond = other.read_prefix(blob, "name", offset + 1).await;
     assert!(beyond.unwrap().is_none());
@@ -305,6 +300,28 @@ async fn another_gateway_resumes_an_interrupted_upload() {
     cluster.network.held_by(second, 3).await;
     cluster.evict(second);
     assert_eq!(other.progress(blob, "name").await.unwrap(), first[0] as u64);
+}
+
+#[tokio::test]
+async fn progress_follows_the_longest_attempt_however_little_each_adds() {
+    let cluster = Cluster::new();
+    let bytes = sample(12, 10 * MIB);
+    let blob = Digest::of(&bytes);
+    // More tails than one lookup finds, a shorter attempt, and the end of a section.
+    let ends = (1..=20).map(|step| step * 1_000);
+    let mut longest = 0;
+    for (attempt, end) in ends.chain([5, 3 * MIB, 9 * MIB, 9 * MIB + 1]).enumerate() {
+        let gateway = cluster.gateway(1 + attempt as u64 % 3);
+        let mut upload = begin(&gateway, blob).await;
+        assert!(upload.record_progress("name"));
+        upload.write(bytes.slice(..end)).await.unwrap();
+        drop(upload);
+        longest = longest.max(end as u64);
+        assert_eq!(gateway.progress(blob, "name").await.unwrap(), longest);
+    }
+    let prefix = cluster.gateway(4).read_prefix(blob, "name", longest).await;
+    assert!(collect(prefix.unwrap().unwrap()).await.unwrap() == bytes[..longest as usize]);
+    assert!(is_missing(&cluster.gateway(4), blob).await);
 }
 
 #[tokio::test]

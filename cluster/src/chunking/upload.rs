@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::JoinHandle,
 };
 use tracing::Instrument;
@@ -26,7 +26,7 @@ use super::{
     cut::chunk_lengths,
     lists::{compute, task_failed},
     lookup::{distinct, select},
-    progress::ProgressRecorder,
+    progress::{Interruption, ProgressRecorder},
 };
 use crate::{
     Digest, Error, Keyspace,
@@ -83,7 +83,9 @@ impl Chunked {
         let (windows, queue) = mpsc::channel(WINDOWS_AHEAD);
         let name = Arc::<OnceLock<String>>::default();
         let progress = ProgressRecorder::new(self.clone(), blob, Arc::clone(&name));
-        let collector = spawn(collect_chunks(queue, progress, memory).in_current_span());
+        let (interrupt, interruption) = oneshot::channel();
+        let collector = collect_chunks(queue, progress, interruption, memory);
+        let collector = spawn(collector.in_current_span());
         Put::Upload(Box::new(ChunkedUpload {
             layer: self.clone(),
             blob,
@@ -93,13 +95,18 @@ impl Chunked {
             window: Vec::new(),
             hashed: 0,
             own_memory: Arc::new(Semaphore::new(1)),
-            windows,
+            windows: Some(windows),
+            interrupt: Some(interrupt),
             collector: Some(collector),
         }))
     }
 
     /// Stores those chunks of a window that no write quorum has, and renews the leases of the others.
-    async fn store_window(self, chunks: Vec<Bytes>, space: Keyspace) -> Result<Vec<Digest>, Error> {
+    pub(super) async fn store_window(
+        self,
+        chunks: Vec<Bytes>,
+        space: Keyspace,
+    ) -> Result<Vec<Digest>, Error> {
         let hash = move |chunk| Verified::of_within(chunk, space);
         let mut chunks: Vec<_> = compute(move || chunks.into_iter().map(hash).collect()).await?;
         let digests: Vec<_> = chunks.iter().map(Verified::digest).collect();
@@ -138,6 +145,7 @@ async fn acquire(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Error
 async fn collect_chunks(
     mut windows: mpsc::Receiver<WindowTask>,
     mut progress: ProgressRecorder,
+    interruption: oneshot::Receiver<Interruption>,
     _memory: OwnedSemaphorePermit,
 ) -> Result<Vec<Digest>, Error> {
     let mut chunks = Vec::new();
@@ -146,6 +154,9 @@ async fn collect_chunks(
             chunks.push(chunk);
             progress.add(chunk);
         }
+    }
+    if let Ok(interruption) = interruption.await {
+        progress.interrupt(interruption).await;
     }
     Ok(chunks)
 }
@@ -164,7 +175,9 @@ struct ChunkedUpload {
     hashed: usize,
     /// One permit, for the window that needs no spare memory.
     own_memory: Arc<Semaphore>,
-    windows: mpsc::Sender<WindowTask>,
+    /// These two are absent from the commit on.
+    windows: Option<mpsc::Sender<WindowTask>>,
+    interrupt: Option<oneshot::Sender<Interruption>>,
     collector: Option<JoinHandle<Result<Vec<Digest>, Error>>>,
 }
 
@@ -195,7 +208,8 @@ impl ChunkedUpload {
             storing.await
         };
         let task = spawn(task.in_current_span());
-        if self.windows.send(task).await.is_err() {
+        let windows = self.windows.as_ref().ok_or_else(ended)?;
+        if windows.send(task).await.is_err() {
             let collector = self.collector.take().ok_or_else(ended)?;
             return collector.await.map_err(task_failed)?.and(Err(ended()));
         }
@@ -217,6 +231,19 @@ impl ChunkedUpload {
     fn mismatch(&self, mismatch: Mismatch) -> Error {
         let digest = self.blob;
         Error::Mismatch { digest, mismatch }
+    }
+}
+
+impl Drop for ChunkedUpload {
+    fn drop(&mut self) {
+        let Some((interrupt, name)) = self.interrupt.take().zip(self.name.get()) else {
+            return;
+        };
+        let rest = mem::take(&mut self.window).into();
+        if let Some(interruption) = Interruption::new(&self.layer, self.blob, name, rest) {
+            // It fails if the collector has.
+            let _ = interrupt.send(interruption);
+        }
     }
 }
 
@@ -244,21 +271,15 @@ impl Upload for ChunkedUpload {
         Ok(())
     }
 
-    async fn commit(self: Box<Self>) -> Result<(), Error> {
+    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
         if self.received < self.blob.size {
             return Err(self.mismatch(Mismatch::TooShort { got: self.received }));
         }
-        let Self {
-            layer,
-            blob,
-            stage,
-            windows,
-            collector,
-            ..
-        } = *self;
-        drop(windows);
-        stage.ok_or_else(ended)?.finish()?;
-        let chunks = collector.ok_or_else(ended)?.await.map_err(task_failed)??;
+        (self.windows, self.interrupt) = (None, None);
+        self.stage.take().ok_or_else(ended)?.finish()?;
+        let collector = self.collector.take().ok_or_else(ended)?;
+        let chunks = collector.await.map_err(task_failed)??;
+        let (layer, blob) = (&self.layer, self.blob);
         let purge = layer.check_no_purge(None)?;
         // The lease of the blob begins now, and that of its first chunks may even have ended.
         // A purged chunk is absent: the upload succeeds, and the blob is a miss.

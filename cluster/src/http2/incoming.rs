@@ -102,11 +102,8 @@ impl http_body::Body for Incoming {
             }),
             None => ready!(self.stream.poll_trailers(context)).map(|it| it.map(Frame::trailers)),
         };
-        Poll::Ready(match frame {
-            // The sender has stopped without a fault (RFC 9113, section 8.1).
-            Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => None,
-            frame => frame.map_err(status_of).transpose(),
-        })
+        // Any reset before the end is an error, even one with NO_ERROR: the rest is missing.
+        Poll::Ready(frame.map_err(status_of).transpose())
     }
 
     fn is_end_stream(&self) -> bool {
@@ -127,8 +124,11 @@ impl Drop for Incoming {
 /// The status of a stream that has failed: UNAVAILABLE if its connection has.
 pub(super) fn status_of(error: h2::Error) -> Status {
     let is_closing = error.is_go_away() && error.reason() == Some(Reason::NO_ERROR);
-    match error.is_io() || is_closing {
-        true => Status::unavailable(format!("the connection was closed: {error}")),
-        false => Status::from_error(Box::new(error)),
+    if error.is_io() || is_closing {
+        Status::unavailable(format!("the connection was closed: {error}"))
+    } else if error.reason() == Some(Reason::NO_ERROR) {
+        Status::cancelled("the stream was reset before its end")
+    } else {
+        Status::from_error(Box::new(error))
     }
 }

@@ -201,6 +201,7 @@ impl Admin {
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = pages::routes().with_state(Arc::clone(self));
+        let http = http.merge(self.parts.readiness.routes());
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http)
             .add_service(AdminServer::with_interceptor(service, service::admit))

@@ -24,8 +24,6 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
         .route_layer(middleware::from_fn(check_pull))
         .merge(dashboard::routes())
         .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(ready))
-        .route("/readyz/quorum", get(ready_with_quorum))
 }
 
 /// Lets those pass who may look at the cluster. A browser asks others for a token.
@@ -35,21 +33,6 @@ pub(super) async fn check_pull(request: Request, next: Next) -> AxumResponse {
         Some(Ok(())) => next.run(request).await,
         Some(Err(denied)) => Rejection::from(denied).into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
-}
-
-async fn ready(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_not())
-}
-
-async fn ready_with_quorum(State(admin): State<Arc<Admin>>) -> (StatusCode, String) {
-    probe_response(admin.parts.readiness.why_no_quorum())
-}
-
-fn probe_response(failure: Option<&str>) -> (StatusCode, String) {
-    match failure {
-        None => (StatusCode::OK, "ok\n".into()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }
 }
 

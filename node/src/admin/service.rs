@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     access::Permission, grpc::arguments::connection, listen::caller::Connection,
-    telemetry::requests::is_grpc,
+    telemetry::requests::is_grpc, tls::IssuedNames,
 };
 
 pub(super) struct AdminService {
@@ -90,12 +90,20 @@ impl AdminApi for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         operator(&request, Permission::Pull)?;
         let json = json(&self.admin.status().await)?;
-        let client_ca = self.admin.parts.ca.client_bundle().unwrap_or_default();
-        Ok(Response::new(StatusResponse {
+        let mut response = StatusResponse {
             json,
-            client_ca,
             cluster_time: self.admin.now(),
-        }))
+            ..StatusResponse::default()
+        };
+        let ca = &self.admin.parts.ca;
+        let bundle = ca.client_bundle().unwrap_or_default();
+        match ca.issued_names() {
+            IssuedNames::All => response.client_ca = bundle,
+            IssuedNames::Only(names) => {
+                (response.inside_ca, response.inside_names) = (bundle, names)
+            }
+        }
+        Ok(Response::new(response))
     }
 
     async fn diagnostics(

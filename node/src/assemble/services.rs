@@ -132,6 +132,8 @@ impl Services {
             records_builds: config.api.record_builds,
         };
         let for_clients = grpc::add_admitted(client.routes, admin.pins_service(), &client.limits);
+        let for_clients =
+            Routes::from(for_clients.into_axum_router().merge(readiness.routes())).prepare();
         let for_operators = browsing::add_for_operators(admin.routes(), &pages, &config.api);
         let routes = NodeRoutes {
             client: match config.api.browsing {

@@ -6,7 +6,7 @@ use tonic::Code;
 use weir_proto::cluster::{StatusRequest, StatusResponse, admin_client::AdminClient};
 
 use super::{NodeArgs, connection::Connection};
-use crate::{clock::unix_now, status::ClusterStatus};
+use crate::{clock::unix_now, status::ClusterStatus, tls::IssuedNames};
 
 /// A client that sends the token of the operator.
 pub(super) type Client = AdminClient<Connection>;
@@ -23,16 +23,18 @@ pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterSt
     Ok((json, status))
 }
 
-/// The status, and the CA (PEM) that clients of the node have to trust, if it is the cluster's
-/// own.
+/// The status, and the cluster's CA (PEM) with the hosts for which clients of the node have to trust
+/// it, if there are any.
 pub(super) async fn status_and_ca(
     node: &NodeArgs,
-) -> anyhow::Result<(ClusterStatus, Option<String>)> {
-    let StatusResponse {
-        json, client_ca, ..
-    } = ask_status(node).await?;
-    let client_ca = Some(client_ca).filter(|ca| !ca.is_empty());
-    Ok((parse(node, &json)?, client_ca))
+) -> anyhow::Result<(ClusterStatus, Option<(String, IssuedNames)>)> {
+    let response = ask_status(node).await?;
+    let cas = [
+        (response.client_ca, IssuedNames::All),
+        (response.inside_ca, IssuedNames::Only(response.inside_names)),
+    ];
+    let ca = cas.into_iter().find(|(ca, _)| !ca.is_empty());
+    Ok((parse(node, &response.json)?, ca))
 }
 
 /// Cluster time as a Unix second; this machine's if the node's release does not report it.

@@ -22,6 +22,7 @@ use crate::{
         tools::Tool,
     },
     listen::instance::{InstanceScope, is_unprintable},
+    tls::IssuedNames,
 };
 
 /// Print the configuration of a build tool for this cluster
@@ -74,6 +75,9 @@ pub(super) struct ClientConfig {
     /// Clients need a CA file to trust the server. Implied by tls.names
     #[arg(long)]
     private_ca: bool,
+    /// Clients need no CA file: a proxy with a publicly trusted certificate terminates TLS
+    #[arg(long, conflicts_with = "private_ca")]
+    public_ca: bool,
     /// Directory of the CA, token and certificate files on the client machine. Default:
     /// ~/.config/weir. .bazelrc and moon's workspace.yml cannot expand ~, so they get .weir in
     /// the workspace unless ~/.config/weir exists on this machine
@@ -98,7 +102,8 @@ pub(super) struct ClientConfig {
 /// What a node reports about the way clients reach it.
 struct Cluster {
     url: String,
-    private_ca: bool,
+    /// The hosts for which its certificate is from the cluster's CA.
+    issued: Option<IssuedNames>,
     /// The highest right of a client without credentials.
     anonymous: Option<Permission>,
 }
@@ -112,7 +117,7 @@ impl ClientConfig {
         let cluster = match (&self.index, &self.storage) {
             (Some(index), Some(_)) => Cluster {
                 url: client_url(index).context("--index")?,
-                private_ca: false,
+                issued: None,
                 anonymous: Some(Permission::Push),
             },
             _ => block_on(self.ask_cluster())??,
@@ -142,7 +147,7 @@ impl ClientConfig {
 
     fn show_ca(&self) -> anyhow::Result<()> {
         let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
-        let ca = ca.with_context(|| {
+        let (ca, _) = ca.with_context(|| {
             let node = &self.node.node;
             format!(
                 "{node} has no certificate from the cluster's CA: set tls.names, and restart it. \
@@ -171,7 +176,7 @@ impl ClientConfig {
         let anonymous = self.anonymous_right(&row.client).await;
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
-            private_ca: ca.is_some(),
+            issued: ca.map(|(_, names)| names),
             anonymous: anonymous.unwrap_or(Some(Permission::Pull)),
         })
     }
@@ -207,7 +212,8 @@ impl ClientConfig {
                 (None, None) => None,
             },
         };
-        client.private_ca = client.has_tls() && (self.private_ca || cluster.private_ca);
+        let is_issued = cluster.issued.is_some_and(|it| it.cover(client.host()));
+        client.private_ca = client.has_tls() && (self.private_ca || is_issued) && !self.public_ca;
 
         // By default, nodes reject plain-text uploads from other machines.
         let is_offline = self.index.is_some() && self.storage.is_some();

@@ -23,6 +23,9 @@ const TASKS_BETWEEN_POLLS: u32 = 7;
 /// Create its data directory first, with `weir init --secure` or `weir join`. In a container,
 /// let --create do that. A data directory of an earlier format is migrated first.
 ///
+/// After SIGTERM, the node fails its readiness checks and keeps serving for
+/// shutdown.delay_seconds, so that load balancers can react. Ctrl-C skips that delay.
+///
 /// Examples:
 ///   weir serve --config /etc/weir/weir.toml
 ///   weir serve --create
@@ -47,7 +50,7 @@ impl Serve {
         create_files_for_owner_alone();
         self.create.run(&config)?;
         if self.stop_with_parent {
-            let signal = Some(rustix::process::Signal::TERM);
+            let signal = Some(rustix::process::Signal::INT);
             rustix::process::set_parent_process_death_signal(signal)?;
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()

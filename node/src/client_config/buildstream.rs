@@ -5,13 +5,10 @@ use std::fmt::Write;
 use super::client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path};
 use crate::service::publish::index_setting;
 
-/// BuildStream does not retry by default, so the first network error would end a pull.
-const CONNECTION: &str = "    # From BuildStream 2.5 on.
-    connection-config:
-      keepalive-time: 60
-      retry-limit: 5
-      retry-delay: 1000
-";
+/// Seconds of silence after which a client pings Weir, to notice a node that has lost its network.
+const KEEPALIVE_SECONDS: u32 = 10;
+/// The same for other servers, most of which close a connection that pings so often.
+const OTHER_KEEPALIVE_SECONDS: u32 = 60;
 
 const PUSH: &str = "    push: true\n";
 
@@ -30,6 +27,7 @@ struct Server<'a> {
     /// `index` or `storage` if the server has only one of these roles.
     kind: Option<&'static str>,
     auth: String,
+    keepalive_seconds: u32,
 }
 
 /// The sections `artifacts` and `source-caches`.
@@ -40,7 +38,7 @@ pub(super) fn config(client: &Client) -> String {
         if let Some(kind) = server.kind {
             let _ = writeln!(entry, "    type: {kind}");
         }
-        entry + &instance(client) + push + &server.auth + CONNECTION
+        entry + &instance(client) + push + &server.auth + &connection(server.keepalive_seconds)
     };
     let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
     let (artifacts, sources) = match client.pushes() {
@@ -71,7 +69,10 @@ pub(super) fn sandboxes(client: &Client) -> String {
         return String::new();
     }
     let url = &client.url;
-    let service = format!("    url: {url}\n") + &instance(client) + &auth(client) + CONNECTION;
+    let service = format!("    url: {url}\n")
+        + &instance(client)
+        + &auth(client)
+        + &connection(KEEPALIVE_SECONDS);
     let push = if client.pushes() { PUSH } else { "" };
     let section = format!(
         "remote-execution:\n  storage-service:\n{service}  action-cache-service:\n{service}{push}"
@@ -93,17 +94,31 @@ fn servers(client: &Client) -> Vec<Server<'_>> {
         url: &client.url,
         kind,
         auth: auth(client),
+        keepalive_seconds: KEEPALIVE_SECONDS,
     };
     let other = |url, kind| Server {
         url,
         kind: Some(kind),
         auth: String::new(),
+        keepalive_seconds: OTHER_KEEPALIVE_SECONDS,
     };
     match &client.other {
         None => vec![own(None)],
         Some(OtherServer::Index(url)) => vec![other(url.as_str(), "index"), own(Some("storage"))],
         Some(OtherServer::Storage(url)) => vec![own(Some("index")), other(url.as_str(), "storage")],
     }
+}
+
+/// BuildStream does not retry by default, so the first network error would end a pull.
+fn connection(keepalive_seconds: u32) -> String {
+    format!(
+        "    # From BuildStream 2.5 on.
+    connection-config:
+      keepalive-time: {keepalive_seconds}
+      retry-limit: 5
+      retry-delay: 1000
+"
+    )
 }
 
 fn instance(client: &Client) -> String {

@@ -42,10 +42,10 @@ impl Config {
     }
 
     /// The names and addresses for which the node issues itself a certificate (`tls.names`);
-    /// none if it is to have another or none.
+    /// none if that key is empty.
     #[must_use]
     pub fn certificate_names(&self) -> Option<Vec<String>> {
-        if !self.tls.is_issued() {
+        if self.tls.names.is_empty() {
             return None;
         }
         let client = self.addresses().client;

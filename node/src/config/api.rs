@@ -83,9 +83,9 @@ pub struct ApiConfig {
     /// Uploads above this size are chunked. At least 1 MiB.
     #[serde(deserialize_with = "bytes")]
     pub chunk_above_bytes: u64,
-    /// Bytes to read and discard from the upload of a blob that is already present,
-    /// before the answer. 0 answers at once. Some proxies (HAProxy, old Envoys) turn an
-    /// early answer into an error; set this to the size of the largest usual blob then.
+    /// Bytes to read and discard from a ByteStream upload that is rejected or already present,
+    /// before the response. Needed only behind a proxy that turns an early response into an error,
+    /// and that adds no `X-Forwarded-For`, `Forwarded` or `Via` header.
     #[serde(deserialize_with = "bytes")]
     pub drain_bytes: u64,
     /// Compression by zstd on the way to clients and from them: `true` announces it, and some

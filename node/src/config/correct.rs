@@ -29,6 +29,9 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     for seed in &mut config.node.seeds {
         warn("node.seeds", correct_address(seed));
     }
+    for proxy in &config.listen.trusted_proxies {
+        warn("listen.trusted_proxies", proxy.warning());
+    }
     let tls = &mut config.tls;
     for typed in std::mem::take(&mut tls.names) {
         let (names, warning) = certificate_names(&typed);

@@ -10,6 +10,8 @@ use serde::{
     de::{Error, Visitor},
 };
 
+use super::{TrustedProxy, proxies};
+
 /// Default of `listen.connections`: enough for several thousand machines.
 pub(crate) const DEFAULT_CONNECTIONS: usize = 8_192;
 
@@ -41,6 +43,8 @@ pub struct ListenConfig {
     /// Limit of the open connections of each of these, of which one address or certificate may
     /// have half: each takes memory and a file. Those beyond are closed at once.
     pub connections: usize,
+    /// Proxies that are believed about the address and the scheme of their clients.
+    pub trusted_proxies: Vec<TrustedProxy>,
 }
 
 impl Default for ListenConfig {
@@ -52,6 +56,7 @@ impl Default for ListenConfig {
             peer: ([0, 0, 0, 0], 8981).into(),
             admin: ([127, 0, 0, 1], 8982).into(),
             connections: DEFAULT_CONNECTIONS,
+            trusted_proxies: Vec::new(),
         }
     }
 }
@@ -69,8 +74,8 @@ impl ListenConfig {
         main.into_iter().chain(extra).collect()
     }
 
-    /// Addresses that cannot be bound because an earlier one takes their port, and ports for gzip
-    /// that are not for clients.
+    /// Addresses that cannot be bound because an earlier one takes their port, ports for gzip that
+    /// are not for clients, and proxies that contradict each other.
     pub(super) fn faults(&self) -> Vec<(&'static str, String)> {
         let all = self.all();
         let clashes = all
@@ -99,7 +104,9 @@ impl ListenConfig {
             let expected = "expected a port of listen.client or listen.client_extra";
             ("listen.gzip_ports", format!("{port}: {expected}"))
         });
-        clashes.chain(unknown).collect()
+        let proxies = proxies::faults(&self.trusted_proxies).into_iter();
+        let proxies = proxies.map(|message| ("listen.trusted_proxies", message));
+        clashes.chain(unknown).chain(proxies).collect()
     }
 }
 

@@ -13,7 +13,9 @@ mod api;
 mod capacity;
 mod correct;
 mod listen;
+mod proxies;
 mod read;
+mod shutdown;
 mod tls;
 mod trace;
 
@@ -32,8 +34,11 @@ pub(crate) use api::{ANNOUNCED_BATCH_BYTES, MAX_CLOSURE_DIGESTS};
 pub(crate) use correct::log_filter;
 pub(crate) use listen::DEFAULT_CONNECTIONS;
 pub use listen::ListenConfig;
+pub(crate) use proxies::ProxyMechanism;
+pub use proxies::TrustedProxy;
 use read::Override;
 pub use read::{ConfigError, Fault};
+pub use shutdown::ShutdownConfig;
 pub use tls::{PeerTlsMode, TlsConfig};
 pub use trace::TraceConfig;
 
@@ -53,6 +58,7 @@ pub struct Config {
     pub raft: RaftConfig,
     pub tls: TlsConfig,
     pub api: ApiConfig,
+    pub shutdown: ShutdownConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
     /// Values that were corrected, or that will not do what their author meant.
@@ -238,7 +244,7 @@ impl Config {
         let others = self.listen.faults().into_iter();
         let others = others.chain(self.raft.faults()).chain(self.api.faults());
         let others = others.chain(self.trace.faults()).chain(self.tls.faults());
-        for (key, message) in others {
+        for (key, message) in others.chain(self.shutdown.faults()) {
             expect(false, key, message);
         }
         faults

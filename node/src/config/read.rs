@@ -148,7 +148,13 @@ fn override_key(config: &Config, text: &str) -> Result<Config, String> {
     let parsed = parsed.ok().and_then(|mut parsed| parsed.remove("value"));
     let plain = || with(value.into());
     let list = || with(value.split(',').map(str::trim).collect::<Vec<_>>().into());
-    let first = parsed.map_or_else(plain, with);
+    let current = table.get(section).and_then(|keys| keys.get(key));
+    // The first attempt is the one whose error is reported.
+    let first = match parsed {
+        Some(parsed) => with(parsed),
+        None if current.is_some_and(toml::Value::is_array) => list(),
+        None => plain(),
+    };
     first.or_else(|why| plain().or_else(|_| list()).map_err(|_| why))
 }
 

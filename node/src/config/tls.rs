@@ -15,8 +15,8 @@ pub struct TlsConfig {
     /// Names and IP addresses in the clients' URLs, where there is no CA. The node issues itself a
     /// certificate for them by the cluster's own CA, which clients have to trust (`weir
     /// client-config --print-ca`). It is good for ever, and also for the name in
-    /// `advertise.client`, for the machine's own name and for `localhost`. With `certificate` they
-    /// mean nothing.
+    /// `advertise.client`, for the machine's own name and for `localhost`. With `certificate`, it
+    /// is shown only to clients that ask for a name which that one lacks.
     pub names: Vec<String>,
     /// The private key, if it has a file of its own.
     pub key: Option<PathBuf>,
@@ -47,7 +47,7 @@ pub enum PeerTlsMode {
 }
 
 impl TlsConfig {
-    /// `true` if the node issues itself the certificate for clients.
+    /// `true` if the node has no other certificate for clients than the one that it issues itself.
     pub(crate) fn is_issued(&self) -> bool {
         self.certificate.is_none() && !self.names.is_empty()
     }

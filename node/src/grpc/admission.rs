@@ -223,6 +223,7 @@ mod tests {
             identity: Identity::Anonymous,
             is_secure: false,
             is_tls: false,
+            route: Default::default(),
             access: None,
             notes: None,
             via: Default::default(),

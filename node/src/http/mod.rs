@@ -95,8 +95,9 @@ impl HttpCache {
             Ok(target) => self.serve(target, &head, &mut body).await,
             Err(refusal) => Err(refusal),
         };
-        body.finish(outcome.is_ok()).await;
-        let answer = outcome.unwrap_or_else(refuse);
+        let discard = body.finish(outcome.is_ok());
+        let mut answer = outcome.unwrap_or_else(refuse);
+        answer.extensions_mut().insert(discard);
         match head.method {
             Method::HEAD => answer.map(|_| Body::empty()),
             Method::GET => {

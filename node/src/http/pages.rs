@@ -82,8 +82,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) ->
         let host = host.as_str();
         host.rsplit_once('@').map_or(host, |(_, host)| host)
     });
-    let forwarded = head.headers.get("x-forwarded-proto");
-    let is_tls = connection.is_tls || forwarded.is_some_and(|scheme| scheme == "https");
+    let is_tls = connection.is_https();
     let (http, grpc) = if is_tls {
         ("https", "grpcs")
     } else {

@@ -1,18 +1,21 @@
-//! Bodies of HTTP uploads: with a place in the memory budget, and read to their end.
+//! Bodies of HTTP uploads, with a place in the memory budget.
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{StatusCode, header::EXPECT, request::Parts};
+use http::request::Parts;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
 use super::error_status::Rejection;
-use crate::listen::admission::{
-    Limits,
-    call_memory::CallMemory,
-    request::{AdmittedBody, Framing, TooLong},
+use crate::listen::{
+    admission::{
+        Limits,
+        call_memory::CallMemory,
+        request::{AdmittedBody, Framing, TooLong},
+    },
+    request_end::DiscardBytes,
 };
 
 /// Bytes of a refused upload that are read and discarded.
@@ -24,9 +27,6 @@ pub(super) struct UploadBody {
     memory: Arc<CallMemory>,
     /// Its length, unless it comes in pieces of unknown number.
     length: Option<u64>,
-    received: u64,
-    /// `true` while the client waits to be asked for the body.
-    is_held_back: bool,
     reserved: Option<u64>,
 }
 
@@ -47,8 +47,6 @@ impl UploadBody {
             inner: AdmittedBody::new(body, &head.extensions, Pieces, limits, 0, memory.clone()),
             memory,
             length,
-            received: 0,
-            is_held_back: head.headers.contains_key(EXPECT),
             reserved: None,
         }
     }
@@ -70,9 +68,8 @@ impl UploadBody {
         self.memory.release();
     }
 
-    /// The next bytes; none at the end.
+    /// The next bytes; none at the end. An interrupted upload ends with an error.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Rejection> {
-        self.is_held_back = false;
         while let Some(frame) = self.inner.frame().await {
             if let Ok(data) = frame?.into_data()
                 && !data.is_empty()
@@ -80,80 +77,17 @@ impl UploadBody {
                 if let Some(bytes) = self.reserved.take() {
                     self.memory.cover(bytes);
                 }
-                self.received += data.len() as u64;
                 return Ok(Some(data));
             }
-        }
-        // A stream of HTTP/2 that is reset with NO_ERROR ends without an error.
-        if self.length.is_some_and(|length| self.received < length) {
-            let text = "the upload ended before its Content-Length; nothing was stored";
-            return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         Ok(None)
     }
 
-    /// Reads and discards what is left, before the answer. HTTP/1.1 ends a connection on which
-    /// the client still sends, and with it an answer that the client has not read yet.
-    ///
-    /// A client that waits to be asked for the body gets its answer at once, and of a refused
-    /// upload only the first part is read: some clients would send for hours.
-    pub(super) async fn finish(&mut self, is_accepted: bool) {
-        if self.is_held_back {
-            return;
-        }
-        self.release();
-        let limit = match self.length {
-            Some(length) if is_accepted => length,
-            _ => REFUSED_BYTES,
-        };
-        let mut discarded = 0;
-        while discarded < limit {
-            match self.next().await {
-                Ok(Some(data)) => discarded += data.len() as u64,
-                Ok(None) | Err(_) => return,
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{
-        convert::Infallible,
-        pin::Pin,
-        task::{Context, Poll},
-    };
-
-    use http_body::{Frame, SizeHint};
-
-    use super::*;
-    use crate::config::ApiConfig;
-
-    /// A body of eight bytes as it arrives when its stream is reset with NO_ERROR.
-    struct Reset(Option<Bytes>);
-
-    impl http_body::Body for Reset {
-        type Data = Bytes;
-        type Error = Infallible;
-
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            Poll::Ready(self.0.take().map(Frame::data).map(Ok))
-        }
-
-        fn size_hint(&self) -> SizeHint {
-            SizeHint::with_exact(8)
-        }
-    }
-
-    #[tokio::test]
-    async fn half_of_a_body_is_not_taken_for_all() {
-        let body = Body::new(Reset(Some("half".into())));
-        let (head, body) = http::Request::new(body).into_parts();
-        let mut body = UploadBody::new(&head, body, &Limits::new(&ApiConfig::default()));
-        assert_eq!(body.next().await.unwrap().unwrap(), "half");
-        assert_eq!(body.next().await.unwrap_err().into_response().status(), 400);
+    /// The part of the body that is discarded before the response, if it was not read. Many HTTP
+    /// clients read no response before they have sent everything. Of a rejected upload it is only the
+    /// first part: some would send for hours.
+    pub(super) fn finish(self, is_accepted: bool) -> DiscardBytes {
+        let length = self.length.filter(|_| is_accepted);
+        DiscardBytes(length.unwrap_or(REFUSED_BYTES))
     }
 }

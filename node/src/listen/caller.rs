@@ -13,6 +13,7 @@ use super::{
     instance::{InstanceError, InstanceScope},
     notes::{CallNotes, Noted},
     port::Port,
+    proxies::Route,
     via::Via,
 };
 use crate::access::{AppliedAccess, Denied, Identity, Permission, Permit, Verdict};
@@ -24,14 +25,15 @@ pub(crate) struct Connection {
     pub(crate) port: Port,
     /// Number of the port on this node.
     pub(crate) local_port: u16,
-    /// Address of the other end: of the client, or of a proxy in front of it.
+    /// Address of the client, or of a proxy in front of it that is not trusted.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) identity: Identity,
     /// `true` if nobody in between can read or change what is sent: with TLS, on this
     /// machine, or where the configuration says so.
     pub(crate) is_secure: bool,
-    /// `true` with TLS.
+    /// `true` if the connection to this node uses TLS.
     pub(crate) is_tls: bool,
+    pub(crate) route: Route,
     /// The rules for this request; none if this node has none that it can read.
     pub(crate) access: Option<AppliedAccess>,
     /// None unless builds are recorded or somebody runs `weir tail`.
@@ -54,6 +56,11 @@ impl Connection {
     /// The caller of one call that names this instance.
     pub(crate) fn caller(&self, instance: impl Into<String>) -> Result<Caller, InstanceError> {
         Ok(self.within(InstanceScope::new(instance)?))
+    }
+
+    /// `true` if the client uses TLS, to this node or to a proxy.
+    pub(crate) fn is_https(&self) -> bool {
+        self.route.is_https.unwrap_or(self.is_tls)
     }
 
     /// Verdict of the rules on the sender in an instance.
@@ -100,7 +107,9 @@ impl Connection {
 
     fn is_local_operator(&self) -> bool {
         let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
-        self.port == Port::Admin && self.address.as_ref().is_some_and(is_local)
+        self.port == Port::Admin
+            && self.route.trusted.is_none()
+            && self.address.as_ref().is_some_and(is_local)
     }
 
     fn check(&self, right: Permission, instance: &str) -> Result<Permit, Denied> {
@@ -254,6 +263,7 @@ mod tests {
             identity: Identity::Anonymous,
             is_secure: false,
             is_tls: false,
+            route: Default::default(),
             access: None,
             notes: None,
             via: Default::default(),

@@ -1,7 +1,8 @@
 //! Limit of the open connections of a port, of which one address or certificate may have half.
 //!
 //! A connection takes memory and a file before anybody knows whose it is. So one machine that
-//! opens them without end cannot keep others out.
+//! opens them without end cannot keep others out. A trusted HTTP proxy may have all of them, since
+//! they are those of many clients.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -88,22 +89,26 @@ impl Connections {
     }
 
     /// Counts a new connection; none if it is one too many.
-    pub(super) fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
+    pub(super) fn admit(self: &Arc<Self>) -> Option<Place> {
         let Ok(of_all) = Arc::clone(&self.all).try_acquire_owned() else {
             self.refused.inc();
             return None;
         };
         self.gauge.inc();
-        let place = Place {
+        Some(Place {
             connections: Arc::clone(self),
             _of_all: of_all,
             of_holders: Vec::new(),
-        };
-        place.held_by(Holder::machine(address))
+        })
     }
 }
 
 impl Place {
+    /// Counts the connection for the address of its client, too; none if it is one too many.
+    pub(super) fn at(self, address: IpAddr) -> Option<Self> {
+        self.held_by(Holder::machine(address))
+    }
+
     /// Counts the connection for the identity of its certificate, too; none if it is one too many.
     pub(super) fn identified(self, identity: &Identity) -> Option<Self> {
         match Holder::proven(identity) {
@@ -135,7 +140,7 @@ mod tests {
     #[test]
     fn one_address_gets_half_and_gives_it_back() {
         let connections = Connections::new(Port::Client, 5, &ConnectionCounts::default());
-        let admit = |address: &str| connections.admit(address.parse().unwrap());
+        let admit = |address: &str| connections.admit()?.at(address.parse().unwrap());
         let own = ["::ffff:192.0.2.7", "192.0.2.7", "192.0.2.7"].map(admit);
         assert!(own.iter().all(Option::is_some) && admit("192.0.2.7").is_none());
         let other = ["2001:db8::1", "2001:db8::2"].map(admit);
@@ -154,7 +159,8 @@ mod tests {
         let identity = Identity::Certificate(Arc::default());
         let admit = |host| {
             connections
-                .admit([192, 0, 2, host].into())?
+                .admit()?
+                .at([192, 0, 2, host].into())?
                 .identified(&identity)
         };
         assert_eq!(

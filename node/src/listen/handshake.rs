@@ -1,5 +1,5 @@
-//! First bytes of a connection: the TLS handshake, and clients that speak another protocol
-//! than the port.
+//! First bytes of a connection: the PROXY header, the TLS handshake, and clients that speak another
+//! protocol than the port.
 
 use std::{
     io,
@@ -23,10 +23,12 @@ use super::{
     caller::Connection,
     connections::{Connections, Place},
     port::{Port, PortTls},
-    wrong_protocol,
+    proxies::{Proxies, Route},
+    proxy_protocol, wrong_protocol,
 };
 use crate::{
     access::Identity,
+    config::ProxyMechanism,
     tls::{CertificateNames, Revocation},
 };
 
@@ -49,7 +51,7 @@ pub(super) struct Handshake {
     pub(super) tls: PortTls,
     /// Plain text is accepted beside TLS.
     pub(super) plain: bool,
-    pub(super) allow_insecure_push: bool,
+    pub(super) proxies: Proxies,
     pub(super) connections: Arc<Connections>,
     pub(super) logged: Mutex<Option<Instant>>,
 }
@@ -66,6 +68,14 @@ enum HandshakeError {
          (listen.connections)"
     )]
     TooMany,
+    #[error(
+        "it sends a PROXY header, and listen.trusted_proxies has no proxy-protocol entry for it"
+    )]
+    UnexpectedProxyHeader,
+    #[error("it sends no PROXY header, and listen.trusted_proxies lists it with proxy-protocol")]
+    MissingProxyHeader,
+    #[error("its PROXY header is malformed: {0}")]
+    MalformedProxyHeader(io::Error),
     #[error("TLS handshake failed: {0}")]
     Handshake(String),
     /// It is gone, or has said nothing. Health checks do that.
@@ -93,40 +103,66 @@ impl Handshake {
 
     async fn connect(
         &self,
-        stream: TcpStream,
+        mut stream: TcpStream,
         address: SocketAddr,
     ) -> Result<Accepted, HandshakeError> {
-        let place = self.connections.admit(address.ip());
-        let place = place.ok_or(HandshakeError::TooMany)?;
-        let mut first = [0];
-        if stream.peek(&mut first).await? == 0 {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        let mut place = self.connections.admit().ok_or(HandshakeError::TooMany)?;
+        let mut connection = self.connection(&stream, address);
+        let client = match connection.route.trusted {
+            None => Some(address),
+            Some(ProxyMechanism::XForwardedFor | ProxyMechanism::Forwarded) => None,
+            Some(ProxyMechanism::ProxyProtocol) => {
+                self.read_proxy_header(&mut stream, &mut connection).await?;
+                connection.address
+            }
+        };
+        if let Some(client) = client {
+            place = place.at(client.ip()).ok_or(HandshakeError::TooMany)?;
         }
-        let is_tls = first == [TLS_HANDSHAKE];
-        match &self.tls {
-            PortTls::None if is_tls => Err(HandshakeError::TlsOnPlainPort),
-            _ if is_tls => self.shake_hands(stream, address, place).await,
-            PortTls::Outside(_) | PortTls::BetweenNodes(_) if !self.plain => {
+        let mut first = [0; 8];
+        let length = stream.peek(&mut first).await?;
+        match (&first[..length], &self.tls) {
+            ([], _) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            ([TLS_HANDSHAKE, ..], _) => self.shake_hands(stream, connection, place).await,
+            (first, _) if proxy_protocol::begins(first) => {
+                Err(HandshakeError::UnexpectedProxyHeader)
+            }
+            (_, PortTls::Outside(_) | PortTls::BetweenNodes(_)) if !self.plain => {
                 wrong_protocol::answer(stream).await;
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
                 let is_local = address.ip().to_canonical().is_loopback();
-                let connection = self.connection(&stream, address);
-                let connection = Connection {
-                    is_secure: is_local || self.allow_insecure_push,
-                    ..connection
-                };
+                connection.is_secure = is_local || self.proxies.allow_insecure_push;
                 let stream = Either::Left(http2::prepare(stream)?);
                 Ok(Accepted::new(stream, connection, None, place))
             }
         }
     }
 
+    /// On a client port the header is required: if a proxy could omit it, its clients could send
+    /// their own. Balancers differ in whether their health checks have one, so the admin port skips it.
+    async fn read_proxy_header(
+        &self,
+        stream: &mut TcpStream,
+        connection: &mut Connection,
+    ) -> Result<(), HandshakeError> {
+        let client = proxy_protocol::read(stream).await;
+        let client = client.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => HandshakeError::MalformedProxyHeader(error),
+            _ => error.into(),
+        })?;
+        if self.port == Port::Client {
+            let client = client.ok_or(HandshakeError::MissingProxyHeader)?;
+            client.apply(connection);
+        }
+        Ok(())
+    }
+
     async fn shake_hands(
         &self,
         stream: TcpStream,
-        address: SocketAddr,
+        connection: Connection,
         place: Place,
     ) -> Result<Accepted, HandshakeError> {
         let server = match &self.tls {
@@ -134,7 +170,6 @@ impl Handshake {
             PortTls::Outside(tls) => tls.server(),
             PortTls::BetweenNodes(tls) => tls.server(),
         };
-        let connection = self.connection(&stream, address);
         let stream = TlsAcceptor::from(Arc::clone(&server)).accept(http2::prepare(stream)?);
         let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
         stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
@@ -145,6 +180,7 @@ impl Handshake {
             identity,
             is_secure: true,
             is_tls: true,
+            route: Default::default(),
             ..connection
         };
         let stream = Either::Right(Box::new(stream));
@@ -178,6 +214,10 @@ impl Handshake {
             identity: Identity::Anonymous,
             is_secure: false,
             is_tls: false,
+            route: Route {
+                trusted: ProxyMechanism::of(address.ip(), &self.proxies.trusted),
+                ..Route::default()
+            },
             access: None,
             notes: None,
             via: Default::default(),
@@ -245,7 +285,7 @@ mod tests {
             port: Port::Peer,
             tls: PortTls::BetweenNodes(tls),
             plain: false,
-            allow_insecure_push: false,
+            proxies: Proxies::default(),
             connections: Connections::new(Port::Peer, 1, &ConnectionCounts::default()),
             logged: Mutex::default(),
         };

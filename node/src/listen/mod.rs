@@ -13,6 +13,9 @@
 //! makes a `Caller` of that and the instance that a call names. The functions of `service`
 //! take one, and first ask it whether it may.
 //!
+//! Behind a proxy, `proxies` finds the client's address, and `request_end` keeps responses from
+//! overtaking their requests.
+//!
 //! Limits are the same for all protocols, too: `port` has those of connections and their
 //! streams, `admission` those of memory and calls.
 
@@ -30,7 +33,12 @@ pub(crate) mod metadata;
 pub(crate) mod notes;
 mod port;
 mod protocols;
+pub(crate) mod proxies;
+mod proxy_protocol;
+#[cfg(test)]
+mod proxy_tests;
 mod quota;
+pub(crate) mod request_end;
 mod server;
 #[cfg(test)]
 mod tls_tests;

@@ -4,8 +4,9 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_cluster::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX};
 
+use super::proxies::Proxies;
 use crate::{
-    config::{DEFAULT_CONNECTIONS, TlsConfig},
+    config::{DEFAULT_CONNECTIONS, ShutdownConfig, TlsConfig, TrustedProxy},
     tls::{NodeTls, Tls},
 };
 
@@ -73,8 +74,7 @@ pub struct PortSettings {
     pub(super) tls: PortTls,
     /// `true` if plain text is accepted, too, where there is TLS.
     pub(super) plain: bool,
-    /// `true` if uploads are accepted without TLS, also from other machines.
-    pub(super) allow_insecure_push: bool,
+    pub(super) proxies: Proxies,
     /// `true` if gRPC responses may be compressed with gzip.
     pub(super) gzip: bool,
     /// Limit of open connections; one address may have half of them.
@@ -95,10 +95,10 @@ impl PortSettings {
             http1: true,
             tls: PortTls::None,
             plain: false,
-            allow_insecure_push: false,
+            proxies: Proxies::default(),
             gzip: false,
             connections: DEFAULT_CONNECTIONS,
-            stop_limit: Duration::from_secs(4),
+            stop_limit: ShutdownConfig::default().grace(),
         }
     }
 
@@ -113,7 +113,7 @@ impl PortSettings {
             http1: false,
             tls: PortTls::None,
             plain: true,
-            allow_insecure_push: false,
+            proxies: Proxies::default(),
             gzip: false,
             connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
@@ -132,7 +132,7 @@ impl PortSettings {
             http1: true,
             tls: PortTls::None,
             plain: true,
-            allow_insecure_push: false,
+            proxies: Proxies::default(),
             gzip: false,
             connections: DEFAULT_CONNECTIONS,
             stop_limit: Duration::from_secs(1),
@@ -141,12 +141,23 @@ impl PortSettings {
 
     /// With this configuration of TLS, and what was loaded from its files.
     #[must_use]
-    pub fn with_tls(self, config: &TlsConfig, tls: Option<&Arc<Tls>>) -> Self {
-        Self {
-            tls: tls.cloned().map_or(PortTls::None, PortTls::Outside),
-            allow_insecure_push: config.allow_insecure_push,
-            ..self
-        }
+    pub fn with_tls(mut self, config: &TlsConfig, tls: Option<&Arc<Tls>>) -> Self {
+        self.tls = tls.cloned().map_or(PortTls::None, PortTls::Outside);
+        self.proxies.allow_insecure_push = config.allow_insecure_push;
+        self
+    }
+
+    /// With these proxies, which are believed about their clients.
+    #[must_use]
+    pub fn with_trusted_proxies(mut self, proxies: &[TrustedProxy]) -> Self {
+        self.proxies.trusted = proxies.to_vec();
+        self
+    }
+
+    /// With this time for the calls in progress when the node stops.
+    #[must_use]
+    pub fn with_stop_limit(self, stop_limit: Duration) -> Self {
+        Self { stop_limit, ..self }
     }
 
     /// With this fixed flow control window for each upload of a client, unless it is 0. Nodes begin

@@ -94,7 +94,7 @@ impl Listener {
             http1,
             tls,
             plain,
-            allow_insecure_push,
+            proxies,
             gzip,
             connections,
             stop_limit,
@@ -103,7 +103,7 @@ impl Listener {
             port,
             tls,
             plain,
-            allow_insecure_push,
+            proxies: proxies.clone(),
             connections: Connections::new(port, connections, &self.counts),
             logged: Mutex::default(),
         };
@@ -120,6 +120,7 @@ impl Listener {
         let protocols = Arc::new(Protocols {
             http2,
             http1,
+            proxies,
             respond: Box::new(respond),
             stop: stop.clone(),
         });

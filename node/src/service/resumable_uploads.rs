@@ -2,13 +2,13 @@
 //! comes back.
 //!
 //! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped
-//! first, which leaves nothing behind in the store. The table is local: a client that
-//! comes back through another node has to begin at 0. Chunked uploads need no entry.
+//! first, which leaves nothing behind in the store. The table is local; `uploads` says
+//! how a client goes on through another node. Chunked uploads need no entry.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
+use tokio::{task::AbortHandle, time::sleep};
 use weir_cluster::blob::Upload;
 
 use crate::config::ApiConfig;
@@ -58,10 +58,6 @@ impl ResumableUploads {
 
     /// Keeps an upload of which `offset` bytes were accepted.
     pub(crate) fn keep(self: &Arc<Self>, name: String, upload: Box<dyn Upload>, offset: u64) {
-        // Outside a runtime no task could ever drop it.
-        let Ok(runtime) = Handle::try_current() else {
-            return;
-        };
         if offset > self.max_bytes || self.max_uploads == 0 {
             return;
         }
@@ -79,7 +75,7 @@ impl ResumableUploads {
         table.next += 1;
         table.bytes += offset;
         let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.keep_for);
-        let expiry = runtime.spawn(async move {
+        let expiry = tokio::spawn(async move {
             sleep(keep).await;
             if let Some(resumable) = resumable.upgrade() {
                 resumable.expire(&key, number);

@@ -1,14 +1,20 @@
-//! Streamed uploads of one blob, which can be resumed after their client vanished.
+//! Streamed uploads of one blob, which can be resumed after an interruption.
+//!
+//! A chunked upload has its progress in the cluster. Any other is in the hands of its owners, where
+//! only this node can continue it. So that its client also advances through other nodes, its first
+//! bytes are recorded in the cluster when it is interrupted, and an upload that is resumed from there
+//! is chunked. Recording all of it from the start would double the cost of every upload.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use tokio::task::yield_now;
+use tokio::{runtime::Handle, task::yield_now, time::timeout};
 use tracing::{Instrument, Span, debug_span, instrument};
 use weir_cluster::{
     Digest, Error as BlobError,
-    blob::{Put, REPLAY_BYTES, STREAM_BUFFER_BYTES, Upload, Verified, put_blob},
+    blob::{BlobStream, Put, REPLAY_BYTES, STREAM_BUFFER_BYTES, Upload, Verified, put_blob},
+    chunking::{Chunked, MAX_CHUNK_BYTES},
 };
 
 use super::{Error, blobs::Blobs, compression::Decoder, resumable_uploads::ResumableUploads};
@@ -17,18 +23,33 @@ use crate::{
     listen::caller::Caller,
 };
 
+/// First bytes of an upload that are kept to be recorded.
+const PREFIX_BYTES: u64 = 4 << 10;
+
+/// Longest wait of a resumed upload for the memory to be chunked; then it is stored whole.
+const CHUNKING_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// An upload that is being received. If it is dropped between two writes, as when the
-/// client vanishes, it becomes resumable. If it is dropped within a write it is lost,
-/// since nobody can tell how much of the block was accepted. One without a name is just dropped,
-/// and so is a chunked one, whose progress is in the cluster.
+/// client vanishes, this node can continue it. If it is dropped within a write, only its progress in
+/// the cluster is left, since nobody can tell how much of the block was accepted.
 pub(crate) struct ActiveUpload {
     resumable: Arc<ResumableUploads>,
+    /// Empty if it cannot be resumed, or records its progress itself.
     name: String,
     offset: u64,
     upload: Option<Box<dyn Upload>>,
+    prefix: Option<Prefix>,
     /// For an upload that comes compressed.
     decoder: Option<Decoder>,
     span: Span,
+}
+
+/// A copy of the first bytes of an upload that is not chunked.
+struct Prefix {
+    chunked: Chunked,
+    digest: Digest,
+    bytes: Vec<u8>,
+    limit: usize,
 }
 
 /// The state of an upload.
@@ -54,15 +75,8 @@ impl Blobs {
         }
         let digest = digest.within(caller.keyspace());
         let span = debug_span!("upload", %caller, size = digest.size);
-        let opening = self.open(digest, name, start).instrument(span.clone());
-        Ok(opening.await?.map(|(upload, name)| ActiveUpload {
-            resumable: self.resumable.clone(),
-            name: name.to_owned(),
-            offset: start,
-            upload: Some(upload),
-            decoder: None,
-            span,
-        }))
+        let opening = self.open(digest, name, start, span.clone());
+        opening.instrument(span).await
     }
 
     /// Verifies and stores a small blob whose bytes are all here; on OK it is durable, or not to
@@ -108,49 +122,81 @@ impl Blobs {
         Ok(Some(upload))
     }
 
-    /// Opens an upload at `start`. Also returns the name under which this node has to keep it if
-    /// it is interrupted, which may be empty.
-    async fn open<'a>(
+    /// Opens an upload at `start`.
+    async fn open(
         &self,
         digest: Digest,
-        name: &'a str,
+        name: &str,
         start: u64,
-    ) -> Result<Option<(Box<dyn Upload>, &'a str)>, Error> {
+        span: Span,
+    ) -> Result<Option<ActiveUpload>, Error> {
+        let active = |upload, name: &str, offset, prefix| ActiveUpload {
+            resumable: self.resumable.clone(),
+            name: name.to_owned(),
+            offset,
+            upload: Some(upload),
+            prefix,
+            decoder: None,
+            span,
+        };
         if start > 0
             && let Some(upload) = self.resumable.take(name, start)
         {
-            return Ok(Some((upload, name)));
+            return Ok(Some(active(upload, name, start, None)));
         }
         self.resumable.forget(name);
         let Put::Upload(mut upload) = self.store.put(digest).await? else {
             return Ok(None);
         };
-        let is_recorded = !name.is_empty() && upload.record_progress(name);
-        if start > 0 {
-            Box::pin(self.replay(&mut *upload, digest, name, start)).await?;
+        let received = match start {
+            0 => None,
+            _ => Some(Box::pin(self.read_received(digest, name, start)).await?),
+        };
+        let chunked = self.chunked.as_ref();
+        let chunked = chunked.filter(|it| !name.is_empty() && it.records_progress(digest));
+        let mut is_recorded = !name.is_empty() && upload.record_progress(name);
+        if let Some(chunked) = chunked
+            && start > 0
+            && !is_recorded
+            && digest.size > MAX_CHUNK_BYTES
+            && let Ok(put) = timeout(CHUNKING_TIMEOUT, Box::pin(chunked.put_chunked(digest))).await
+        {
+            let Put::Upload(chunked_upload) = put? else {
+                return Ok(None);
+            };
+            upload = chunked_upload;
+            is_recorded = upload.record_progress(name);
         }
-        Ok(Some((upload, if is_recorded { "" } else { name })))
+        let mut upload = match is_recorded {
+            true => active(upload, "", 0, None),
+            false => active(
+                upload,
+                name,
+                0,
+                chunked.map(|it| Prefix::new(it, digest, start)),
+            ),
+        };
+        if let Some(mut received) = received {
+            while let Some(bytes) = received.try_next().await? {
+                upload.write_blocks(bytes).await?;
+            }
+        }
+        Ok(Some(upload))
     }
 
-    /// Writes the first bytes of an interrupted upload again, from the chunks that it stored.
-    async fn replay(
+    /// The first bytes of an interrupted upload, from its progress in the cluster.
+    async fn read_received(
         &self,
-        upload: &mut dyn Upload,
         digest: Digest,
         name: &str,
-        start: u64,
-    ) -> Result<(), Error> {
-        let prefix = match &self.chunked {
-            Some(chunked) => chunked.read_prefix(digest, name, start).await?,
+        end: u64,
+    ) -> Result<BlobStream, Error> {
+        let received = match &self.chunked {
+            Some(chunked) => chunked.read_prefix(digest, name, end).await?,
             None => None,
         };
-        // Clients then query the status, and retry from there. A load balancer may have sent them
-        // to another node since they last did.
-        let mut prefix = prefix.ok_or(Error::NotResumable(start))?;
-        while let Some(bytes) = prefix.try_next().await? {
-            upload.write(bytes).await?;
-        }
-        Ok(())
+        // Clients then query the status, and retry from there.
+        received.ok_or(Error::NotResumable(end))
     }
 
     /// The state of an upload. One that another call is receiving right now counts as not
@@ -164,18 +210,52 @@ impl Blobs {
     ) -> Result<UploadStatus, Error> {
         let is_skipped = caller.check(Permission::Store)? == Permit::Skip;
         let is_complete = is_skipped || self.find_missing(caller, &[digest]).await?.is_empty();
-        let committed_bytes = match (self.resumable.offset(name), &self.chunked) {
-            _ if is_complete => digest.size,
-            (0, Some(chunked)) => {
-                let digest = digest.within(caller.keyspace());
-                chunked.progress(digest, name).await?
+        if is_complete {
+            return Ok(UploadStatus {
+                committed_bytes: digest.size,
+                is_complete,
+            });
+        }
+        let in_cluster = match &self.chunked {
+            Some(chunked) => {
+                chunked
+                    .progress(digest.within(caller.keyspace()), name)
+                    .await?
             }
-            (offset, _) => offset,
+            None => 0,
         };
+        // Clients take the whole size for a finished upload.
+        let last = digest.size.saturating_sub(1);
+        // An HTTP proxy may send the next request to any node.
+        let is_reachable = !caller.connection().route.is_forwarded;
+        let here = Some(self.resumable.offset(name)).filter(|it| is_reachable && *it <= last);
         Ok(UploadStatus {
-            committed_bytes,
+            committed_bytes: in_cluster.min(last).max(here.unwrap_or(0)),
             is_complete,
         })
+    }
+}
+
+impl Prefix {
+    fn new(chunked: &Chunked, digest: Digest, start: u64) -> Self {
+        // A blob that is too small to be chunked advances by its prefix alone.
+        let limit = match start {
+            0 => PREFIX_BYTES,
+            _ => MAX_CHUNK_BYTES,
+        };
+        Self {
+            chunked: chunked.clone(),
+            digest,
+            bytes: Vec::new(),
+            // With the last byte it would be the blob, which is stored only by a commit.
+            limit: limit.min(digest.size.saturating_sub(1)) as usize,
+        }
+    }
+
+    fn extend(&mut self, bytes: &[u8]) {
+        let room = self.limit - self.bytes.len();
+        self.bytes
+            .extend_from_slice(&bytes[..bytes.len().min(room)]);
     }
 }
 
@@ -208,13 +288,14 @@ impl ActiveUpload {
         if let Some(decoder) = self.decoder.take() {
             self.write_blocks(decoder.finish()?).await?;
         }
+        self.prefix = None;
         let upload = self.take()?;
         Ok(upload.commit().instrument(self.span.clone()).await?)
     }
 
     /// Drops the upload; it cannot be resumed.
     pub(crate) fn give_up(mut self) {
-        self.upload = None;
+        (self.upload, self.prefix) = (None, None);
     }
 
     async fn decompress(&mut self, mut decoder: Decoder, mut data: Bytes) -> Result<(), BlobError> {
@@ -232,7 +313,13 @@ impl ActiveUpload {
             let length = block.len() as u64;
             // Out of `self` while it is between two states.
             let mut upload = self.take()?;
-            upload.write(block).await?;
+            if let Some(prefix) = &mut self.prefix {
+                prefix.extend(&block);
+            }
+            upload
+                .write(block)
+                .await
+                .inspect_err(|_| self.prefix = None)?;
             self.offset += length;
             self.upload = Some(upload);
         }
@@ -247,11 +334,21 @@ impl ActiveUpload {
 
 impl Drop for ActiveUpload {
     fn drop(&mut self) {
-        if let Some(upload) = self.upload.take()
-            && self.offset > 0
-            && !self.name.is_empty()
+        // Without a runtime, no task could record or expire it.
+        if self.offset == 0 || self.name.is_empty() || Handle::try_current().is_err() {
+            return;
+        }
+        if let Some(Prefix {
+            chunked,
+            digest,
+            bytes,
+            ..
+        }) = self.prefix.take()
         {
-            let name = std::mem::take(&mut self.name);
+            chunked.record_prefix(digest, &self.name, bytes.into());
+        }
+        if let Some(upload) = self.upload.take() {
+            let name = mem::take(&mut self.name);
             self.resumable.keep(name, upload, self.offset);
         }
     }

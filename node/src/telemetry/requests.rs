@@ -25,6 +25,7 @@ use super::{
     request_names::{self, CANCELLED, RequestName, UNKNOWN},
     traces,
 };
+use crate::readiness::{QUORUM_PATH, READY_PATH};
 
 const GRPC_STATUS: &str = "grpc-status";
 
@@ -82,7 +83,8 @@ impl RequestLayer {
             false => request_names::of_http(request.method(), path),
         };
         let span = self.span(name, headers);
-        let is_of_client = self.callers == Callers::Clients && name.service != "Health";
+        let is_check = name.service == "Health" || [READY_PATH, QUORUM_PATH].contains(&path);
+        let is_of_client = self.callers == Callers::Clients && !is_check;
         let observed = is_of_client.then(|| self.activity.begin(request, is_grpc));
         Call {
             times: self.times.clone(),

@@ -22,6 +22,7 @@ mod node_ca;
 mod pem;
 mod pem_files;
 mod reload;
+mod server_names;
 #[cfg(test)]
 mod tests;
 
@@ -56,12 +57,14 @@ pub(crate) use names::CertificateNames;
 pub(crate) use node_ca::NodeCa;
 pub use pem_files::TlsError;
 pub(crate) use pem_files::certificate_expiry;
+pub(crate) use server_names::IssuedNames;
 
 #[doc(hidden)]
 pub use crate::config::{PeerTlsMode, TlsConfig};
 
 use crate::clock::unix_now;
 use pem_files::PemFiles;
+use server_names::ServerCertificates;
 
 /// The default algorithms of rustls, with AES-128 first: it takes a fifth less CPU than AES-256, at
 /// both ends, and the key exchange is no stronger.
@@ -87,6 +90,7 @@ pub struct Tls {
 struct Loaded {
     files: PemFiles,
     server: Arc<ServerConfig>,
+    certificates: Arc<ServerCertificates>,
     /// Checks client certificates; none if no CA is configured for them.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Unix second at which the server's certificate expires.
@@ -135,6 +139,18 @@ impl Tls {
         *self.issued.lock() = Some(issued);
         self.replace(loaded);
         Ok(())
+    }
+
+    /// Those of the names in the issued certificate for which clients get it.
+    fn issued_names(&self, names: &[String]) -> IssuedNames {
+        if self.config.certificate.is_none() {
+            return IssuedNames::All;
+        }
+        let certificates = &self.current.load().certificates;
+        // Any label stands for a wildcard.
+        let is_shown =
+            |name: &&String| certificates.fallback_for(&name.replace('*', "a")).is_some();
+        IssuedNames::Only(names.iter().filter(is_shown).cloned().collect())
     }
 
     /// The configuration for the next handshake.

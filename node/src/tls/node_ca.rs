@@ -14,7 +14,7 @@ use weir_cluster::{
     task::{spawn, spawn_blocking},
 };
 
-use super::{ClusterCa, NodeTls, Tls};
+use super::{ClusterCa, IssuedNames, NodeTls, Tls};
 
 /// The cluster CA of a running node, with everything that depends on it.
 pub(crate) struct NodeCa {
@@ -53,6 +53,14 @@ impl NodeCa {
     pub(crate) fn client_bundle(&self) -> Option<String> {
         let bundle = |_| self.peer_tls.ca().client_bundle();
         self.client_tls.as_ref().map(bundle)
+    }
+
+    /// The hosts for which clients need [`Self::client_bundle`].
+    pub(crate) fn issued_names(&self) -> IssuedNames {
+        match &self.client_tls {
+            Some((tls, names)) => tls.issued_names(names),
+            None => IssuedNames::Only(Vec::new()),
+        }
     }
 
     /// Carries out the agreed phase of the rotation to CA `id`. The first phase needs that CA.

@@ -7,10 +7,11 @@ use rustls::{
     crypto::CryptoProvider,
     pki_types::CertificateRevocationListDer,
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::CertifiedKey,
 };
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::{Loaded, identity::identity, pem::PemFile};
+use super::{Loaded, identity::identity, pem::PemFile, server_names::ServerCertificates};
 use crate::config::TlsConfig;
 
 /// Protocols that are announced in the handshake (ALPN).
@@ -19,7 +20,10 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// The bytes of all configured files.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct PemFiles {
+    /// The configured one, or else the one for `tls.names`.
     certificate: PemFile,
+    /// The one for `tls.names`, if there are both.
+    fallback: Option<PemFile>,
     /// None if the key is in the file of the certificate.
     key: Option<PemFile>,
     client_ca: Option<PemFile>,
@@ -49,14 +53,15 @@ impl PemFiles {
     /// Reads the files; none if there is no certificate. `issued` is the one, with its key,
     /// that the node has issued itself where the configuration wants that.
     pub(super) fn read(config: &TlsConfig, issued: Option<&str>) -> Result<Option<Self>, TlsError> {
-        let certificate = match (&config.certificate, issued) {
-            (Some(path), _) => PemFile::read(path)?,
-            (None, Some(text)) => PemFile::issued(text),
+        let (certificate, fallback) = match (&config.certificate, issued.map(PemFile::issued)) {
+            (Some(path), issued) => (PemFile::read(path)?, issued),
+            (None, Some(issued)) => (issued, None),
             (None, None) => return Ok(None),
         };
         let read = |path: &Option<PathBuf>| path.as_deref().map(PemFile::read).transpose();
         Ok(Some(Self {
             certificate,
+            fallback,
             key: read(&config.key)?,
             client_ca: read(&config.client_ca)?,
             client_crl: read(&config.client_crl)?,
@@ -65,19 +70,30 @@ impl PemFiles {
 
     /// The same files, with another certificate for `tls.names`.
     pub(super) fn with_issued(&self, issued: &str) -> Self {
-        Self {
-            certificate: PemFile::issued(issued),
-            ..self.clone()
-        }
+        let mut files = self.clone();
+        *files.fallback.as_mut().unwrap_or(&mut files.certificate) = PemFile::issued(issued);
+        files
     }
 
     /// Checks that the files fit together, and makes a configuration of them.
     pub(super) fn load(self) -> Result<Loaded, TlsError> {
         let key_file = self.key.as_ref().unwrap_or(&self.certificate);
-        let (chain, key) = identity(&self.certificate, key_file)?;
         let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
-        let expires_at = certificate_expiry(&chain[0]).map_err(invalid)?;
         let provider = super::provider();
+        let certified = |chain_file: &PemFile, key_file: &PemFile| {
+            let (chain, key) = identity(chain_file, key_file)?;
+            let certified = CertifiedKey::from_der(chain, key, &provider).map(Arc::new);
+            certified.map_err(|error| chain_file.malformed("a certificate", error))
+        };
+        let certificates = Arc::new(ServerCertificates {
+            main: certified(&self.certificate, key_file)?,
+            fallback: self
+                .fallback
+                .as_ref()
+                .map(|it| certified(it, it))
+                .transpose()?,
+        });
+        let expires_at = certificate_expiry(&certificates.main.cert[0]).map_err(invalid)?;
         let verifier = self.verifier(&provider)?;
         let builder = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -86,9 +102,7 @@ impl PemFiles {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
-        let mut server = builder
-            .with_single_cert(chain, key)
-            .map_err(|error| invalid(error.to_string()))?;
+        let mut server = builder.with_cert_resolver(certificates.clone());
         server.ignore_client_order = true;
         server.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         let warning = self.ambiguous_ca();
@@ -98,6 +112,7 @@ impl PemFiles {
         Ok(Loaded {
             warning,
             server: Arc::new(server),
+            certificates,
             verifier,
             expires_at,
             files: self,

@@ -84,11 +84,15 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
             parts.client_port,
             parts.has_client_tls,
         ),
-        _ => (visited_url(visit), viewer.local_port, viewer.is_tls),
+        _ => (
+            visited_url(visit),
+            viewer.local_port,
+            viewer.is_tls && !viewer.route.ends_tls_at_proxy(),
+        ),
     };
     let mut client = Client {
         url: url.ok_or_else(|| Failure::invalid("the address of this node is not known"))?,
-        private_ca: has_own_tls && parts.ca.client_bundle().is_some(),
+        private_ca: false,
         role: if visit.query.push {
             Role::Push
         } else {
@@ -104,6 +108,7 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
         .to_owned(),
         other: None,
     };
+    client.private_ca = has_own_tls && parts.ca.issued_names().cover(client.host());
     let rules = viewer.access.as_ref().map(|access| &access.rules);
     let anonymous = rules.and_then(|it| it.decide(&Identity::Anonymous, port, scope.name()).may);
     client.auth = tool.needed_auth(&client, anonymous);
@@ -115,7 +120,7 @@ fn visited_url(visit: &Visit<'_>) -> Option<String> {
     let authority = session::authority(visit.head)?;
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.:[]".contains(letter);
     let host = Some(authority.host()).filter(|host| host.chars().all(is_plain))?;
-    let (scheme, port) = if session::is_https(visit) {
+    let (scheme, port) = if visit.viewer.is_https() {
         ("https", 443)
     } else {
         ("http", 80)

@@ -65,12 +65,6 @@ pub(super) fn token(head: &Parts) -> Option<String> {
     Some(percent_decode_str(token).decode_utf8_lossy().into_owned())
 }
 
-/// `true` if the browser uses HTTPS, to this node or to a proxy.
-pub(super) fn is_https(visit: &Visit<'_>) -> bool {
-    let forwarded = visit.head.headers.get("x-forwarded-proto");
-    visit.viewer.is_tls || forwarded.is_some_and(|scheme| scheme == "https")
-}
-
 /// The host and port by which the browser reached this node.
 pub(super) fn authority(head: &Parts) -> Option<Authority> {
     let host = head
@@ -97,7 +91,7 @@ pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
             button { "Log in" }
         }
         p.note { "Any token that may pull will do. The pages only read." }
-        @if !visit.viewer.is_secure && !is_https(visit) {
+        @if !visit.viewer.is_secure && !visit.viewer.is_https() {
             p.problem { "This connection is not encrypted: others on the network can read the token." }
         }
     }
@@ -146,7 +140,11 @@ pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
 
 /// Without a path, the cookie is for the directory of the pages, wherever a proxy puts that.
 fn set_cookie(visit: &Visit<'_>, value: &str, seconds: u32, next: &Link) -> Response {
-    let secure = if is_https(visit) { "; Secure" } else { "" };
+    let secure = if visit.viewer.is_https() {
+        "; Secure"
+    } else {
+        ""
+    };
     let cookie = format!("{COOKIE}={value}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
     ([(SET_COOKIE, cookie)], Redirect::to(&next.to_string())).into_response()
 }

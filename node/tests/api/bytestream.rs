@@ -200,6 +200,32 @@ async fn a_client_may_be_read_to_its_end_before_the_early_answer() {
     sending.await.unwrap();
 }
 
+/// HAProxy turns a response into CANCELLED if it comes before the end of its request.
+#[tokio::test]
+async fn behind_a_proxy_every_response_follows_the_end_of_its_request() {
+    let server = Server::start().await;
+    let bytes = sample(1, 3_000_000);
+    let present = upload_name(server.put(bytes.clone()).await);
+    for (name, expected) in [(&*present, Code::Ok), ("no/upload", Code::InvalidArgument)] {
+        let (sender, receiver) = mpsc::channel(1);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        let address = "192.0.2.7".parse().unwrap();
+        request.metadata_mut().insert("x-forwarded-for", address);
+        let mut client = client(&server);
+        let call = tokio::spawn(async move { client.write(request).await });
+        for message in messages(name, &bytes, 0, 100_000) {
+            sender.send(message).await.expect("the server reads on");
+        }
+        assert!(!call.is_finished());
+        drop(sender);
+        let code = call
+            .await
+            .unwrap()
+            .map_or_else(|status| status.code(), |_| Code::Ok);
+        assert_eq!(code, expected);
+    }
+}
+
 #[tokio::test]
 async fn the_same_blob_may_be_sent_by_many_at_once() {
     let server = Server::start().await;

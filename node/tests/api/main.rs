@@ -25,6 +25,7 @@ mod http_turborepo;
 mod http_values;
 mod http_values_faults;
 mod index_only;
+mod interrupted;
 mod isolation;
 mod large_results;
 mod memory;

@@ -87,6 +87,7 @@ impl Site {
             identity: Identity::Anonymous,
             is_secure: true,
             is_tls: true,
+            route: Default::default(),
             access: AccessSource::fixed(Access::parse(rules).unwrap()).now(),
             notes: None,
             via: Default::default(),

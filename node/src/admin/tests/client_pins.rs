@@ -58,6 +58,7 @@ impl Caller {
             identity,
             is_secure,
             is_tls: is_secure,
+            route: Default::default(),
             access: AccessSource::fixed(rules()).now(),
             notes: None,
             via: Default::default(),

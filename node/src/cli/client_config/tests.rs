@@ -32,7 +32,7 @@ fn output(
     let command = Cli::try_parse_from(args)?.command;
     let client = command.client(Cluster {
         url: url.into(),
-        private_ca: true,
+        issued: Some(IssuedNames::All),
         anonymous,
     })?;
     let output = command.tool().output(&client);
@@ -98,7 +98,9 @@ fn each_tool_gets_the_settings_that_it_needs() {
         ("bst,--push", "access-token-reload-interval: 1"),
         ("bst,--auth,cert", "client-key: ~/.config/weir/client.key\n"),
         ("bst,--credentials-dir,/a b/", "cert: \"/a b/ca.pem\"\n"),
-        ("bazel", "--grpc_keepalive_time=30s\n"),
+        ("bazel", "--grpc_keepalive_time=10s\n"),
+        ("bst", "keepalive-time: 10\n"),
+        ("bst,--storage,http://cas:1", "keepalive-time: 60\n"),
         ("bazel", "--incompatible_remote_local_fallback"),
         ("bazel7", "--remote_download_all\n"),
         ("bazel,--push", "--credential_helper=cache.example=weir\n"),

@@ -1,6 +1,6 @@
 //! The node processes of a development cluster.
 //!
-//! Invariant: no child outlives the parent. On a clean end each gets SIGTERM and is
+//! Invariant: no child outlives the parent. On a clean end each gets SIGINT and is
 //! waited for; if the parent is killed, the kernel sends the signal.
 
 use std::{
@@ -98,7 +98,7 @@ impl NodeProcesses {
             let pid = i32::try_from(running.pid).ok().and_then(Pid::from_raw);
             if let Some(pid) = pid {
                 // It may have ended already.
-                let _ = kill_process(pid, Signal::TERM);
+                let _ = kill_process(pid, Signal::INT);
             }
         }
         let mut killed = Vec::new();

@@ -25,7 +25,7 @@ use crate::{
         method::ResponseFuture,
         resource_name::{self, ResourceName},
     },
-    listen::{admission::call_memory::CallMemory, caller::Connection},
+    listen::{admission::call_memory::CallMemory, caller::Connection, request_end::DiscardBytes},
     service::compression,
 };
 
@@ -40,6 +40,7 @@ pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> Respons
     Box::pin(async move {
         // tonic checks the headers and encodes the answer, but gets none of the messages.
         let (head, mut body) = request.into_parts();
+        let discard = DiscardBytes(service.drain_bytes);
         let request = Request::from_parts(head, Body::empty());
         let service = tower::service_fn(move |request: tonic::Request<Streaming<WriteRequest>>| {
             let (service, memory) = (service.clone(), memory.clone());
@@ -47,7 +48,9 @@ pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> Respons
             async move { service.write(request, &memory).await }
         });
         let codec = ReservingCodec::<WriteResponse, WriteRequest>::default();
-        Ok(Grpc::new(codec).client_streaming(service, request).await)
+        let mut response = Grpc::new(codec).client_streaming(service, request).await;
+        response.extensions_mut().insert(discard);
+        Ok(response)
     })
 }
 
@@ -110,7 +113,6 @@ impl ByteStream {
             }
         };
         let Some(mut upload) = upload else {
-            self.drain(&mut messages).await;
             return Ok((!is_compressed).then_some(digest.size));
         };
         let mut message = first;
@@ -140,17 +142,5 @@ impl ByteStream {
                 return Err(refused);
             }
         }
-    }
-
-    /// Reads and discards more of the request, up to `api.drain_bytes`: some proxies
-    /// turn an answer before the end of the request into an error.
-    async fn drain(&self, messages: &mut Messages) {
-        let mut drained = 0;
-        while drained < self.drain_bytes
-            && let Ok(Some(message)) = messages.next().await
-        {
-            drained += message.data_bytes as u64;
-        }
-        while let Ok(Some(_)) = messages.piece().await {}
     }
 }
