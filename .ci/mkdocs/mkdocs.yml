@@ -110,3 +110,4 @@ nav:
     - adr/0032-the-archive.md
     - adr/0033-browsing-without-an-index.md
     - adr/0034-deletion-needs-proof.md
+    - adr/0035-requests-through-proxies.md

@@ -14,6 +14,7 @@ mod environment;
 mod export;
 mod failover;
 mod formats;
+mod interruptions;
 mod joining;
 mod observability;
 mod pins;
