@@ -60,6 +60,7 @@ use rustix::fs::Mode;
 
 use weir_cluster::types::units::parse_duration as duration;
 
+pub use self::connection::{Authorization, CredentialArgs, Dialer, DialerError};
 use self::{
     connection::NodeArgs,
     terminal::{Output, print_error, say, say_json},

@@ -18,7 +18,7 @@ use crate::{
 
 /// An empty value counts as unset, because CI systems expand a missing secret to that.
 #[derive(Args, Clone, Default)]
-pub(in crate::cli) struct CredentialArgs {
+pub struct CredentialArgs {
     /// CA of the node's certificate, if this machine does not trust it already; implies TLS
     #[arg(long, global = true, value_name = "FILE", env = "WEIR_CA")]
     ca: Option<OsString>,

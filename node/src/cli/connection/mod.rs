@@ -4,24 +4,32 @@
 mod address;
 mod credentials;
 pub(super) mod dial;
+mod dialer;
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::Args;
+use futures::{FutureExt, future::BoxFuture};
+use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
-    transport::Channel,
+    transport::{self, Channel},
 };
+use tower::Service;
 
 use self::dial::{DialError, Stream};
 pub(super) use self::{
     address::{Address, Endpoint, Scheme},
-    credentials::{CredentialArgs, clean_token},
+    credentials::clean_token,
+};
+pub use self::{
+    credentials::CredentialArgs,
+    dialer::{Dialer, DialerError},
 };
 use super::terminal::warn_once;
 
@@ -30,6 +38,8 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A connection that sends the caller's token.
 pub(super) type Connection = InterceptedService<Channel, Authorization>;
+
+type Dialing = BoxFuture<'static, Result<TokioIo<Stream>, DialError>>;
 
 /// Arguments of commands that call the admin port.
 #[derive(Args, Clone)]
@@ -166,32 +176,46 @@ impl Target {
         let probed = self.probe().await.map_err(|error| self.explain(error))?;
         let is_tls = matches!(probed, Stream::Right(_));
         drop(probed);
+        let authorization = self.authorization(is_tls)?;
+        let (builder, connector) = (self.builder(is_tls)?, self.connector(is_tls));
+        let channel = builder.connect_with_connector(connector).await;
+        let channel = channel.with_context(|| format!("cannot connect to {}", self.address))?;
+        Ok(Connection::new(channel, authorization))
+    }
+
+    /// Warns if the token would cross the network in plain text.
+    fn authorization(&self, is_tls: bool) -> anyhow::Result<Authorization> {
         if !is_tls && self.token.is_some() && !self.endpoint.is_loopback() {
             let endpoint = &self.endpoint;
             warn_once(&format!(
                 "the token is sent to {endpoint} without encryption; use https:// and --ca"
             ));
         }
-        let authorization = self.token.as_deref().map(bearer).transpose()?;
-        let channel = self.channel(is_tls).await;
-        let channel = channel.with_context(|| format!("cannot connect to {}", self.address))?;
-        Ok(Connection::new(channel, Authorization(authorization)))
+        let header = self.token.as_deref().map(bearer).transpose()?;
+        Ok(Authorization(header))
     }
 
-    async fn channel(&self, is_tls: bool) -> anyhow::Result<Channel> {
-        let (endpoint, tls) = (self.endpoint.clone(), self.tls.clone().filter(|_| is_tls));
+    fn builder(&self, is_tls: bool) -> anyhow::Result<transport::Endpoint> {
+        let endpoint = &self.endpoint;
         let origin = format!("{}://{endpoint}", if is_tls { "https" } else { "http" });
         // With https here, tonic would add TLS of its own.
-        let mut channel = Channel::from_shared(format!("http://{endpoint}"))?;
-        channel = channel.origin(origin.parse()?);
-        if self.port == Port::Admin {
-            channel = channel.timeout(ADMIN_TIMEOUT);
-        }
-        let connector = tower::service_fn(move |_| {
+        let builder = Channel::from_shared(format!("http://{endpoint}"))?.origin(origin.parse()?);
+        Ok(match self.port {
+            Port::Admin => builder.timeout(ADMIN_TIMEOUT),
+            Port::Client => builder,
+        })
+    }
+
+    fn connector(
+        &self,
+        is_tls: bool,
+    ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = DialError, Future = Dialing> + use<>
+    {
+        let (endpoint, tls) = (self.endpoint.clone(), self.tls.clone().filter(|_| is_tls));
+        tower::service_fn(move |_: Uri| {
             let (endpoint, tls) = (endpoint.clone(), tls.clone());
-            async move { dial::open(&endpoint, tls.as_ref()).await.map(TokioIo::new) }
-        });
-        Ok(channel.connect_with_connector(connector).await?)
+            async move { dial::open(&endpoint, tls.as_ref()).await.map(TokioIo::new) }.boxed()
+        })
     }
 
     fn explain(&self, error: DialError) -> anyhow::Error {
@@ -208,8 +232,8 @@ impl Target {
 }
 
 /// Adds the caller's token to each request.
-#[derive(Clone)]
-pub(super) struct Authorization(Option<MetadataValue<Ascii>>);
+#[derive(Clone, Default)]
+pub struct Authorization(Option<MetadataValue<Ascii>>);
 
 impl Interceptor for Authorization {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
