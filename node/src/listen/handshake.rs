@@ -180,7 +180,6 @@ impl Handshake {
             identity,
             is_secure: true,
             is_tls: true,
-            route: Default::default(),
             ..connection
         };
         let stream = Either::Right(Box::new(stream));

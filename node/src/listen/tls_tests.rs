@@ -170,6 +170,23 @@ async fn a_certificate_is_an_identity_and_none_is_needed() {
 }
 
 #[tokio::test]
+async fn a_trusted_proxy_names_its_client_over_tls_and_cannot_make_plain_text_secure() {
+    let proxies = ["127.0.0.1 forwarded".parse().unwrap()];
+    let scene = Scene::new(|at| PortSettings::client(at).with_trusted_proxies(&proxies)).await;
+    for (scheme, may_upload) in [("https", true), ("http", false)] {
+        let mut stream = scene.connect(None).await.unwrap();
+        let request = format!(
+            "GET / HTTP/1.1\r\nforwarded: for=192.0.2.7;proto={scheme}\r\nconnection: close\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let expected = format!("anonymous@192.0.2.7:0 {may_upload}");
+        assert!(response.ends_with(&expected), "{response}");
+    }
+}
+
+#[tokio::test]
 async fn a_web_page_cannot_upload_through_a_browser() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = scene.connect(None).await.unwrap();
