@@ -53,6 +53,7 @@ nav:
   - operations/retention.md
   - operations/storage.md
   - operations/upstream.md
+  - operations/outbound.md
   - operations/archive.md
   - operations/monitoring.md
   - operations/alerts.md

@@ -25,6 +25,8 @@ pub mod action_records;
 pub mod blob;
 mod blocking;
 pub mod chunking;
+#[doc(hidden)]
+pub mod dial;
 pub mod disk;
 mod entropy;
 #[cfg(any(test, feature = "testing"))]

@@ -17,6 +17,7 @@ const FOLDERS: &[&str] = &[
     "entropy",
     "task",
     "blocking",
+    "dial",
     "http2",
     "disk",
     "journal",
@@ -147,6 +148,13 @@ const RULES: &[Rule] = &[
         except: &["cluster/src/raft/"],
         names: &["openraft", "sled"],
         tests_too: true,
+    },
+    Rule {
+        why: "every call tries all addresses of a name, through dial.rs",
+        files: &["cluster/src/", "node/src/"],
+        except: &["cluster/src/dial.rs"],
+        names: &["lookup_host", "TcpStream::connect"],
+        tests_too: false,
     },
     Rule {
         why: "the ring's points are pinned in one place",

@@ -29,6 +29,7 @@ use crate::{
     data_dir::{self, DataDir},
     listen::{Listener, PortSettings, RunningServer},
     open_files::{self, OpenFiles},
+    outbound::Outbound,
     telemetry::{
         self,
         requests::{Callers, RequestLayer},
@@ -49,6 +50,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // It asks for TLS files to be read again. Where there are none, it would end the process.
     let _hangup = signal(SignalKind::hangup())?;
     open_files::raise_limit();
+    Outbound::of_node(&config.outbound)?.install();
     tokio::select! {
         // First, so that a node with nothing to migrate starts and stops as usual.
         biased;

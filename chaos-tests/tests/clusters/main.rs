@@ -17,6 +17,7 @@ mod formats;
 mod interruptions;
 mod joining;
 mod observability;
+mod outbound;
 mod pins;
 mod savings;
 mod secure_advice;

@@ -5,14 +5,8 @@ mod resolver;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use futures::{
-    FutureExt,
-    future::{BoxFuture, select_ok},
-};
-use tokio::{
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use futures::{FutureExt, future::BoxFuture};
+use tokio::time::timeout;
 use tokio_rustls::{
     TlsConnector,
     rustls::{ClientConfig, pki_types::ServerName},
@@ -21,7 +15,10 @@ use tonic::codegen::StdError;
 
 pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 use self::resolver::Resolver;
-use crate::http2::{self, BETWEEN_NODES, Client, Http2Settings, TLS_BUFFER_BYTES, WindowBudget};
+use crate::{
+    dial,
+    http2::{self, BETWEEN_NODES, Client, Http2Settings, TLS_BUFFER_BYTES, WindowBudget},
+};
 
 /// Interval of HTTP/2 keepalive pings on idle connections, and the time for their
 /// answer: a peer that vanished without a word is noticed within ten seconds.
@@ -31,12 +28,6 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 /// attempt may go to an address that nobody has any more, since the node came back with another:
 /// without a deadline, calls would wait for minutes. The name lookup is not part of it.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
-
-/// Head start of each address of a name before the next one is tried too (RFC 8305).
-const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
-
-/// Most addresses of a name that are tried.
-const ADDRESSES_MAX: u32 = 8;
 
 /// A connection.
 #[cfg(not(all(test, tokio_unstable)))]
@@ -93,21 +84,15 @@ impl Dialer {
         Arc::new(move |address| {
             let (dialer, resolver) = (self.clone(), Arc::clone(&resolver));
             async move {
-                let found = (0..ADDRESSES_MAX).zip(resolver.resolve(&address).await?);
-                let open =
-                    |(turn, found)| dialer.clone().open(address.clone(), found, turn).boxed();
-                let attempts: Vec<_> = found.map(open).collect();
-                Ok(select_ok(attempts).await?.0)
+                let found = resolver.resolve(&address).await?;
+                dial::race(&found, |found| dialer.clone().open(address.clone(), found)).await
             }
             .boxed()
         })
     }
 
-    /// Opens a channel to the address that is at this place among those of its name.
-    async fn open(self, name: String, address: SocketAddr, turn: u32) -> Result<Channel, String> {
-        if turn > 0 {
-            sleep(NEXT_ADDRESS_DELAY * turn).await;
-        }
+    /// Opens a channel to one address of a name.
+    async fn open(self, name: String, address: SocketAddr) -> Result<Channel, String> {
         // Requests carry the name, for proxies that route by it.
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let origin = format!("{scheme}://{name}").parse();
@@ -127,7 +112,7 @@ impl Dialer {
             ping_timeout: KEEPALIVE,
             ..BETWEEN_NODES
         };
-        let stream = http2::prepare(TcpStream::connect(address).await?)?;
+        let stream = http2::prepare(dial::tcp(&[address]).await?)?;
         let Some((config, name)) = self.tls.map(|source| source()) else {
             return Ok(Client::start(stream, &settings).await?);
         };
@@ -148,8 +133,9 @@ pub(crate) async fn within_deadline<T>(
 #[cfg(test)]
 mod tests {
     use tokio::{
-        net::{TcpListener, TcpSocket},
+        net::{TcpListener, TcpSocket, TcpStream},
         runtime::Builder,
+        time::sleep,
     };
     use tonic::{Code, service::Routes};
     use weir_proto::cluster::{ReportRequest, peer_client::PeerClient};

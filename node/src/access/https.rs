@@ -1,6 +1,6 @@
 //! One GET request to an identity provider: for its public keys, or for a token.
 //!
-//! Only the configured address is called: redirects are not followed, and no proxy is used.
+//! Only the configured address is called: redirects are not followed.
 
 use std::{fmt, net::IpAddr, time::Duration};
 
@@ -12,10 +12,10 @@ use http::{
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use rustls::pki_types::CertificateDer;
-use tokio::{net::lookup_host, time::timeout};
+use tokio::time::timeout;
 use weir_cluster::task::spawn_blocking;
 
-use crate::outbound;
+use crate::outbound::{self, Destination, Outbound, TlsClient};
 
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,15 +80,15 @@ impl SecureUrl {
             .uri
             .port_u16()
             .unwrap_or(if self.is_tls { 443 } else { 80 });
-        let addresses: Vec<_> = lookup_host((self.host.as_str(), port)).await?.collect();
-        let connector = if self.is_tls {
-            let cas = cas.to_vec();
-            Some(spawn_blocking(|| outbound::connector_trusting(cas)).await??)
-        } else {
-            None
+        let cas = cas.to_vec();
+        let tls = match self.is_tls {
+            true => Some(spawn_blocking(|| TlsClient::http1(cas)).await??),
+            false => None,
         };
-        let tls = connector.as_ref().map(|it| (it, self.host.as_str()));
-        let socket = outbound::connect(&addresses, tls).await?;
+        let (host, tls) = (&*self.host, tls.as_ref());
+        let socket = Outbound::current()
+            .connect(Destination { host, port, tls })
+            .await?;
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::get(path)
             .header(HOST, self.uri.authority().map_or("", |host| host.as_str()))

@@ -139,7 +139,7 @@ fn validate(config: &Upstream) -> anyhow::Result<Vec<Address>> {
             !ca.contains("PRIVATE KEY-----"),
             "--upstream-ca contains a private key"
         );
-        outbound::roots(Some(ca)).context("--upstream-ca")?;
+        outbound::parse_cas(Some(ca)).context("--upstream-ca")?;
     }
     for (flag, path) in [
         ("--upstream-token-file", &config.token_file),

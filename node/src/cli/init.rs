@@ -20,8 +20,10 @@ use super::{
 };
 use crate::{
     config::Config,
+    config::OutboundConfig,
     data_dir::{BLOBS, DataDir, Founding, Origin},
     joining::JoinSecret,
+    outbound::Outbound,
     store::reset_retention_marks,
     tls::ClusterCa,
 };
@@ -133,6 +135,10 @@ impl JoinSecretArgs {
 impl Init {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let config = self.config.load()?;
+        if config.outbound != OutboundConfig::default() {
+            // A backup may be in a bucket.
+            Outbound::of_node(&config.outbound)?.install();
+        }
         create_files_for_owner_alone();
         let backup = self.backup()?;
         let mut settings = match &backup {

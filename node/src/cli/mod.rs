@@ -66,6 +66,7 @@ use self::{
     terminal::{Output, print_error, say, say_json},
 };
 use crate::config::{Config, ConfigError};
+use crate::outbound::Outbound;
 
 /// A replicated cache cluster for BuildStream, Bazel, Buck2, recc and Pants.
 ///
@@ -156,7 +157,15 @@ impl ConfigArgs {
 /// Parses the arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let outcome = match Cli::parse().command {
+    run(Cli::parse().command).unwrap_or_else(|error| {
+        print_error(&error);
+        ExitCode::FAILURE
+    })
+}
+
+fn run(command: Command) -> anyhow::Result<ExitCode> {
+    Outbound::of_command()?.install();
+    match command {
         Command::Dev(command) => command.run(),
         Command::Serve(command) => command.run(),
         Command::Init(command) => command.run(),
@@ -193,13 +202,6 @@ pub fn main() -> ExitCode {
         Command::Support(command) => command.run(),
         Command::Completions(command) => command.run(),
         Command::Man(command) => command.run(),
-    };
-    match outcome {
-        Ok(code) => code,
-        Err(error) => {
-            print_error(&error);
-            ExitCode::FAILURE
-        }
     }
 }
 

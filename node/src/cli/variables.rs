@@ -5,7 +5,10 @@ use std::env;
 use clap::{Command, CommandFactory};
 
 use super::Cli;
-use crate::config::Config;
+use crate::{
+    config::Config,
+    outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE},
+};
 
 /// A warning for each variable that is close to a known one. Other names that start with `WEIR_`
 /// are left alone: scripts have their own, and Kubernetes sets some for each service.
@@ -29,7 +32,9 @@ fn known() -> Vec<String> {
             collect(subcommand, names);
         }
     }
-    let mut names = vec!["WEIR_LOG".to_owned()];
+    let mut names = ["WEIR_LOG", PROXY_VARIABLE, NO_PROXY_VARIABLE]
+        .map(str::to_owned)
+        .to_vec();
     collect(&Cli::command(), &mut names);
     names.extend(Config::keys().iter().map(|key| Config::variable(key)));
     names

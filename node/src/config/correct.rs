@@ -41,6 +41,11 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     for (key, path) in [
         ("node.data", Some(&mut config.node.data)),
         ("tls.certificate", tls.certificate.as_mut()),
+        ("outbound.ca", config.outbound.ca.as_mut()),
+        (
+            "outbound.proxy_credentials",
+            config.outbound.proxy_credentials.as_mut(),
+        ),
         ("tls.key", tls.key.as_mut()),
         ("tls.client_ca", tls.client_ca.as_mut()),
         ("tls.client_crl", tls.client_crl.as_mut()),

@@ -13,6 +13,7 @@ mod api;
 mod capacity;
 mod correct;
 mod listen;
+mod outbound;
 mod proxies;
 mod read;
 mod shutdown;
@@ -34,6 +35,8 @@ pub(crate) use api::{ANNOUNCED_BATCH_BYTES, MAX_CLOSURE_DIGESTS};
 pub(crate) use correct::log_filter;
 pub(crate) use listen::DEFAULT_CONNECTIONS;
 pub use listen::ListenConfig;
+pub use outbound::OutboundConfig;
+pub(crate) use outbound::{ProxyChoice, ProxyException, ProxyUrl};
 pub(crate) use proxies::ProxyMechanism;
 pub use proxies::TrustedProxy;
 use read::Override;
@@ -58,6 +61,7 @@ pub struct Config {
     pub raft: RaftConfig,
     pub tls: TlsConfig,
     pub api: ApiConfig,
+    pub outbound: OutboundConfig,
     pub shutdown: ShutdownConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
@@ -244,6 +248,7 @@ impl Config {
         let others = self.listen.faults().into_iter();
         let others = others.chain(self.raft.faults()).chain(self.api.faults());
         let others = others.chain(self.trace.faults()).chain(self.tls.faults());
+        let others = others.chain(self.outbound.faults());
         for (key, message) in others.chain(self.shutdown.faults()) {
             expect(false, key, message);
         }

@@ -11,10 +11,10 @@ use http::{
     header::{ACCEPT, ACCEPT_ENCODING, HOST, LOCATION, USER_AGENT},
 };
 use hyper::body::Incoming;
-use tokio::{net::lookup_host, sync::OnceCell, time::timeout};
-use tokio_rustls::TlsConnector;
+use tokio::{sync::OnceCell, time::timeout};
 use url::{Host, Position, Url};
 use weir_cluster::{
+    dial,
     task::{AbortOnDrop, spawn_blocking},
     types::printable::printable,
 };
@@ -23,13 +23,9 @@ use super::{
     Failure, Location, STALL,
     guard::{Guard, Hop, is_tls, origin_text},
 };
-use crate::outbound::{self, Socket};
+use crate::outbound::{self, Destination, Outbound, Socket, TlsClient};
 
-/// Timeout of a DNS lookup, and of connecting to one address.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Most addresses of a name that are tried.
-const ADDRESSES: usize = 6;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A response with the status 200.
 pub(super) struct Reply {
@@ -41,7 +37,7 @@ pub(super) struct Reply {
 #[derive(Default)]
 pub(super) struct Client {
     /// Made on first use: most nodes never need the system's certificates.
-    tls: OnceCell<TlsConnector>,
+    tls: OnceCell<TlsClient>,
 }
 
 impl Client {
@@ -74,24 +70,25 @@ impl Client {
 
     async fn connect(&self, hop: &Hop, guard: &Guard) -> Result<Box<dyn Socket>, Failure> {
         let url = hop.url();
-        let connector = match is_tls(url) {
-            true => Some(self.connector().await.map_err(|it| unreachable(url, it))?),
+        let tls = match is_tls(url) {
+            true => Some(self.tls().await.map_err(|it| unreachable(url, it))?),
             false => None,
         };
-        let tls = connector.zip(url.host_str());
-        let mut cause = String::new();
-        for address in resolve(hop, guard).await? {
-            match timeout(CONNECT_TIMEOUT, outbound::connect(&[address], tls)).await {
-                Ok(Ok(socket)) => return Ok(socket),
-                Ok(Err(error)) => cause = error.to_string(),
-                Err(_) => cause = "connecting timed out".into(),
-            }
-        }
-        Err(unreachable(url, cause))
+        let to = Destination {
+            host: url.host_str().ok_or(Failure::NotAllowed)?,
+            port: url.port_or_known_default().unwrap_or_default(),
+            tls,
+        };
+        let outbound = Outbound::current();
+        let socket = match outbound.proxy_resolves_download(to) {
+            true => outbound.connect(to).await,
+            false => outbound.connect_at(to, &resolve(hop, guard).await?).await,
+        };
+        socket.map_err(|error| unreachable(url, error))
     }
 
-    async fn connector(&self) -> anyhow::Result<&TlsConnector> {
-        let load = || async { spawn_blocking(|| outbound::connector_trusting(Vec::new())).await? };
+    async fn tls(&self) -> anyhow::Result<&TlsClient> {
+        let load = || async { spawn_blocking(|| TlsClient::http1(Vec::new())).await? };
         self.tls.get_or_try_init(load).await
     }
 }
@@ -107,11 +104,10 @@ async fn resolve(hop: &Hop, guard: &Guard) -> Result<Vec<SocketAddr>, Failure> {
         Host::Ipv6(address) => return Ok(vec![(IpAddr::V6(address), port).into()]),
         Host::Domain(name) => name,
     };
-    let found = timeout(CONNECT_TIMEOUT, lookup_host((name, port))).await;
+    let found = timeout(LOOKUP_TIMEOUT, dial::resolve((name, port))).await;
     let found = found.map_err(|_| unreachable(url, "the DNS lookup timed out"))?;
-    let found = found.map_err(|error| unreachable(url, error))?;
-    let allowed = found.filter(|address| guard.allows_resolved(address.ip()));
-    let allowed: Vec<_> = allowed.take(ADDRESSES).collect();
+    let mut allowed = found.map_err(|error| unreachable(url, error))?;
+    allowed.retain(|address| guard.allows_resolved(address.ip()));
     match allowed.is_empty() {
         true => Err(Failure::NotPublic(origin_text(url))),
         false => Ok(allowed),

@@ -12,16 +12,13 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
     version::TLS13,
 };
-use tokio::{
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{
     Code, Status,
     transport::{Channel, Endpoint, Uri},
 };
-use weir_cluster::{ClusterId, state::ClusterVersion};
+use weir_cluster::{ClusterId, dial, state::ClusterVersion};
 use weir_proto::cluster::{JoinRequest, joining_client::JoiningClient};
 
 use super::{JoinSecret, Prover, mac, token_name};
@@ -86,8 +83,8 @@ fn refusal(status: Status) -> JoinError {
 /// Connects to a node; returns its certificate, too, which nobody has verified.
 pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
     // Outside the deadline: the resolver has its own, and one silent name server takes as long.
-    let found: Vec<_> = lookup_host(address).await?.collect();
-    let connected = timeout(CONNECT_LIMIT, TcpStream::connect(&*found)).await;
+    let found = dial::resolve(address).await?;
+    let connected = timeout(CONNECT_LIMIT, dial::tcp(&found)).await;
     let stream = connected.context("no response")??;
     let shaken = timeout(CONNECT_LIMIT, shake_hands(stream)).await;
     let stream = shaken.context("no TLS handshake")?.context(

@@ -6,11 +6,9 @@
 
 use std::time::Duration;
 
-use tokio::{
-    net::{TcpStream, lookup_host},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tonic::Status;
+use weir_cluster::dial;
 use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
 
 use super::client;
@@ -31,7 +29,7 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
     let (mut why, mut found) = (String::new(), Vec::new());
     for _ in 0..TRIES {
         if found.is_empty() {
-            let Ok(lookup) = timeout(LOOKUP_LIMIT, lookup_host(address)).await else {
+            let Ok(lookup) = timeout(LOOKUP_LIMIT, dial::resolve(address)).await else {
                 why = format!("no response from DNS in {} s", LOOKUP_LIMIT.as_secs());
                 break;
             };
@@ -44,7 +42,7 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
                 }
             }
         }
-        match timeout(TRY_LIMIT, TcpStream::connect(&*found)).await {
+        match timeout(TRY_LIMIT, dial::tcp(&found)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => why = error.to_string(),
             Err(_) => why = format!("no response in {} s", TRY_LIMIT.as_secs()),

@@ -1,17 +1,17 @@
 //! The secrets with which a node identifies itself to an upstream.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, path::Path};
 
 use anyhow::{Context, ensure};
 use http::HeaderValue;
-use rustls::{
-    ClientConfig,
-    pki_types::{CertificateDer, PrivateKeyDer},
-};
-use tokio_rustls::TlsConnector;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use weir_cluster::state::upstreams::Upstream;
 
-use crate::{outbound, text_file, tls::read_identity};
+use crate::{
+    outbound::{TlsClient, parse_cas},
+    text_file,
+    tls::read_identity,
+};
 
 /// Longest token. Servers limit all headers together to about as much.
 const TOKEN_BYTES: usize = 8 << 10;
@@ -63,17 +63,10 @@ impl Credentials {
     }
 
     /// A TLS client for HTTP/2. Without a `ca`, it blocks to read those of the system.
-    pub(super) fn tls_connector(&self, ca: Option<&str>) -> anyhow::Result<TlsConnector> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(outbound::roots(ca)?);
-        let mut config = match &self.identity {
-            Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key())?,
-            None => builder.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Arc::new(config).into())
+    pub(super) fn tls_client(&self, ca: Option<&str>) -> anyhow::Result<TlsClient> {
+        let identity = self.identity.as_ref();
+        let identity = identity.map(|(chain, key)| (chain.clone(), key.clone_key()));
+        TlsClient::http2(parse_cas(ca)?, identity)
     }
 }
 

@@ -9,19 +9,12 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use futures::{
-    future::{BoxFuture, select_ok},
-    stream,
-};
+use futures::{future::BoxFuture, stream};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
-use tokio::{
-    net::lookup_host,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{Service, ServiceExt};
 use weir_cluster::task::spawn_blocking;
@@ -29,7 +22,7 @@ use weir_cluster::task::spawn_blocking;
 use super::{Address, credentials::Credentials};
 use crate::{
     listen::via::VIA,
-    outbound::{self, Socket},
+    outbound::{Destination, Outbound, Socket, USER_AGENT},
 };
 
 /// Bytes that may be in flight or unread in a stream: 40 MB/s at a round-trip time of 100 ms.
@@ -44,12 +37,6 @@ const CONNECTION_WINDOW: u32 = (MAX_STREAMS as u32 + 4) * STREAM_WINDOW;
 /// gRPC servers permit a ping every five minutes by default, and only during calls.
 const PING_INTERVAL: Duration = Duration::from_secs(360);
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Most addresses of a name that are tried, and the head start of each over the next (RFC 8305).
-const MAX_ADDRESSES: u32 = 8;
-const HEAD_START: Duration = Duration::from_millis(250);
-
 /// A response that stays below this rate counts as stalled.
 const MIN_BYTES_PER_SECOND: f64 = 16_384.0;
 
@@ -62,17 +49,12 @@ pub(super) fn channel(
     // With https here, tonic would add TLS of its own.
     let endpoint = Channel::from_shared(format!("http://{}", address.authority()))?
         .origin(address.to_string().parse()?)
-        .user_agent(concat!("weir/", env!("CARGO_PKG_VERSION")))?
+        .user_agent(USER_AGENT)?
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keep_alive_interval(PING_INTERVAL);
-    let connector = tower::service_fn(move |_| {
-        let connecting = connect(address.clone(), ca.clone(), Arc::clone(&credentials));
-        async move {
-            let socket = timeout(CONNECT_TIMEOUT, connecting).await;
-            socket.context("cannot connect")?.map(TokioIo::new)
-        }
-    });
+    let connector =
+        tower::service_fn(move |_| connect(address.clone(), ca.clone(), Arc::clone(&credentials)));
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
@@ -80,22 +62,16 @@ async fn connect(
     address: Address,
     ca: Option<String>,
     credentials: Arc<Credentials>,
-) -> anyhow::Result<Box<dyn Socket>> {
+) -> anyhow::Result<TokioIo<Box<dyn Socket>>> {
     let tls = match address.is_tls {
-        true => Some(spawn_blocking(move || credentials.tls_connector(ca.as_deref())).await??),
+        true => Some(spawn_blocking(move || credentials.tls_client(ca.as_deref())).await??),
         false => None,
     };
-    let tls = tls.as_ref().map(|connector| (connector, &*address.host));
-    let resolved = lookup_host(address.authority()).await?;
-    let mut attempts = Vec::new();
-    for (rank, socket_address) in (0..MAX_ADDRESSES).zip(resolved) {
-        attempts.push(Box::pin(async move {
-            sleep(HEAD_START * rank).await;
-            outbound::connect(&[socket_address], tls).await
-        }));
-    }
-    ensure!(!attempts.is_empty(), "the host name has no address");
-    Ok(select_ok(attempts).await?.0)
+    let (host, port, tls) = (&*address.host, address.port, tls.as_ref());
+    let socket = Outbound::current()
+        .connect(Destination { host, port, tls })
+        .await?;
+    Ok(TokioIo::new(socket))
 }
 
 /// The service below a gRPC client.
@@ -159,6 +135,7 @@ fn stalled(limit: Duration) -> Status {
 mod tests {
     use futures::StreamExt;
     use http_body::Frame;
+    use tokio::time::sleep;
 
     use super::*;
 

@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use crate::task::spawn;
+use crate::{dial, task::spawn};
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
@@ -44,9 +44,7 @@ struct Name {
 impl Resolver {
     /// Asks the resolver of the operating system.
     pub(super) fn system() -> Arc<Self> {
-        Self::new(|address| {
-            async move { Ok(tokio::net::lookup_host(address).await?.collect()) }.boxed()
-        })
+        Self::new(|address| dial::resolve(address).boxed())
     }
 
     pub(super) fn new(
@@ -86,10 +84,7 @@ impl Resolver {
         let (sender, outcome) = watch::channel(previous);
         let lookup = (self.lookup)(address.to_owned());
         spawn(async move {
-            let found = match lookup.await {
-                Ok(addresses) if addresses.is_empty() => Err("the name has no address".into()),
-                found => found.map_err(|error| error.to_string()),
-            };
+            let found = lookup.await.map_err(|error| error.to_string());
             if found.is_ok() || sender.borrow().is_err() {
                 drop(sender.send_replace(found));
             }

@@ -34,20 +34,15 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    net::lookup_host,
     sync::Notify,
     time::{Instant, sleep, timeout},
 };
-use tokio_rustls::TlsConnector;
 
 use super::{
     innermost,
     rejection::{self, Rejection},
 };
-use crate::outbound::{self, Socket};
-
-/// For name resolution, TCP and TLS together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::outbound::{Destination, Outbound, Socket, TlsClient, parse_cas};
 
 /// Amazon closes idle connections after about 20 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -86,7 +81,7 @@ impl Transport {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-            .build(Dialer(outbound::tls_connector(ca)?));
+            .build(Dialer(TlsClient::http1(parse_cas(ca)?)?));
         Ok(Self {
             client,
             stall_timeout,
@@ -266,15 +261,17 @@ impl Body for Upload {
 
 /// Opens the connections of the pool.
 #[derive(Clone)]
-struct Dialer(TlsConnector);
+struct Dialer(TlsClient);
 
 impl Dialer {
     async fn dial(self, uri: Uri) -> io::Result<Stream> {
         let is_tls = uri.scheme_str() == Some("https");
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
-        let socket = outbound::connect(&addresses, is_tls.then_some((&self.0, host))).await?;
+        let to = Destination {
+            host: uri.host().unwrap_or_default(),
+            port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+            tls: is_tls.then_some(&self.0),
+        };
+        let socket = Outbound::current().connect(to).await?;
         Ok(Stream(TokioIo::new(socket)))
     }
 }
@@ -289,8 +286,7 @@ impl tower::Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let dialing = self.clone().dial(uri);
-        Box::pin(async { timeout(CONNECT_TIMEOUT, dialing).await? })
+        Box::pin(self.clone().dial(uri))
     }
 }
 

@@ -115,7 +115,7 @@ fn read_ca(file: &str) -> anyhow::Result<String> {
         let lines: Vec<_> = body.split_whitespace().collect();
         pem += &format!("{BEGIN}\n{}\n{END}\n", lines.join("\n"));
     }
-    outbound::roots(Some(&pem))?;
+    outbound::parse_cas(Some(&pem))?;
     Ok(pem)
 }
 

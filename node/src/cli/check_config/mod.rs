@@ -16,6 +16,7 @@ use super::{ConfigArgs, Output, init::apply_setting, say, say_json, terminal::no
 use crate::{
     access::Access,
     config::{Config, ConfigError},
+    outbound::Outbound,
     text_file, tls,
 };
 
@@ -112,6 +113,9 @@ impl Findings {
         let tls = tls::check(&config.tls);
         self.errors.extend(tls.errors);
         self.warnings.extend(tls.warnings);
+        let outbound = Outbound::of_node(&config.outbound).err();
+        self.errors
+            .extend(outbound.map(|error| format!("{error:#}")));
         self.warnings.extend(machine::warnings(&config));
         Some(config)
     }

@@ -9,9 +9,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
 
 use crate::{
+    outbound::TlsClient,
     text_file,
     tls::{read_certificates, read_identity},
 };
@@ -96,19 +97,10 @@ impl CredentialArgs {
 
     /// Reads the CA and the client certificate.
     pub(super) fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots(path(&self.ca))?);
-        let mut config = match (path(&self.cert), path(&self.key)) {
-            (Some(cert), key) => {
-                let (chain, key) = read_identity(cert, key.unwrap_or(cert))?;
-                builder.with_client_auth_cert(chain, key)?
-            }
-            (None, _) => builder.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Arc::new(config))
+        let cas = path(&self.ca).map(read_ca).transpose()?;
+        let identity = |cert| read_identity(cert, path(&self.key).unwrap_or(cert));
+        let identity = path(&self.cert).map(identity).transpose()?;
+        Ok(TlsClient::http2(cas.unwrap_or_default(), identity)?.config())
     }
 
     /// Rejects a key that nothing would use. A variable may be meant for something else.
@@ -142,28 +134,23 @@ pub(in crate::cli) fn clean_token(text: &str) -> anyhow::Result<String> {
     Ok(token.into())
 }
 
-/// This CA, or else those that the system trusts. Rejects a file with a private key: the `ca.pem`
-/// of a data directory would work, and people would hand it out.
-fn roots(ca: Option<&Path>) -> anyhow::Result<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    let Some(ca) = ca else {
-        // A machine without any is told that the node's CA is not trusted, which is the cause.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(roots);
-    };
+/// Rejects a file with a private key: the `ca.pem` of a data directory would work, and people would
+/// hand it out.
+fn read_ca(ca: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     ensure!(
         !text_file::read(ca).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
         "{} holds a private key: give it to no client. For --ca, save what `weir client-config \
          --print-ca` prints, or use the ca.pem of `weir certs`",
         ca.display()
     );
-    let (usable, _) = roots.add_parsable_certificates(read_certificates(ca)?);
+    let cas = read_certificates(ca)?;
+    let (usable, _) = RootCertStore::empty().add_parsable_certificates(cas.clone());
     ensure!(
         usable > 0,
         "the certificates in {} are damaged",
         ca.display()
     );
-    Ok(roots)
+    Ok(cas)
 }
 
 #[cfg(test)]
@@ -204,9 +191,9 @@ mod tests {
         let file = dir.path().join("ca.pem");
         let ca = ClusterCa::create().unwrap();
         ca.write(&file).unwrap();
-        let error = roots(Some(&file)).unwrap_err().to_string();
+        let error = read_ca(&file).unwrap_err().to_string();
         assert!(error.contains("client-config --print-ca"), "{error}");
         fs::write(&file, ca.public_pem()).unwrap();
-        assert_eq!(roots(Some(&file)).unwrap().len(), 1);
+        assert_eq!(read_ca(&file).unwrap().len(), 1);
     }
 }

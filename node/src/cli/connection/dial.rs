@@ -2,22 +2,20 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures::future::select_ok;
 use rustls::{AlertDescription, CertificateError, ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, lookup_host},
-    time::{sleep, timeout},
+    net::TcpStream,
+    time::timeout,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
+use weir_cluster::dial;
 
 use super::address::Endpoint;
+use crate::outbound::{Outbound, Proxy};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Head start of each address of a name over the next one (RFC 8305).
-const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Longest wait for the handshake, and for the first response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,6 +32,8 @@ pub(in crate::cli) enum DialError {
     Resolve(io::Error),
     #[error("{0}; check that the node runs, its port, and firewalls on the way")]
     Connect(io::Error),
+    #[error("{0} (WEIR_PROXY)")]
+    Proxy(io::Error),
     #[error("it accepts connections but does not respond; check the node, and proxies on the way")]
     Silent,
     #[error("this port does not speak TLS; use http://, or set tls.names on the node")]
@@ -58,28 +58,37 @@ pub(in crate::cli) enum DialError {
 }
 
 pub(in crate::cli) async fn resolve(endpoint: &Endpoint) -> Result<Vec<SocketAddr>, DialError> {
-    let found = lookup_host((&*endpoint.host, endpoint.port)).await;
-    let found: Vec<_> = found.map_err(DialError::Resolve)?.collect();
-    match found.is_empty() {
-        true => Err(DialError::Resolve(io::Error::other("it has no address"))),
-        false => Ok(found),
-    }
+    let found = dial::resolve((&*endpoint.host, endpoint.port)).await;
+    found.map_err(DialError::Resolve)
 }
 
 /// Connects to the first of the addresses that accepts. There must be at least one.
 pub(in crate::cli) async fn tcp(addresses: &[SocketAddr]) -> Result<TcpStream, DialError> {
-    let attempts = addresses.iter().zip(0..).map(|(address, rank)| {
-        Box::pin(async move {
-            sleep(HEAD_START * rank).await;
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
-            Ok(stream)
-        })
-    });
-    match timeout(CONNECT_TIMEOUT, select_ok(attempts)).await {
-        Ok(first) => Ok(first.map_err(DialError::Connect)?.0),
-        Err(_) => Err(DialError::Connect(io::ErrorKind::TimedOut.into())),
-    }
+    within_timeout(dial::tcp(addresses))
+        .await
+        .map_err(DialError::Connect)
+}
+
+/// The proxy that leads to an endpoint; none if it is reached directly.
+pub(in crate::cli) fn proxy(endpoint: &Endpoint, is_tls: bool) -> Option<Proxy> {
+    Outbound::current()
+        .proxy_for(&endpoint.host, endpoint.port, is_tls)
+        .cloned()
+}
+
+pub(in crate::cli) async fn tunnel(
+    proxy: &Proxy,
+    endpoint: &Endpoint,
+) -> Result<TcpStream, DialError> {
+    within_timeout(proxy.tunnel(&endpoint.host, endpoint.port))
+        .await
+        .map_err(DialError::Proxy)
+}
+
+async fn within_timeout(
+    connecting: impl Future<Output = io::Result<TcpStream>>,
+) -> io::Result<TcpStream> {
+    timeout(CONNECT_TIMEOUT, connecting).await?
 }
 
 /// Opens a connection, with TLS if there is a configuration for it.
@@ -87,7 +96,10 @@ pub(in crate::cli) async fn open(
     endpoint: &Endpoint,
     tls: Option<&Arc<ClientConfig>>,
 ) -> Result<Stream, DialError> {
-    let stream = tcp(&resolve(endpoint).await?).await?;
+    let stream = match proxy(endpoint, tls.is_some()) {
+        Some(proxy) => tunnel(&proxy, endpoint).await?,
+        None => tcp(&resolve(endpoint).await?).await?,
+    };
     let Some(tls) = tls else {
         return Ok(Either::Left(stream));
     };

@@ -32,6 +32,7 @@ pub use self::{
     dialer::{Dialer, DialerError},
 };
 use super::terminal::warn_once;
+use crate::outbound::Proxy;
 
 /// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -158,6 +159,11 @@ impl Target {
             encryption,
             tls: tls.transpose()?,
         })
+    }
+
+    /// The proxy that leads to it; none if it is reached directly.
+    pub(super) fn proxy(&self) -> Option<Proxy> {
+        dial::proxy(&self.endpoint, self.tls.is_some())
     }
 
     /// Finds out whether a connection works, and returns the one that it has used up for that.

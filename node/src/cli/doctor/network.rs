@@ -36,11 +36,12 @@ pub(super) fn options(
     let target = report.require("options", target)?;
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let proxy = PROXY_VARIABLES.into_iter().find(is_set);
-    if let Some(name) = proxy.filter(|_| !target.endpoint.is_loopback()) {
+    if let Some(name) = proxy.filter(|_| !target.endpoint.is_loopback() && target.proxy().is_none())
+    {
         let host = &target.endpoint.host;
         let advice = format_args!(
             "{name} is set: these checks connect directly, but BuildStream uses the proxy unless \
-             no_proxy has {host}"
+             no_proxy has {host}; set WEIR_PROXY=environment to check that route"
         );
         report.warn("options", advice);
     }
@@ -49,15 +50,24 @@ pub(super) fn options(
 
 pub(super) async fn check(report: &mut Report, target: &Target) -> Result<(), Failed> {
     let endpoint = &target.endpoint;
-    let addresses = report.require("DNS", dial::resolve(endpoint).await)?;
-    let listed: Vec<_> = addresses.iter().map(|it| it.ip().to_string()).collect();
-    let listed = listed.join(", ");
-    report.pass("DNS", format_args!("{} is {listed}", endpoint.host));
-
-    let began = Instant::now();
-    drop(report.require("TCP", dial::tcp(&addresses).await)?);
-    let milliseconds = began.elapsed().as_secs_f64() * 1e3;
-    let connected = format_args!("connected to {endpoint} in {milliseconds:.1} ms");
+    let (connected, route) = match target.proxy() {
+        Some(proxy) => {
+            report.skip("DNS", "the proxy resolves the name");
+            (
+                timed(dial::tunnel(&proxy, endpoint)).await,
+                format!(" through {proxy}"),
+            )
+        }
+        None => {
+            let addresses = report.require("DNS", dial::resolve(endpoint).await)?;
+            let listed: Vec<_> = addresses.iter().map(|it| it.ip().to_string()).collect();
+            let listed = listed.join(", ");
+            report.pass("DNS", format_args!("{} is {listed}", endpoint.host));
+            (timed(dial::tcp(&addresses)).await, String::new())
+        }
+    };
+    let milliseconds = report.require("TCP", connected)?;
+    let connected = format_args!("connected to {endpoint}{route} in {milliseconds:.1} ms");
     report.pass("TCP", connected);
 
     match target.probe().await {
@@ -76,6 +86,15 @@ pub(super) async fn check(report: &mut Report, target: &Target) -> Result<(), Fa
         Err(error) => return Err(report.stop("TLS", error)),
     }
     Ok(())
+}
+
+/// Milliseconds until a connection is open.
+async fn timed(
+    connecting: impl Future<Output = Result<TcpStream, DialError>>,
+) -> Result<f64, DialError> {
+    let began = Instant::now();
+    drop(connecting.await?);
+    Ok(began.elapsed().as_secs_f64() * 1e3)
 }
 
 fn certificate(report: &mut Report, stream: &TlsStream<TcpStream>, host: &str) {

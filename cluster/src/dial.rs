@@ -1,0 +1,120 @@
+//! Name lookups and TCP connections, for every call that Weir makes. Internal to Weir's crates.
+//!
+//! The addresses of a name race each other (RFC 8305). Trying them in turn would spend the caller's
+//! whole timeout on a first one that drops packets, as filtered IPv6 or a lost zone does.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::{
+    net::{TcpStream, ToSocketAddrs, lookup_host},
+    time::{Instant, timeout},
+};
+
+/// Head start of each attempt over the next, unless it fails sooner.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The addresses of a name, at least one. IPv6 and IPv4 alternate, since one of them is often
+/// unreachable as a whole.
+pub async fn resolve(name: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
+    let addresses = alternate_families(lookup_host(name).await?.collect());
+    match addresses.is_empty() {
+        true => Err(io::Error::other("the name has no address")),
+        false => Ok(addresses),
+    }
+}
+
+/// Connects to the first of the addresses that accepts. The caller limits the time.
+pub async fn tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let stream = race(addresses, TcpStream::connect).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// The first attempt that succeeds. If none does, the error of the one that took longest, which has
+/// usually got furthest: a rejected certificate says more than a missing route.
+///
+/// # Panics
+///
+/// If there is no address.
+pub async fn race<T, E, F: Future<Output = Result<T, E>>>(
+    addresses: &[SocketAddr],
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<T, E> {
+    let mut waiting = addresses.iter();
+    let mut running = FuturesUnordered::new();
+    let mut failures = Vec::new();
+    loop {
+        if let Some(address) = waiting.next() {
+            let (began, attempt) = (Instant::now(), attempt(*address));
+            running.push(async move { attempt.await.map_err(|error| (began.elapsed(), error)) });
+        }
+        let ended = match waiting.len() {
+            0 => Ok(running.next().await),
+            _ => timeout(HEAD_START, running.next()).await,
+        };
+        match ended {
+            Ok(Some(Ok(success))) => return Ok(success),
+            Ok(Some(Err(failure))) => failures.push(failure),
+            Ok(None) => break,
+            Err(_) => {}
+        }
+    }
+    let longest = failures.into_iter().max_by_key(|(took, _)| *took);
+    Err(longest.expect("there is an address").1)
+}
+
+/// Keeps the order within each family, and the first address first.
+fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let mut counts = [0, 0];
+    let rank = |address: SocketAddr| {
+        let count = &mut counts[usize::from(address.is_ipv6())];
+        *count += 1;
+        (*count, address)
+    };
+    let mut ranked: Vec<_> = addresses.into_iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, address)| address).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_or_failing_address_delays_the_next_by_its_head_start_at_most() {
+        const SILENT: (u64, bool) = (100_000, false);
+        // Each attempt takes so many milliseconds, and succeeds or not.
+        for (attempts, expected, expected_ms) in [
+            (vec![(10, true), (0, true)], Ok(0), 10),
+            (vec![SILENT, SILENT, (10, true)], Ok(2), 510),
+            (vec![(5, false), (10, true)], Ok(1), 15),
+            (vec![(900, true), (5, false)], Ok(0), 900),
+            (vec![(1, false), (80, false), (1, false)], Err(1), 82),
+        ] {
+            let ports = 0..attempts.len() as u16;
+            let addresses: Vec<_> = ports.map(|port| ([192, 0, 2, 1], port).into()).collect();
+            let attempt = |address: SocketAddr| {
+                let (port, (ms, succeeds)) =
+                    (address.port(), attempts[usize::from(address.port())]);
+                async move {
+                    sleep(Duration::from_millis(ms)).await;
+                    if succeeds { Ok(port) } else { Err(port) }
+                }
+            };
+            let start = Instant::now();
+            assert_eq!(race(&addresses, attempt).await, expected, "{attempts:?}");
+            assert_eq!(start.elapsed().as_millis(), expected_ms, "{attempts:?}");
+        }
+    }
+
+    #[test]
+    fn families_alternate() {
+        let parse = |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect();
+        let expected: Vec<SocketAddr> = parse("[::1]:1 192.0.2.1:1 [::2]:1 [::3]:1");
+        let found = parse("[::1]:1 [::2]:1 [::3]:1 192.0.2.1:1");
+        assert_eq!(alternate_families(found), expected);
+    }
+}
