@@ -78,7 +78,7 @@ impl Client {
         let sent = self.sender.send_request(head, is_empty);
         let (response, stream) = sent.map_err(status_of)?;
         // Errors reach the response too. Most bodies are sent at once, and need no task.
-        let mut sending = outgoing::send(body, stream).map(drop).boxed();
+        let mut sending = outgoing::send(body, stream, usize::MAX).map(drop).boxed();
         let is_sent = is_empty || (&mut sending).now_or_never().is_some();
         let task = (!is_sent).then(|| AbortOnDrop(spawn(sending)));
         let (head, stream) = response.await.map_err(status_of)?.into_parts();

@@ -18,15 +18,20 @@ const SMALL_BYTES: usize = 32 << 10;
 
 type Next = Option<Result<Frame<Bytes>, Status>>;
 
-/// Sends a body as fast as the receiver takes it. Ends early if the stream is reset.
-pub(super) async fn send(mut body: Body, mut stream: SendStream<Bytes>) -> Result<(), h2::Error> {
+/// Sends a body as fast as the receiver takes it, in frames of at most `frame_bytes`. Ends early if the
+/// stream is reset.
+pub(super) async fn send(
+    mut body: Body,
+    mut stream: SendStream<Bytes>,
+    frame_bytes: usize,
+) -> Result<(), h2::Error> {
     let mut peeked = None;
     loop {
         let next = match peeked.take() {
             Some(next) => next,
             None => poll_fn(|context| poll_next(context, &mut body, &mut stream)).await?,
         };
-        let data = match next.map(|frame| frame.map(Frame::into_data)) {
+        let mut data = match next.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(last))) => {
                 return stream.send_trailers(last.into_trailers().unwrap_or_default());
@@ -47,6 +52,9 @@ pub(super) async fn send(mut body: Body, mut stream: SendStream<Bytes>) -> Resul
         if !is_last && data.len() <= SMALL_BYTES {
             peeked = body.frame().now_or_never();
             is_last = matches!(peeked, Some(None));
+        }
+        while data.len() > frame_bytes {
+            stream.send_data(data.split_to(frame_bytes), false)?;
         }
         stream.send_data(data, is_last)?;
         if is_last {

@@ -19,13 +19,17 @@ use tokio::{
 use tonic::{body::Body, codegen::StdError};
 
 use super::{
-    FRAME_BYTES, HEADER_BYTES, Http2Settings, batched_writes::BatchedWrites, incoming,
-    keepalive::Keepalive, outgoing, receiving::Receiving, tuner::Tuner,
+    FRAME_BYTES, HEADER_BYTES, Http2Settings, TLS_BUFFER_BYTES, batched_writes::BatchedWrites,
+    incoming, keepalive::Keepalive, outgoing, receiving::Receiving, tuner::Tuner,
 };
 use crate::task::spawn;
 
 /// Deadline for the client's preface.
 const PREFACE_LIMIT: Duration = Duration::from_secs(10);
+
+/// Longest frame of a response: one write to the socket. Nothing can overtake a frame, and gRPC's C
+/// library allows them to have megabytes, but closes a connection whose ping waits for a minute.
+pub(super) const RESPONSE_FRAME_BYTES: usize = TLS_BUFFER_BYTES;
 
 /// Serves a connection until it is closed. Each request gets a task, which is cancelled when the
 /// client resets its stream. After `stop`, the requests in progress are finished (GOAWAY).
@@ -92,6 +96,6 @@ async fn send_response(
     let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
     match is_empty {
         true => Ok(()),
-        false => outgoing::send(body, stream).await,
+        false => outgoing::send(body, stream, RESPONSE_FRAME_BYTES).await,
     }
 }

@@ -235,3 +235,15 @@ async fn requests_that_are_given_up_do_not_end_the_connection() {
         client.read_exact(&mut payload).await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
+    let ((client, server), settings) = (link(), BETWEEN_NODES);
+    let client = Client::start(client, &settings).await.unwrap();
+    tokio::spawn(
+        async move { serve(server, &settings, |it| respond(it).boxed(), pending()).await },
+    );
+    let mut body = call(&client, "/download", 0).await.unwrap().into_body();
+    let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(first.len(), server::RESPONSE_FRAME_BYTES);
+}
