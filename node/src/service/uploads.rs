@@ -73,10 +73,17 @@ impl Blobs {
         if caller.permit(Permission::Store)? == Permit::Skip {
             return Ok(None);
         }
-        let digest = digest.within(caller.keyspace());
         let span = debug_span!("upload", %caller, size = digest.size);
-        let opening = self.open(digest, name, start, span.clone());
-        opening.instrument(span).await
+        let opening = self.open(digest.within(caller.keyspace()), name, start, span.clone());
+        match opening.instrument(span).await {
+            // The store asks for a blob that one owner still lacks, while its status is complete.
+            Err(Error::NotResumable(_))
+                if self.find_missing(caller, &[digest]).await?.is_empty() =>
+            {
+                Ok(None)
+            }
+            opened => opened,
+        }
     }
 
     /// Verifies and stores a small blob whose bytes are all here; on OK it is durable, or not to

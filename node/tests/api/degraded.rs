@@ -20,6 +20,7 @@ use weir_proto::{
     buildstream::v2::{
         GetReferenceRequest, StatusRequest, reference_storage_client::ReferenceStorageClient,
     },
+    bytestream::byte_stream_client::ByteStreamClient,
     reapi::{
         ActionResult, GetActionResultRequest, UpdateActionResultRequest,
         action_cache_client::ActionCacheClient,
@@ -28,6 +29,7 @@ use weir_proto::{
 
 use crate::{
     asset::{fetch_from, uris},
+    bytestream::{message, upload_name},
     cluster::Cluster,
     support::{code, sample, send, unconfirmed, until, wire},
 };
@@ -215,4 +217,28 @@ async fn the_push_probe_fails_while_pushes_would() {
         passes().await,
         "a full cache ends no build, and keeps its pulls"
     );
+}
+
+#[tokio::test]
+async fn a_present_blob_ends_a_resumed_upload_although_an_owner_lacks_it() {
+    let cluster = Cluster::start(3).await;
+    for lacking in 1..=3 {
+        let bytes = sample(lacking, 2 << 20);
+        let others = cluster
+            .stores
+            .iter()
+            .filter(|(id, _)| **id != NodeId(lacking));
+        for (_, store) in others {
+            put_bytes(store, bytes.clone()).await.unwrap();
+        }
+        let end = message(
+            &upload_name(Digest::of(&bytes)),
+            bytes.len(),
+            Bytes::new(),
+            true,
+        );
+        let mut client = ByteStreamClient::new(cluster.channel.clone());
+        let response = client.write(tokio_stream::iter([end])).await.unwrap();
+        assert_eq!(response.into_inner().committed_size, 2 << 20);
+    }
 }
