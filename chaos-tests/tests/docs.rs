@@ -18,6 +18,8 @@
 
 #[path = "docs/blocks.rs"]
 mod blocks;
+#[path = "docs/kubernetes/mod.rs"]
+mod kubernetes;
 #[path = "docs/machines.rs"]
 mod machines;
 #[path = "docs/manifests.rs"]

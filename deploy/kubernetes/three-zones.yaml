@@ -1,31 +1,99 @@
-# A cluster in three zones: one StatefulSet per zone, so that each volume stays in its zone.
+# A cluster in three zones, for Kubernetes 1.30 or later: docs/operations/kubernetes.md.
+# Before you apply it, set your zone names, the image, the volume size and Prometheus's namespace.
 #
-#   kubectl create secret generic weir-join --from-literal=secret="$(openssl rand -hex 32)"
-#   kubectl apply --filename deploy/kubernetes/three-zones.yaml
-#
-# First set your zone names, the image, the volume size and Prometheus's namespace. Requires
-# Kubernetes 1.30 or later.
-
+# Generated from deploy/helm/weir by `WEIR_UPDATE_DOCS=1 bash .ci/test manifest_is_rendered`.
+---
+# The client port is open to all, the peer port to nodes, and the admin port to Prometheus.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: "weir"
+spec:
+  podSelector:
+    matchLabels: {app: "weir"}
+  policyTypes: [Ingress]
+  ingress:
+  - ports:
+    - {port: 8980, protocol: TCP}
+  - from:
+    - podSelector:
+        matchLabels: {app: "weir"}
+    ports:
+    - {port: 8981, protocol: TCP}
+  - from:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: "monitoring"}
+    ports:
+    - {port: 8982, protocol: TCP}
+---
+# Allows one eviction at a time. It checks readiness, not whether a node is safe to stop.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: "weir"
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: "weir"}
+---
+# An identity for cloud roles. Nodes do not use the Kubernetes API.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: "weir"
+automountServiceAccountToken: false
+---
+# Settings of all nodes, as environment variables (docs/configuration.md).
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: "weir"
+data:
+  WEIR_PEERS: weir-a-0.weir-nodes:8981,weir-b-0.weir-nodes:8981,weir-c-0.weir-nodes:8981
+  WEIR_JOIN_SECRET: /run/secrets/weir/secret
+  # Lets nodes join later, including after they lose their volume.
+  WEIR_JOIN_USES: "1000"
+  WEIR_JOIN_VALID: 3650d
+  WEIR_ADVERTISE__CLIENT: "weir:8980"
+  # For /metrics. The initial access rules make this port read-only.
+  WEIR_LISTEN__ADMIN: 0.0.0.0:8982
+  # The names in the self-issued certificates.
+  WEIR_TLS__NAMES: weir,weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local,weir-reads-headless,weir-reads-headless.default.svc,weir-reads-headless.default.svc.cluster.local
+---
 # The nodes that have a quorum.
 apiVersion: v1
 kind: Service
 metadata:
-  name: weir
-  labels: {app: weir}
+  name: "weir"
+  labels: {app: "weir"}
 spec:
-  selector: {app: weir}
+  trafficDistribution: PreferClose
+  selector: {app: "weir"}
   ports:
   - {name: clients, port: 8980}
 ---
-# All nodes, for pulls while none has a quorum (docs/operations/kubernetes.md).
+# The addresses of all pods, for pulls without a quorum. Clients try one after another.
+apiVersion: v1
+kind: Service
+metadata:
+  name: weir-reads-headless
+  labels: {app: "weir"}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: "weir"}
+  ports:
+  - {name: clients, port: 8980}
+---
+# For existing clients. Prefer weir-reads-headless: this cluster IP also routes to dead pods.
 apiVersion: v1
 kind: Service
 metadata:
   name: weir-reads
-  labels: {app: weir}
+  labels: {app: "weir"}
 spec:
   publishNotReadyAddresses: true
-  selector: {app: weir}
+  selector: {app: "weir"}
   ports:
   - {name: clients, port: 8980}
 ---
@@ -34,98 +102,61 @@ apiVersion: v1
 kind: Service
 metadata:
   name: weir-nodes
-  labels: {app: weir}
+  labels: {app: "weir"}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app: weir}
+  selector: {app: "weir"}
   ports:
   - {name: nodes, port: 8981}
----
-# Allows one eviction at a time. It does not limit updates or deletions.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: weir
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: weir}
----
-# The client port is open to all, the peer port to nodes, and the admin port to Prometheus.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: weir
-spec:
-  podSelector:
-    matchLabels: {app: weir}
-  policyTypes: [Ingress]
-  ingress:
-  - ports:
-    - {port: 8980}
-  - from:
-    - podSelector:
-        matchLabels: {app: weir}
-    ports:
-    - {port: 8981}
-  - from:
-    - namespaceSelector:
-        matchLabels: {kubernetes.io/metadata.name: monitoring}
-    ports:
-    - {port: 8982}
----
-# Settings of all nodes, as environment variables (docs/operations/docker.md).
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: weir
-data:
-  WEIR_PEERS: weir-a-0.weir-nodes:8981,weir-b-0.weir-nodes:8981,weir-c-0.weir-nodes:8981
-  WEIR_JOIN_SECRET: /run/secrets/weir/secret
-  # Lets nodes join later, including after they lose their volume.
-  WEIR_JOIN_USES: "1000"
-  WEIR_JOIN_VALID: 3650d
-  WEIR_ADVERTISE__CLIENT: weir:8980
-  # For /metrics. The initial access rules make this port read-only.
-  WEIR_LISTEN__ADMIN: 0.0.0.0:8982
-  # Additional names for the self-issued certificates.
-  WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: weir-a
-  labels: {app: weir}
+  labels: {app: "weir"}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  podManagementPolicy: OrderedReady
+  # deploy/kubernetes/upgrade replaces the pods. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
-    matchLabels: {app: weir, zone: a}
+    matchLabels: {app: "weir", zone: "a"}
   template:
     metadata:
-      labels: {app: weir, zone: a}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+      labels:
+        app: weir
+        zone: a
+      annotations:
+        checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
+        prometheus.io/port: "8982"
+        prometheus.io/scrape: "true"
     spec:
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
             - matchExpressions:
-              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-a]}
+              - {key: topology.kubernetes.io/zone, operator: In, values: ["zone-a"]}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels: {app: "weir", zone: "a"}
       containers:
       - name: weir
-        image: weir
+        image: "weir"
         envFrom:
-        - configMapRef: {name: weir}
+        - configMapRef: {name: "weir"}
         env:
-        - {name: WEIR_NODE__ZONE, value: a}
+        - {name: WEIR_NODE__ZONE, value: "a"}
         - name: POD
           valueFrom:
-            fieldRef: {fieldPath: metadata.name}
-        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+            fieldRef: {apiVersion: v1, fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
+        - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -149,13 +180,12 @@ spec:
             command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
-        lifecycle:
-          preStop:
-            # Waits for the pod to leave the Service before the node receives SIGTERM.
-            sleep: {seconds: 5}
         resources:
-          requests: {cpu: "1", memory: 1Gi}
-          limits: {memory: 4Gi}
+          limits:
+            memory: 4Gi
+          requests:
+            cpu: "1"
+            memory: 1Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -167,6 +197,7 @@ spec:
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
         - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
+      serviceAccountName: "weir"
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -175,19 +206,23 @@ spec:
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # The shutdown delay and grace period, plus 10 seconds.
       terminationGracePeriodSeconds: 30
       volumes:
       - name: join
-        secret: {secretName: weir-join}
-      # Optional server certificate (docs/operations/kubernetes.md).
+        secret: {secretName: "weir-join"}
       - name: tls
-        secret: {secretName: weir-tls, optional: true}
+        secret: {secretName: "weir-tls", optional: true}
       - name: tmp
         emptyDir: {}
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       name: data
+    status: {phase: Pending}
     spec:
+      volumeMode: Filesystem
       accessModes: [ReadWriteOnce]
       resources:
         requests:
@@ -197,36 +232,49 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: weir-b
-  labels: {app: weir}
+  labels: {app: "weir"}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  podManagementPolicy: OrderedReady
+  # deploy/kubernetes/upgrade replaces the pods. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
-    matchLabels: {app: weir, zone: b}
+    matchLabels: {app: "weir", zone: "b"}
   template:
     metadata:
-      labels: {app: weir, zone: b}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+      labels:
+        app: weir
+        zone: b
+      annotations:
+        checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
+        prometheus.io/port: "8982"
+        prometheus.io/scrape: "true"
     spec:
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
             - matchExpressions:
-              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-b]}
+              - {key: topology.kubernetes.io/zone, operator: In, values: ["zone-b"]}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels: {app: "weir", zone: "b"}
       containers:
       - name: weir
-        image: weir
+        image: "weir"
         envFrom:
-        - configMapRef: {name: weir}
+        - configMapRef: {name: "weir"}
         env:
-        - {name: WEIR_NODE__ZONE, value: b}
+        - {name: WEIR_NODE__ZONE, value: "b"}
         - name: POD
           valueFrom:
-            fieldRef: {fieldPath: metadata.name}
-        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+            fieldRef: {apiVersion: v1, fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
+        - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -250,13 +298,12 @@ spec:
             command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
-        lifecycle:
-          preStop:
-            # Waits for the pod to leave the Service before the node receives SIGTERM.
-            sleep: {seconds: 5}
         resources:
-          requests: {cpu: "1", memory: 1Gi}
-          limits: {memory: 4Gi}
+          limits:
+            memory: 4Gi
+          requests:
+            cpu: "1"
+            memory: 1Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -268,6 +315,7 @@ spec:
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
         - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
+      serviceAccountName: "weir"
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -276,19 +324,23 @@ spec:
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # The shutdown delay and grace period, plus 10 seconds.
       terminationGracePeriodSeconds: 30
       volumes:
       - name: join
-        secret: {secretName: weir-join}
-      # Optional server certificate (docs/operations/kubernetes.md).
+        secret: {secretName: "weir-join"}
       - name: tls
-        secret: {secretName: weir-tls, optional: true}
+        secret: {secretName: "weir-tls", optional: true}
       - name: tmp
         emptyDir: {}
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       name: data
+    status: {phase: Pending}
     spec:
+      volumeMode: Filesystem
       accessModes: [ReadWriteOnce]
       resources:
         requests:
@@ -298,36 +350,49 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: weir-c
-  labels: {app: weir}
+  labels: {app: "weir"}
 spec:
   serviceName: weir-nodes
-  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  podManagementPolicy: OrderedReady
+  # deploy/kubernetes/upgrade replaces the pods. Rolling updates would restart all zones together.
   # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
-    matchLabels: {app: weir, zone: c}
+    matchLabels: {app: "weir", zone: "c"}
   template:
     metadata:
-      labels: {app: weir, zone: c}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+      labels:
+        app: weir
+        zone: c
+      annotations:
+        checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
+        prometheus.io/port: "8982"
+        prometheus.io/scrape: "true"
     spec:
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
             - matchExpressions:
-              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-c]}
+              - {key: topology.kubernetes.io/zone, operator: In, values: ["zone-c"]}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels: {app: "weir", zone: "c"}
       containers:
       - name: weir
-        image: weir
+        image: "weir"
         envFrom:
-        - configMapRef: {name: weir}
+        - configMapRef: {name: "weir"}
         env:
-        - {name: WEIR_NODE__ZONE, value: c}
+        - {name: WEIR_NODE__ZONE, value: "c"}
         - name: POD
           valueFrom:
-            fieldRef: {fieldPath: metadata.name}
-        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+            fieldRef: {apiVersion: v1, fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
+        - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -351,13 +416,12 @@ spec:
             command: [/usr/bin/weir, ready, --quorum]
           periodSeconds: 5
           timeoutSeconds: 5
-        lifecycle:
-          preStop:
-            # Waits for the pod to leave the Service before the node receives SIGTERM.
-            sleep: {seconds: 5}
         resources:
-          requests: {cpu: "1", memory: 1Gi}
-          limits: {memory: 4Gi}
+          limits:
+            memory: 4Gi
+          requests:
+            cpu: "1"
+            memory: 1Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -369,6 +433,7 @@ spec:
         - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
         - {name: tmp, mountPath: /tmp}
       enableServiceLinks: false
+      serviceAccountName: "weir"
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -377,19 +442,23 @@ spec:
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # The shutdown delay and grace period, plus 10 seconds.
       terminationGracePeriodSeconds: 30
       volumes:
       - name: join
-        secret: {secretName: weir-join}
-      # Optional server certificate (docs/operations/kubernetes.md).
+        secret: {secretName: "weir-join"}
       - name: tls
-        secret: {secretName: weir-tls, optional: true}
+        secret: {secretName: "weir-tls", optional: true}
       - name: tmp
         emptyDir: {}
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       name: data
+    status: {phase: Pending}
     spec:
+      volumeMode: Filesystem
       accessModes: [ReadWriteOnce]
       resources:
         requests:

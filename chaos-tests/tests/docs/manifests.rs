@@ -3,11 +3,11 @@
 //! Protects: applying a change restarts no zone by itself, and Prometheus, but no client, reaches
 //! the admin port.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use weir_chaos_tests::{Trial, process};
+use weir_chaos_tests::Trial;
 use weir_node::config::Config;
 
 use crate::{LIMIT, root, samples::python_with_yaml};
@@ -18,11 +18,7 @@ const TO_JSON: &str =
 #[test]
 fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
     Trial::run("docs-manifests", LIMIT, |trial| {
-        let mut convert = Command::new(python_with_yaml(trial)?);
-        convert.args(["-c", TO_JSON]);
-        convert.arg(root().join("deploy/kubernetes/three-zones.yaml"));
-        let printed = process::run(trial, "PyYAML", convert, &trial.dir().join("log"), LIMIT)?;
-        let objects: Vec<Value> = serde_json::from_str(&printed)?;
+        let objects = read_yaml(trial, &root().join("deploy/kubernetes/three-zones.yaml"))?;
         let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
 
         let settings = of_kind("ConfigMap").next().context("no ConfigMap")?;
@@ -50,7 +46,7 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
         // A rule without ports admits to all of them.
         let admits = |rule: &&Value| {
             let ports = list(&rule["ports"]);
-            ports.is_empty() || ports.contains(&json!({ "port": port }))
+            ports.is_empty() || ports.iter().any(|it| it["port"] == port)
         };
         let admitted: Vec<_> = rules.filter(admits).map(|rule| &rule["from"]).collect();
         let labels = json!({ "kubernetes.io/metadata.name": "monitoring" });
@@ -58,6 +54,15 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
         ensure!(admitted == [&monitoring], "admitted: {admitted:?}");
         Ok(())
     });
+}
+
+/// The documents of a YAML file.
+pub(crate) fn read_yaml(trial: &Trial, file: &Path) -> Result<Vec<Value>> {
+    let mut convert = Command::new(python_with_yaml(trial)?);
+    let output = convert.args(["-c", TO_JSON]).arg(file).output()?;
+    let complaint = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}: {complaint}", file.display());
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 /// The port on which a node with these variables serves `/metrics` to other machines.

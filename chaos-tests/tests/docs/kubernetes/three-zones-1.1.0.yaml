@@ -1,0 +1,396 @@
+# A cluster in three zones: one StatefulSet per zone, so that each volume stays in its zone.
+#
+#   kubectl create secret generic weir-join --from-literal=secret="$(openssl rand -hex 32)"
+#   kubectl apply --filename deploy/kubernetes/three-zones.yaml
+#
+# First set your zone names, the image, the volume size and Prometheus's namespace. Requires
+# Kubernetes 1.30 or later.
+
+# The nodes that have a quorum.
+apiVersion: v1
+kind: Service
+metadata:
+  name: weir
+  labels: {app: weir}
+spec:
+  selector: {app: weir}
+  ports:
+  - {name: clients, port: 8980}
+---
+# All nodes, for pulls while none has a quorum (docs/operations/kubernetes.md).
+apiVersion: v1
+kind: Service
+metadata:
+  name: weir-reads
+  labels: {app: weir}
+spec:
+  publishNotReadyAddresses: true
+  selector: {app: weir}
+  ports:
+  - {name: clients, port: 8980}
+---
+# Peer discovery, including pods that are still starting.
+apiVersion: v1
+kind: Service
+metadata:
+  name: weir-nodes
+  labels: {app: weir}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: weir}
+  ports:
+  - {name: nodes, port: 8981}
+---
+# Allows one eviction at a time. It does not limit updates or deletions.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: weir
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: weir}
+---
+# The client port is open to all, the peer port to nodes, and the admin port to Prometheus.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: weir
+spec:
+  podSelector:
+    matchLabels: {app: weir}
+  policyTypes: [Ingress]
+  ingress:
+  - ports:
+    - {port: 8980}
+  - from:
+    - podSelector:
+        matchLabels: {app: weir}
+    ports:
+    - {port: 8981}
+  - from:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+    ports:
+    - {port: 8982}
+---
+# Settings of all nodes, as environment variables (docs/operations/docker.md).
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weir
+data:
+  WEIR_PEERS: weir-a-0.weir-nodes:8981,weir-b-0.weir-nodes:8981,weir-c-0.weir-nodes:8981
+  WEIR_JOIN_SECRET: /run/secrets/weir/secret
+  # Lets nodes join later, including after they lose their volume.
+  WEIR_JOIN_USES: "1000"
+  WEIR_JOIN_VALID: 3650d
+  WEIR_ADVERTISE__CLIENT: weir:8980
+  # For /metrics. The initial access rules make this port read-only.
+  WEIR_LISTEN__ADMIN: 0.0.0.0:8982
+  # Additional names for the self-issued certificates.
+  WEIR_TLS__NAMES: weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: weir-a
+  labels: {app: weir}
+spec:
+  serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  selector:
+    matchLabels: {app: weir, zone: a}
+  template:
+    metadata:
+      labels: {app: weir, zone: a}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-a]}
+      containers:
+      - name: weir
+        image: weir
+        envFrom:
+        - configMapRef: {name: weir}
+        env:
+        - {name: WEIR_NODE__ZONE, value: a}
+        - name: POD
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+        ports:
+        - {name: clients, containerPort: 8980}
+        - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
+        # Allows up to a day for waiting on peers or rebuilding the index.
+        startupProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
+          periodSeconds: 5
+          timeoutSeconds: 5
+        lifecycle:
+          preStop:
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
+            sleep: {seconds: 5}
+        resources:
+          requests: {cpu: "1", memory: 1Gi}
+          limits: {memory: 4Gi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities:
+            drop: [ALL]
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/weir}
+        - {name: join, mountPath: /run/secrets/weir, readOnly: true}
+        - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 30
+      volumes:
+      - name: join
+        secret: {secretName: weir-join}
+      # Optional server certificate (docs/operations/kubernetes.md).
+      - name: tls
+        secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
+  volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources:
+        requests:
+          storage: 500Gi
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: weir-b
+  labels: {app: weir}
+spec:
+  serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  selector:
+    matchLabels: {app: weir, zone: b}
+  template:
+    metadata:
+      labels: {app: weir, zone: b}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-b]}
+      containers:
+      - name: weir
+        image: weir
+        envFrom:
+        - configMapRef: {name: weir}
+        env:
+        - {name: WEIR_NODE__ZONE, value: b}
+        - name: POD
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+        ports:
+        - {name: clients, containerPort: 8980}
+        - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
+        # Allows up to a day for waiting on peers or rebuilding the index.
+        startupProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
+          periodSeconds: 5
+          timeoutSeconds: 5
+        lifecycle:
+          preStop:
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
+            sleep: {seconds: 5}
+        resources:
+          requests: {cpu: "1", memory: 1Gi}
+          limits: {memory: 4Gi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities:
+            drop: [ALL]
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/weir}
+        - {name: join, mountPath: /run/secrets/weir, readOnly: true}
+        - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 30
+      volumes:
+      - name: join
+        secret: {secretName: weir-join}
+      # Optional server certificate (docs/operations/kubernetes.md).
+      - name: tls
+        secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
+  volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources:
+        requests:
+          storage: 500Gi
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: weir-c
+  labels: {app: weir}
+spec:
+  serviceName: weir-nodes
+  # A change applies when the pod is deleted. Rolling updates would restart all zones together.
+  # The null removes the default of an existing StatefulSet, which OnDelete does not allow.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  selector:
+    matchLabels: {app: weir, zone: c}
+  template:
+    metadata:
+      labels: {app: weir, zone: c}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8982"}
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - {key: topology.kubernetes.io/zone, operator: In, values: [zone-c]}
+      containers:
+      - name: weir
+        image: weir
+        envFrom:
+        - configMapRef: {name: weir}
+        env:
+        - {name: WEIR_NODE__ZONE, value: c}
+        - name: POD
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        - {name: WEIR_ADVERTISE__PEER, value: $(POD).weir-nodes:8981}
+        ports:
+        - {name: clients, containerPort: 8980}
+        - {name: nodes, containerPort: 8981}
+        - {name: admin, containerPort: 8982}
+        # Allows up to a day for waiting on peers or rebuilding the index.
+        startupProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 17280
+        # Restarts a process that has not responded for two minutes. A lost quorum does not count.
+        livenessProbe:
+          exec:
+            command: [/usr/bin/weir, ready]
+          periodSeconds: 20
+          timeoutSeconds: 15
+          failureThreshold: 6
+        readinessProbe:
+          exec:
+            command: [/usr/bin/weir, ready, --quorum]
+          periodSeconds: 5
+          timeoutSeconds: 5
+        lifecycle:
+          preStop:
+            # Waits for the pod to leave the Service before the node receives SIGTERM.
+            sleep: {seconds: 5}
+        resources:
+          requests: {cpu: "1", memory: 1Gi}
+          limits: {memory: 4Gi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities:
+            drop: [ALL]
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/weir}
+        - {name: join, mountPath: /run/secrets/weir, readOnly: true}
+        - {name: tls, mountPath: /run/secrets/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 30
+      volumes:
+      - name: join
+        secret: {secretName: weir-join}
+      # Optional server certificate (docs/operations/kubernetes.md).
+      - name: tls
+        secret: {secretName: weir-tls, optional: true}
+      - name: tmp
+        emptyDir: {}
+  volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources:
+        requests:
+          storage: 500Gi

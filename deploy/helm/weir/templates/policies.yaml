@@ -1,0 +1,33 @@
+{{- $name := quote .Release.Name -}}
+# Allows one eviction at a time. It checks readiness, not whether a node is safe to stop.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: {{ $name }}}
+---
+# The client port is open to all, the peer port to nodes, and the admin port to Prometheus.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+spec:
+  podSelector:
+    matchLabels: {app: {{ $name }}}
+  policyTypes: [Ingress]
+  ingress:
+  - ports:
+    - {port: 8980, protocol: TCP}
+  - from:
+    - podSelector:
+        matchLabels: {app: {{ $name }}}
+    ports:
+    - {port: 8981, protocol: TCP}
+  - from:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: {{ quote .Values.monitoring.namespace }}}
+    ports:
+    - {port: 8982, protocol: TCP}
