@@ -4,10 +4,14 @@
 #   docker compose --file three-zones.yaml up --detach
 #
 # User 1000 must be able to read join.secret. To exclude other users, run
-# `chown 1000 join.secret && chmod 400 join.secret` as root. Clients use port 8980, 8983 or 8986.
+# `chown 1000 join.secret && chmod 400 join.secret` as root.
+#
+# Clients use port 8979, which fails over between the nodes. Ports 8980, 8983 and 8986 each reach
+# one node.
 #
 # For three machines, run one service on each. Open port 8981 between them, list their addresses
-# in WEIR_PEERS, and set WEIR_ADVERTISE__PEER to each machine's own entry.
+# in WEIR_PEERS, and set WEIR_ADVERTISE__PEER to each machine's own entry. Instead of the balancer,
+# give the machines one DNS name, and set it in WEIR_ADVERTISE__CLIENT and WEIR_TLS__NAMES.
 
 x-node: &node
   image: weir
@@ -23,15 +27,27 @@ x-cluster: &cluster
   WEIR_JOIN_SECRET: /run/secrets/join
   WEIR_JOIN_USES: 100
   WEIR_JOIN_VALID: 3650d
+  WEIR_ADVERTISE__CLIENT: localhost:8979
 
 services:
+  # Passes TLS through to a node that is ready.
+  balancer:
+    image: haproxy:3.2
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    # The image's signal would wait for every client to disconnect.
+    stop_signal: SIGTERM
+    ports: ["8979:8979"]
+    networks: [backbone]
+    volumes: ["./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
+
   a:
     <<: *node
     hostname: a
     environment:
       <<: *cluster
       WEIR_NODE__ZONE: a
-      WEIR_ADVERTISE__CLIENT: localhost:8980
       WEIR_LISTEN__ADMIN: 0.0.0.0:8982
     # Port 8982 is the cluster's dashboard, reachable only from this machine.
     ports: ["8980:8980", "127.0.0.1:8982:8982"]
@@ -41,7 +57,7 @@ services:
   b:
     <<: *node
     hostname: b
-    environment: {<<: *cluster, WEIR_NODE__ZONE: b, WEIR_ADVERTISE__CLIENT: "localhost:8983"}
+    environment: {<<: *cluster, WEIR_NODE__ZONE: b}
     ports: ["8983:8980"]
     networks: [backbone, zone-b]
     volumes: ["data-b:/var/lib/weir"]
@@ -49,7 +65,7 @@ services:
   c:
     <<: *node
     hostname: c
-    environment: {<<: *cluster, WEIR_NODE__ZONE: c, WEIR_ADVERTISE__CLIENT: "localhost:8986"}
+    environment: {<<: *cluster, WEIR_NODE__ZONE: c}
     ports: ["8986:8980"]
     networks: [backbone, zone-c]
     volumes: ["data-c:/var/lib/weir"]
@@ -59,7 +75,7 @@ services:
     <<: *node
     hostname: d
     profiles: [five]
-    environment: {<<: *cluster, WEIR_NODE__ZONE: a, WEIR_ADVERTISE__CLIENT: "localhost:8989"}
+    environment: {<<: *cluster, WEIR_NODE__ZONE: a}
     ports: ["8989:8980"]
     networks: [backbone, zone-a]
     volumes: ["data-d:/var/lib/weir"]
@@ -68,7 +84,7 @@ services:
     <<: *node
     hostname: e
     profiles: [five]
-    environment: {<<: *cluster, WEIR_NODE__ZONE: b, WEIR_ADVERTISE__CLIENT: "localhost:8992"}
+    environment: {<<: *cluster, WEIR_NODE__ZONE: b}
     ports: ["8992:8980"]
     networks: [backbone, zone-b]
     volumes: ["data-e:/var/lib/weir"]

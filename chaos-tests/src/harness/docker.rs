@@ -30,8 +30,17 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 const BUILD_LIMIT: Duration = Duration::from_secs(180);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
+/// The image that `three-zones.yaml` names, and the file that it reads.
+const HAPROXY_IMAGE: &str = "haproxy:3.2";
+const HAPROXY_CONFIG: &str = "/usr/local/etc/haproxy/haproxy.cfg";
+
+/// Writes the program `$1` and its libraries to the archive `$2`. glibc loads `libgcc_s` on demand.
+const PACK_WITH_LIBRARIES: &str =
+    r#"tar -chf "$2" "$1" $(ldd "$1" | grep -o '/[^ ]*') /lib/*/libgcc_s.so.1"#;
+
 /// Programs that an engine and its trials need, with their Debian packages.
-const PROGRAMS: [(&str, &str); 6] = [
+const PROGRAMS: [(&str, &str); 7] = [
+    ("haproxy", "haproxy"),
     ("dockerd", "docker.io"),
     ("docker", "docker.io"),
     ("docker-compose", "docker-compose"),
@@ -97,6 +106,7 @@ impl Docker {
             Ok(docker.run(&["info"], START_LIMIT).ok())
         })?;
         docker.build_image(&dir.join("files"))?;
+        docker.import_haproxy(&dir.join("haproxy"))?;
         Ok(docker)
     }
 
@@ -131,6 +141,19 @@ impl Docker {
         ];
         let sources = sources.display().to_string();
         let words = [&words[..], &["--file", &recipe, &sources]].concat();
+        self.run(&words, BUILD_LIMIT).map(drop)
+    }
+
+    /// Makes a stand-in for the balancer's image from this machine's HAProxy.
+    fn import_haproxy(&self, files: &Path) -> Result<()> {
+        let mut pack = Command::new("sh");
+        pack.args(["-ec", PACK_WITH_LIBRARIES, "sh"]);
+        let (haproxy, archive) = (require("haproxy", "haproxy")?, files.with_extension("tar"));
+        pack.arg(&haproxy).arg(&archive);
+        self.finish("tar", pack, BUILD_LIMIT)?;
+        let start = format!("CMD [{haproxy:?}, \"-db\", \"-f\", {HAPROXY_CONFIG:?}]");
+        let archive = archive.display().to_string();
+        let words = ["import", "--change", &start, &archive, HAPROXY_IMAGE];
         self.run(&words, BUILD_LIMIT).map(drop)
     }
 
