@@ -77,8 +77,12 @@ impl Environment<'_> {
     }
 }
 
-fn micromamba() -> Result<Command, Missing> {
+/// The path of micromamba.
+pub fn installer() -> Result<PathBuf, Missing> {
     let advice = "micromamba is missing: install it from https://mamba.readthedocs.io";
-    let program = find("micromamba").ok_or_else(|| Missing(advice.into()))?;
-    Ok(Command::new(program))
+    find("micromamba").ok_or_else(|| Missing(advice.into()))
+}
+
+fn micromamba() -> Result<Command, Missing> {
+    installer().map(Command::new)
 }

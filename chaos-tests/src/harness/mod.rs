@@ -4,6 +4,7 @@
 //!  trial ── one test: a watchdog, a directory, progress lines, its process groups
 //!    ├── slots ── the limit on concurrent trials
 //!    ├── fleet ── a cluster of nodes, on loopback or in a testbed of the fault rig
+//!    ├── routes ── a secure fleet behind a DNS name, or behind a sample from deploy/proxy
 //!    ├── dev ── the cluster that `weir dev` starts
 //!    ├── docker, balancer, oidc_issuer, object_storage, casd ── other servers, one for each test
 //!    ├── program, last_release, next_version, sources ── builds of `weir`
@@ -31,6 +32,7 @@ pub mod process;
 pub mod program;
 pub mod pypi;
 pub mod random;
+pub mod routes;
 pub mod runtime;
 pub mod skip;
 mod slots;

@@ -32,6 +32,7 @@ mod purge;
 mod purge_chunks;
 mod recovery;
 mod rot;
+mod routes;
 mod status;
 mod tls;
 mod traces;

@@ -19,6 +19,7 @@ mod pins;
 mod prometheus;
 mod purge;
 mod retention;
+mod routes;
 mod samples;
 mod status;
 mod upgrade;

@@ -1,14 +1,18 @@
 //! `chaos drill`: partial failures under real builds, with a table of their cost.
 
-use std::time::Instant;
+use std::{path::PathBuf, time::Instant};
 
-use anyhow::{Result, anyhow, ensure};
-use clap::Args;
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Args, ValueEnum};
 
 use super::{say, smoke};
 use crate::{
-    chaos::drill::{self, Case, DRILLS, Outcome, SIZES, Table, Volumes},
+    chaos::drill::{
+        self, Case, DRILLS, Outcome, SIZES, Table, Volumes,
+        routes::{self, Client, Event, Plan},
+    },
     faults::rig,
+    harness::routes::Route,
     workloads::builds,
 };
 
@@ -29,25 +33,71 @@ pub(super) struct DrillArgs {
     /// Seed of the victims, and of the order of snapshots and starts.
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Instead, measure failover through these routes; without a value, through all.
+    #[arg(long, value_delimiter = ',', num_args = 0..,
+          conflicts_with_all = ["all", "only", "nodes", "volumes", "seed"])]
+    routes: Option<Vec<Route>>,
+    /// With --routes: only these events.
+    #[arg(long, value_delimiter = ',', requires = "routes")]
+    events: Vec<Event>,
+    /// With --routes: only these build tools.
+    #[arg(long, value_delimiter = ',', requires = "routes")]
+    clients: Vec<Client>,
+    /// With --routes: the `weir` to upgrade to. By default, a next version is built.
+    #[arg(long, value_name = "PROGRAM", requires = "routes")]
+    upgrade_to: Option<PathBuf>,
 }
 
 /// Runs the cases one after the other; `true` if all passed.
 pub(super) fn run(args: &DrillArgs) -> Result<bool> {
-    let cases = args.cases()?;
+    let (cases, plans) = (args.cases()?, args.plans()?);
     rig::available().map_err(|why| anyhow!("drills need networks and volumes: {why}"))?;
     builds::available()?;
     smoke::prepare()?;
     let start = Instant::now();
-    let outcomes = cases.into_iter().map(drill::run);
-    let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| say(outcome)).collect();
-    let passed = outcomes.iter().filter(|one| one.has_passed()).count();
-    let (all, seconds) = (outcomes.len(), start.elapsed().as_secs());
-    say(format!("\n{}", Table(&outcomes)));
+    let verdicts: Vec<bool> = if args.routes.is_some() {
+        let run = |plan| routes::run(plan, |outcome| say(outcome));
+        let outcomes: Vec<_> = plans.iter().flat_map(run).collect();
+        say(format!("\n{}", routes::Table(&outcomes)));
+        outcomes.iter().map(routes::Outcome::has_passed).collect()
+    } else {
+        let outcomes = cases.into_iter().map(drill::run);
+        let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| say(outcome)).collect();
+        say(format!("\n{}", Table(&outcomes)));
+        outcomes.iter().map(Outcome::has_passed).collect()
+    };
+    let passed = verdicts.iter().filter(|has_passed| **has_passed).count();
+    let (all, seconds) = (verdicts.len(), start.elapsed().as_secs());
     say(format!("{passed} of {all} cases passed in {seconds} s"));
     Ok(passed == all)
 }
 
+/// The chosen values in the order of their declaration, or all if none was chosen.
+fn chosen<T: ValueEnum + PartialEq>(values: &[T]) -> Vec<T> {
+    let all = T::value_variants().iter();
+    let chosen = all.filter(|one| values.is_empty() || values.contains(one));
+    chosen.cloned().collect()
+}
+
 impl DrillArgs {
+    fn plans(&self) -> Result<Vec<Plan>> {
+        let find = |path: &PathBuf| {
+            let found = path.canonicalize();
+            found.with_context(|| format!("cannot find {}", path.display()))
+        };
+        let upgrade_to = self.upgrade_to.as_ref().map(find).transpose()?;
+        let mut plans = Vec::new();
+        for route in self.routes.as_deref().map(chosen).unwrap_or_default() {
+            plans.extend(chosen(&self.clients).into_iter().map(|client| Plan {
+                route,
+                client,
+                events: chosen(&self.events),
+                upgrade_to: upgrade_to.clone(),
+            }));
+        }
+        Ok(plans)
+    }
+
     fn cases(&self) -> Result<Vec<Case>> {
         let names: Vec<_> = DRILLS.iter().map(|drill| drill.fault).collect();
         for name in &self.only {

@@ -9,11 +9,14 @@
 //! A [scenario](crate::chaos::scenario) judges the history of a load. A drill checks the three
 //! invariants of a degraded cluster: no build fails, nodes agree, and the status is true. All
 //! checks run, also after one has failed.
+//!
+//! The drills of [`routes`] measure how builds fail over from one node to another.
 
 mod builds;
 mod cases;
 mod execute;
 mod outcome;
+pub mod routes;
 mod safe_to_stop;
 mod service;
 mod setup;

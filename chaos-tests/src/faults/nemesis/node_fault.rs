@@ -31,7 +31,7 @@ pub(super) const KILL: Actions = Actions {
 
 /// SIGTERM; healed by a start.
 pub(super) const STOP: Actions = Actions {
-    inject: |fleet, victim, _| fleet.stop(victim),
+    inject: |fleet, victim, _| fleet.shut_down(victim),
     heal: Fleet::revive,
 };
 

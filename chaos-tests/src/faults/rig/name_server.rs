@@ -1,11 +1,11 @@
 //! Name server of a testbed, whose responses can be delayed.
 //!
-//! It knows one name for each namespace, [`host_name`], and listens in the namespace of the
-//! clients. Only the processes of the testbed use it: their `/etc/resolv.conf` is replaced in
-//! the testbed's private mount namespace.
+//! It knows one name for each namespace, [`host_name`], and those that a test adds. It listens in
+//! the namespace of the clients. Only the processes of the testbed use it: their
+//! `/etc/resolv.conf` is replaced in the testbed's private mount namespace.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     fs,
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     path::Path,
@@ -18,6 +18,7 @@ use std::{
 };
 
 use anyhow::Result;
+use parking_lot::Mutex;
 
 use super::{Namespace, testbed::NETWORK};
 
@@ -48,7 +49,10 @@ pub struct NameServer(Arc<Shared>);
 struct Shared {
     delay_ms: AtomicU64,
     delayed: AtomicU64,
+    names: Mutex<Names>,
 }
+
+type Names = BTreeMap<String, Vec<Ipv4Addr>>;
 
 impl NameServer {
     /// Listens at `address` in `namespace`, and makes that the only name server of all
@@ -72,6 +76,11 @@ impl NameServer {
         Ok(NameServer(shared))
     }
 
+    /// Gives a name these addresses, which responses list in this order.
+    pub fn set_addresses(&self, name: &str, addresses: Vec<Ipv4Addr>) {
+        self.0.names.lock().insert(name.to_owned(), addresses);
+    }
+
     /// Delays the responses to all queries from now on.
     pub fn set_delay(&self, delay: Duration) {
         let delay_ms = delay.as_millis() as u64;
@@ -90,7 +99,7 @@ fn serve(socket: &UdpSocket, shared: &Weak<Shared>) {
     let mut query = [0; MESSAGE_BYTES];
     while let Some(shared) = shared.upgrade() {
         if let Ok((length, client)) = socket.recv_from(&mut query)
-            && let Some(response) = respond(&query[..length])
+            && let Some(response) = respond(&query[..length], &shared.names.lock())
             && pending.len() < PENDING_MAX
         {
             let delay = Duration::from_millis(shared.delay_ms.load(Ordering::Relaxed));
@@ -109,8 +118,8 @@ fn serve(socket: &UdpSocket, shared: &Weak<Shared>) {
     }
 }
 
-/// The response to a query: one address, no record of another type, or NXDOMAIN.
-fn respond(query: &[u8]) -> Option<Vec<u8>> {
+/// The response to a query: addresses, no record of another type, or NXDOMAIN.
+fn respond(query: &[u8], names: &Names) -> Option<Vec<u8>> {
     let mut labels = Vec::new();
     let mut at = HEADER_BYTES;
     while let length @ 1.. = usize::from(*query.get(at)?) {
@@ -120,16 +129,20 @@ fn respond(query: &[u8]) -> Option<Vec<u8>> {
     let question = query.get(HEADER_BYTES..at + 1 + A_IN.len())?;
     let name = labels.join(".");
     let octet = (1..=u8::MAX).find(|octet| host_name(usize::from(*octet)) == name);
-    let code = if octet.is_some() { 0 } else { 3 };
-    let octet = octet.filter(|_| question.ends_with(&A_IN));
-    let answers = u8::from(octet.is_some());
+    let [a, b, c] = NETWORK;
+    let own = octet.map(|octet| vec![Ipv4Addr::new(a, b, c, octet)]);
+    let addresses = own.or_else(|| names.get(&name).cloned());
+    let code = if addresses.is_some() { 0 } else { 3 };
+    let addresses = addresses.filter(|_| question.ends_with(&A_IN));
+    let addresses = addresses.unwrap_or_default();
+    let answers = u8::try_from(addresses.len()).ok()?;
     let mut response = query[..2].to_vec();
     // A recursive response with one question.
     response.extend([0x81, 0x80 | code, 0, 1, 0, answers, 0, 0, 0, 0]);
     response.extend(question);
-    if let Some(octet) = octet {
+    for address in addresses {
         // A pointer to the name in the question, a TTL of 0, and four bytes of data.
-        let record: [&[u8]; 5] = [&[0xc0, 12], &A_IN, &[0, 0, 0, 0, 0, 4], &NETWORK, &[octet]];
+        let record: [&[u8]; 4] = [&[0xc0, 12], &A_IN, &[0, 0, 0, 0, 0, 4], &address.octets()];
         response.extend(record.concat());
     }
     Some(response)
@@ -151,6 +164,11 @@ mod tests {
 
     #[test]
     fn only_the_hosts_of_the_testbed_have_addresses() {
+        let addresses = vec![Ipv4Addr::new(10, 99, 0, 1), Ipv4Addr::new(10, 99, 0, 2)];
+        let names = Names::from([("cache.example".to_owned(), addresses)]);
+        let respond = |query: &[u8]| respond(query, &names);
+        let several = respond(&query("cache.example", 1)).unwrap();
+        assert!(several[7] == 2 && several.ends_with(&[10, 99, 0, 2]));
         let known = query(&host_name(3), 1);
         let response = respond(&known).unwrap();
         assert_eq!(response[..8], [7, 9, 0x81, 0x80, 0, 1, 0, 1]);

@@ -119,6 +119,37 @@ impl Namespace {
         move_into_link_name_space(there.as_fd(), Some(LinkNameSpaceType::Network))?;
         Ok(NetworkGuard { before })
     }
+
+    /// Like [`enter`](Self::enter), and also into its mounts, which select the name server. The
+    /// thread's working directory becomes the root.
+    pub fn enter_with_mounts(&self) -> Result<MachineGuard> {
+        let guard = MachineGuard {
+            mounts_before: File::open("/proc/thread-self/ns/mnt")?,
+            _network: self.enter()?,
+        };
+        enter_mounts(&File::open(self.task.join("ns/mnt"))?)?;
+        Ok(guard)
+    }
+}
+
+/// While it lives, its thread has another network and other mounts.
+pub struct MachineGuard {
+    mounts_before: File,
+    _network: NetworkGuard,
+}
+
+impl Drop for MachineGuard {
+    fn drop(&mut self) {
+        // The namespace is held open, so this cannot fail.
+        let _ = enter_mounts(&self.mounts_before);
+    }
+}
+
+fn enter_mounts(namespace: &File) -> Result<()> {
+    // The kernel rejects a thread that shares its working directory with others.
+    unshare(CloneFlags::CLONE_FS)?;
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    Ok(())
 }
 
 /// While it lives, its thread is in another network; see [`Namespace::enter`].

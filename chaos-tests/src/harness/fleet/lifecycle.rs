@@ -122,19 +122,28 @@ impl Fleet {
         Ok(())
     }
 
-    /// SIGTERM, and waits until the node has ended by itself.
+    /// SIGINT, which skips the shutdown delay, and waits until the node has ended by itself.
     pub fn stop(&mut self, number: usize) -> Result<()> {
         self.stop_all(&[number])
     }
 
     /// As [`stop`](Self::stop), of several nodes at once.
     pub fn stop_all(&mut self, numbers: &[usize]) -> Result<()> {
+        self.stop_by(Signal::INT, numbers)
+    }
+
+    /// Like [`stop`](Self::stop), with the SIGTERM of a service manager.
+    pub fn shut_down(&mut self, number: usize) -> Result<()> {
+        self.stop_by(Signal::TERM, &[number])
+    }
+
+    fn stop_by(&mut self, signal: Signal, numbers: &[usize]) -> Result<()> {
         let mut ending = Vec::new();
         for number in numbers {
             let node = &mut self.nodes[*number];
             self.events.enter("stop", json!({"node": node.name}));
             let mut process = running(&mut node.process, &node.name)?;
-            process.signal(Signal::TERM)?;
+            process.signal(signal)?;
             ending.push((node.name.clone(), process));
         }
         for (name, mut process) in ending {

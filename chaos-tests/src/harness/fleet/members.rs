@@ -52,6 +52,9 @@ impl Fleet {
     /// must be empty. Takes the place of a member of the same name.
     pub fn join(&mut self, number: usize) -> Result<()> {
         self.through_any(Some(number), |fleet, through| {
+            if fleet.options.secure {
+                return fleet.join_by_token(number, through);
+            }
             let mut words = fleet.with_config("join", number);
             words.extend(["--node".into(), fleet.node(through).admin.clone()]);
             fleet.weir(number, &words, COMMAND_LIMIT)

@@ -13,6 +13,7 @@
 //!    ├── storage    compression and chunk lists
 //!    ├── commands   `weir` in the namespace of a node
 //!    ├── certs      certificates, made by `weir certs`
+//!    ├── secure     the cluster of the deployment guide
 //!    ├── clock      clock skew, for each node its own
 //!    └── volumes    blobs on the volumes of stopped nodes
 //! ```
@@ -39,6 +40,7 @@ mod node;
 mod options;
 mod prepared_refs;
 mod refs;
+mod secure;
 mod status;
 mod storage;
 mod volumes;
@@ -55,6 +57,7 @@ pub use self::{
     node::Node,
     options::Options,
     prepared_refs::{PREPARED_BLOB, prepared_uri},
+    secure::{CLUSTER_NAME, node_host_name},
     status::row,
 };
 use crate::{
@@ -112,7 +115,7 @@ impl Fleet {
     pub fn in_testbed(trial: &Trial, options: Options) -> Result<Fleet> {
         let events = record(trial, &options)?;
         let mut testbed = Testbed::new(trial, options.seed, events.clone())?;
-        if options.host_names {
+        if options.host_names || options.secure {
             testbed.start_name_server()?;
         }
         Fleet::found(trial, options, events, Some(testbed))
@@ -219,6 +222,9 @@ impl Fleet {
             true => node.with_tls(),
             false => node,
         };
+        if self.options.secure {
+            node.secure(node_host_name(number));
+        }
         if self.options.host_names {
             node.advertise_host_name()?;
         }
@@ -350,6 +356,11 @@ impl Fleet {
         self.testbed.as_ref().context("this fleet is in no testbed")
     }
 
+    /// Like [`testbed`](Self::testbed), to add machines to it.
+    pub fn testbed_mut(&mut self) -> Result<&mut Testbed> {
+        self.testbed.as_mut().context("this fleet is in no testbed")
+    }
+
     /// `true` if the fleet is in a testbed.
     pub fn has_testbed(&self) -> bool {
         self.testbed.is_some()
@@ -363,11 +374,8 @@ impl Fleet {
     /// Exchanges the addresses of two nodes, as others see them.
     pub fn swap_addresses(&mut self, one: usize, two: usize) -> Result<()> {
         let namespaces = [self.namespace_number(one)?, self.namespace_number(two)?];
-        let testbed = self
-            .testbed
-            .as_mut()
-            .context("this fleet is in no testbed")?;
-        testbed.swap_addresses(namespaces[0], namespaces[1])
+        self.testbed_mut()?
+            .swap_addresses(namespaces[0], namespaces[1])
     }
 
     /// Exchanges the ports of two nodes on loopback, which may be of two fleets and must

@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result};
 
+use super::CLUSTER_NAME;
 use crate::{
     faults::rig::{Namespace, Testbed, Volume, log_pipe::LogPipe, name_server::host_name},
     harness::{ports, process::Process},
@@ -31,6 +32,8 @@ pub struct Node {
     listen: [String; 3],
     /// Advertised addresses of the same three ports.
     known: [String; 3],
+    /// Its host name, if it issues its own certificate and accepts no plain-text pushes.
+    tls_name: Option<String>,
     // Dropped in this order: the process before what it uses.
     pub(super) process: Option<Process>,
     pub(super) log_pipe: Option<LogPipe>,
@@ -95,6 +98,7 @@ impl Node {
             dir,
             listen,
             known,
+            tls_name: None,
             process: None,
             log_pipe: None,
             capacity_bytes: 0,
@@ -114,6 +118,14 @@ impl Node {
             *url = url.replacen("http://", "https://", 1);
         }
         self
+    }
+
+    /// Configures it as the deployment guide does, under this host name.
+    pub(super) fn secure(&mut self, host_name: String) {
+        self.known[0] = format!("{host_name}:{}", PORTS[0]);
+        self.client = format!("https://{}", self.known[0]);
+        self.listen[2] = format!("127.0.0.1:{}", PORTS[2]);
+        self.tls_name = Some(host_name);
     }
 
     /// Advertises a host name to other nodes instead of an address.
@@ -208,10 +220,14 @@ impl Node {
 
     pub(super) fn write_config(&self) -> Result<()> {
         let (name, capacity_bytes) = (&self.name, self.capacity_bytes);
+        let tls = match &self.tls_name {
+            Some(own) => format!("names = [{own:?}, {CLUSTER_NAME:?}]"),
+            None => "allow_insecure_push = true".to_owned(),
+        };
         let mut text = format!(
             "[node]\nname = {name:?}\nzone = {:?}\nhost = {name:?}\ndata = {:?}\n\
              [store]\ncapacity = {capacity_bytes}\n\
-             [tls]\nallow_insecure_push = true\n",
+             [tls]\n{tls}\n",
             self.zone,
             self.data(),
         );

@@ -32,6 +32,9 @@ pub struct Options {
     pub may_fill: bool,
     /// `true` if clients connect by TLS, with certificates of [`super::Fleet::certs`].
     pub tls: bool,
+    /// `true` for the secure cluster of the deployment guide. It needs a testbed, and no nodes at
+    /// the start: see [`RoutedCluster`](crate::harness::routes::RoutedCluster).
+    pub secure: bool,
     /// `true` if wall clocks can be stepped; needs libfaketime.
     pub clocks: bool,
     /// Seed of the faults of the network.
@@ -64,6 +67,7 @@ impl Default for Options {
             piped_logs: false,
             may_fill: false,
             tls: false,
+            secure: false,
             clocks: false,
             seed: 1,
             folder: "",

@@ -90,6 +90,10 @@ impl Fleet {
 
     /// `true` if a node serves clients; asked from its own namespace.
     pub fn serves(&self, number: usize) -> Result<bool> {
+        if self.options.secure {
+            // Its CA is not known before it serves.
+            return Ok(matches!(self.get(number, "/readyz"), Ok((200, _))));
+        }
         let endpoint = self.endpoint(number)?;
         let probe = async {
             let channel = endpoint.connect().await.ok()?;

@@ -6,16 +6,18 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
-use super::{Cache, Tool};
+use super::Tool;
 use crate::{
     Trial,
-    harness::{process::run, program},
+    faults::rig::Namespace,
+    harness::{fleet::Fleet, process::run, program},
 };
 
 /// A bound for a hang. Gradle compiles its scripts for about a minute.
@@ -35,6 +37,15 @@ struct Need {
     name: String,
 }
 
+/// How a machine reaches its cache.
+pub(super) struct Access<'a> {
+    pub(super) fleet: &'a Fleet,
+    pub(super) ca: PathBuf,
+    pub(super) token: &'a str,
+    /// The machine's network, if it is not that of the calling thread.
+    pub(super) network: Option<Arc<Namespace>>,
+}
+
 /// A home directory with a workspace. All machines have the same path, because some tools hash
 /// it, so only one can exist at a time.
 pub(super) struct Machine<'a> {
@@ -42,6 +53,7 @@ pub(super) struct Machine<'a> {
     tool: &'a Tool,
     name: String,
     home: PathBuf,
+    network: Option<Arc<Namespace>>,
     variables: Vec<(String, String)>,
     /// The configuration, if it is for a shell.
     profile: String,
@@ -50,12 +62,12 @@ pub(super) struct Machine<'a> {
 
 impl<'a> Machine<'a> {
     pub(super) fn new(
-        cache: &Cache,
+        access: &Access<'_>,
         tool: &'a Tool,
         name: &str,
         printed: &Printed,
     ) -> Result<Machine<'a>> {
-        let trial = cache.fleet.trial();
+        let trial = access.fleet.trial();
         let home = trial.dir().join("machines/home");
         ensure!(!home.exists(), "the previous machine is still in use");
         let mut machine = Machine {
@@ -63,6 +75,7 @@ impl<'a> Machine<'a> {
             tool,
             name: name.to_owned(),
             home,
+            network: access.network.clone(),
             variables: Vec::new(),
             profile: String::new(),
             runs: Cell::new(0),
@@ -78,7 +91,7 @@ impl<'a> Machine<'a> {
             )?,
         }
         for need in &printed.needs {
-            machine.provide(cache, need)?;
+            machine.provide(access, need)?;
         }
         Ok(machine)
     }
@@ -126,24 +139,25 @@ impl<'a> Machine<'a> {
         self.runs.set(self.runs.get() + 1);
         let log = format!("{}-{}.log", self.name, self.runs.get());
         let log = self.trial.dir().join(log);
+        let _inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
         run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
     }
 
-    fn provide(&mut self, cache: &Cache, need: &Need) -> Result<()> {
-        let issued = |name| fs::read(cache.fleet.certificate(name));
+    fn provide(&mut self, access: &Access<'_>, need: &Need) -> Result<()> {
+        let issued = |name| fs::read(access.fleet.certificate(name));
         let path = self.path(&need.name);
         let file_name = need.name.rsplit('/').next().unwrap_or_default();
         match (need.kind.as_str(), file_name) {
             ("variable", "WEIR_TOKEN") => {
-                let variable = (need.name.clone(), cache.token.clone());
+                let variable = (need.name.clone(), access.token.to_owned());
                 self.variables.push(variable);
             }
             ("program", "weir") => {
                 fs::create_dir_all(self.home.join("bin"))?;
                 symlink(program::weir(&self.trial)?, self.home.join("bin/weir"))?;
             }
-            ("file", "token") => append(&path, format!("{}\n", cache.token).as_bytes())?,
-            ("file", "ca.pem") => append(&path, &issued("ca.pem")?)?,
+            ("file", "token") => append(&path, format!("{}\n", access.token).as_bytes())?,
+            ("file", "ca.pem") => append(&path, &fs::read(&access.ca)?)?,
             ("file", "client.crt") => append(&path, &issued("ci.crt")?)?,
             ("file", "client.key") => append(&path, &issued("ci.key")?)?,
             // A printed command makes it from these two.
@@ -157,7 +171,7 @@ impl<'a> Machine<'a> {
     }
 
     /// A path that is relative to the workspace, or starts with `~/`.
-    fn path(&self, path: &str) -> PathBuf {
+    pub(super) fn path(&self, path: &str) -> PathBuf {
         match path.strip_prefix("~/") {
             Some(below) => self.home.join(below),
             None => self.home.join("workspace").join(path),

@@ -2,17 +2,21 @@
 //!
 //! Each [`Tool`] has a project whose output differs every time it is really built, so two
 //! machines have the same output only after a cache hit. Everything runs with telemetry off, in a
-//! network that has only loopback.
+//! network that leads nowhere but to the cache.
 
 mod machine;
+mod routed;
 mod tool;
 
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use self::machine::{Machine, Printed};
-pub use self::tool::Tool;
+use self::machine::{Access, Machine, Printed};
+pub use self::{
+    routed::{Transfers, check_route},
+    tool::Tool,
+};
 use crate::{
     Trial,
     faults::rig::namespace::loopback_only,
@@ -153,7 +157,13 @@ impl Cache {
         args.push("--json");
         let printed: Printed = serde_json::from_str(&self.weir(&args)?)?;
         ensure!(printed.config == text, "--json has another configuration");
-        Machine::new(self, tool, name, &printed)
+        let access = Access {
+            fleet: &self.fleet,
+            ca: self.fleet.certificate("ca.pem"),
+            token: &self.token,
+            network: None,
+        };
+        Machine::new(&access, tool, name, &printed)
     }
 
     /// The standard output of a command, run by a user whose home no client machine has.

@@ -122,6 +122,11 @@ impl Switch {
         self.events.enter("network", json!({"lifted": layer.0}));
     }
 
+    /// A view of the traffic, for other threads.
+    pub fn traffic(&self) -> Traffic {
+        Traffic(self.shared.clone())
+    }
+
     /// Packet counts of a direction so far.
     pub fn counts(&self, pair: Pair) -> Counts {
         let state = self.shared.state.lock();
@@ -129,6 +134,24 @@ impl Switch {
             .wires
             .get(&pair)
             .map_or_else(Counts::default, |wire| wire.counts)
+    }
+}
+
+/// The traffic of a switch.
+pub struct Traffic(Arc<Shared>);
+
+impl Traffic {
+    /// Bytes that a port has exchanged so far with each other port, in both directions.
+    #[must_use]
+    pub fn bytes_with(&self, port: usize) -> BTreeMap<usize, u64> {
+        let mut bytes = BTreeMap::new();
+        for (&(from, to), wire) in &self.0.state.lock().wires {
+            if from == port || to == port {
+                let other = if from == port { to } else { from };
+                *bytes.entry(other).or_default() += wire.counts.bytes;
+            }
+        }
+        bytes
     }
 }
 

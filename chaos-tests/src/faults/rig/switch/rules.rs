@@ -30,6 +30,8 @@ pub struct Link {
     pub reorder: f64,
     /// Bits a second, if limited.
     pub rate: Option<u64>,
+    /// Queue length at a limited rate, if more than the usual half second.
+    pub queue: Duration,
 }
 
 impl Link {
@@ -42,6 +44,7 @@ impl Link {
         duplicate: 0.0,
         reorder: 0.0,
         rate: None,
+        queue: Duration::ZERO,
     };
 
     /// Both at once, one behind the other.
@@ -58,6 +61,7 @@ impl Link {
                 (Some(one), Some(two)) => Some(one.min(two)),
                 (one, two) => one.or(two),
             },
+            queue: self.queue.max(other.queue),
         }
     }
 }
@@ -118,6 +122,8 @@ pub(super) struct Wire {
 pub struct Counts {
     /// Delivered packets, each counted once.
     pub passed: u64,
+    /// Their total size.
+    pub bytes: u64,
     /// Lost packets, for whatever reason.
     pub lost: u64,
     /// Delivered packets that arrived twice.
@@ -145,6 +151,7 @@ impl Wire {
             None => self.counts.lost += 1,
             Some(arrival) => {
                 self.counts.passed += 1;
+                self.counts.bytes += bytes as u64;
                 self.counts.doubled += u64::from(arrival.twice);
             }
         }
@@ -158,7 +165,7 @@ impl Wire {
         let mut at = now;
         if let Some(rate) = link.rate {
             let start = self.free_at.max(now);
-            if start - now > QUEUE_LIMIT {
+            if start - now > link.queue.max(QUEUE_LIMIT) {
                 return None;
             }
             let takes = Duration::from_secs_f64(bytes as f64 * 8.0 / rate.max(1) as f64);

@@ -1,0 +1,93 @@
+//! A client that calls the route all the time and never retries, to count the failed requests that
+//! the retries of build tools hide.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use anyhow::{Result, anyhow};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    harness::{routes::RoutedCluster, runtime::single_threaded, support::sample},
+    workloads::routed_client::{Pauses, RoutedClient},
+};
+
+/// Pause between two rounds of four calls.
+const REST: Duration = Duration::from_millis(200);
+
+/// A call that takes longer has failed.
+const CALL_LIMIT: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct Requests {
+    pub(super) count: usize,
+    pub(super) failures: Vec<String>,
+}
+
+/// A running probe. It ends when it is dropped.
+pub(super) struct Probe {
+    is_stopped: Arc<AtomicBool>,
+    thread: Option<JoinHandle<Requests>>,
+}
+
+impl Probe {
+    pub(super) fn start(cluster: &RoutedCluster) -> Result<Probe> {
+        let runtime = single_threaded()?;
+        let client = runtime.block_on(async { RoutedClient::new(cluster) })?;
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let flag = is_stopped.clone();
+        let thread = thread::spawn(move || {
+            let mut requests = Requests::default();
+            while !flag.load(Ordering::Relaxed) {
+                runtime.block_on(async {
+                    requests.round(&client).await;
+                    sleep(REST).await;
+                });
+            }
+            requests
+        });
+        Ok(Probe {
+            is_stopped,
+            thread: Some(thread),
+        })
+    }
+
+    pub(super) fn stop(mut self) -> Result<Requests> {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        let requests = self.thread.take().and_then(|thread| thread.join().ok());
+        requests.ok_or_else(|| anyhow!("the probe panicked"))
+    }
+}
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Requests {
+    /// Writes and reads a blob and a ref, up to the first failure.
+    async fn round(&mut self, client: &RoutedClient) -> Option<()> {
+        let data = sample(rand::random(), 200);
+        let write = client.write(&data, Pauses::default());
+        let digest = self.call("Write", write).await?;
+        self.call("Read", client.read(digest)).await?;
+        let uri = format!("urn:probe:{}", digest.hex());
+        self.call("PushBlob", client.push(&uri, digest)).await?;
+        self.call("FetchBlob", client.fetch(&uri, digest)).await
+    }
+
+    async fn call<T>(&mut self, name: &str, call: impl Future<Output = Result<T>>) -> Option<T> {
+        self.count += 1;
+        let result = timeout(CALL_LIMIT, call).await;
+        let result = result.unwrap_or_else(|_| Err(anyhow!("no response")));
+        let record = |error| self.failures.push(format!("{name}: {error:#}"));
+        result.map_err(record).ok()
+    }
+}

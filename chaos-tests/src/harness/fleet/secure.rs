@@ -1,0 +1,47 @@
+//! The secure cluster of `docs/operations/machines.md`: certificates from the cluster CA, access
+//! rules, joins by token, and an admin port on loopback.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use super::Fleet;
+
+/// The name that clients use, which is in the certificate of every node.
+pub const CLUSTER_NAME: &str = "cache.example";
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The host name of the node with this number.
+#[must_use]
+pub fn node_host_name(number: usize) -> String {
+    format!("cache-{}.example", number + 1)
+}
+
+impl Fleet {
+    /// The cluster's CA, in PEM.
+    pub fn cluster_ca(&self) -> Result<String> {
+        self.weir(0, &["client-config", "--print-ca"], LIMIT)
+    }
+
+    /// The token that may push.
+    pub fn push_token(&self) -> Result<String> {
+        let config = self.node(0).config().display().to_string();
+        token_in(&self.weir(0, &["push-token", "--config", &config], LIMIT)?)
+    }
+
+    /// Joins with a token that a member creates.
+    pub(super) fn join_by_token(&self, number: usize, through: usize) -> Result<String> {
+        let token = token_in(&self.weir(through, &["token", "create"], LIMIT)?)?;
+        let mut words = self.with_config("join", number);
+        words.push(token);
+        self.weir(number, &words, LIMIT)
+    }
+}
+
+/// The output also has the notes of standard error, whose lines have several words.
+fn token_in(output: &str) -> Result<String> {
+    let is_token = |line: &&str| !line.is_empty() && !line.contains(' ');
+    let token = output.lines().find(is_token);
+    Ok(token.context("no token was printed")?.to_owned())
+}

@@ -1,0 +1,250 @@
+//! The documented routes from clients to a secure cluster, in a testbed.
+//!
+//! ```text
+//!  client machines ──► cache.example ──► cache-1.example, cache-2.example, cache-3.example
+//!                      the addresses of all nodes, or a proxy with its sample from deploy/proxy
+//! ```
+//!
+//! Each machine has its own network, and the testbed's name server knows these names. A sample
+//! therefore runs as it is, apart from the directory of its files.
+
+mod proxy;
+
+use std::{fmt, fs, path::PathBuf, process::Command, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+
+use self::proxy::Proxy;
+use crate::{
+    Trial,
+    faults::rig::{
+        Link, Namespace, VolumeSpec,
+        namespace::MachineGuard,
+        testbed::{CLIENTS, both},
+    },
+    harness::{
+        conda,
+        fleet::{CLUSTER_NAME, Fleet, Options, node_host_name},
+        process::Process,
+        tools::{Missing, require},
+        wait::eventually,
+    },
+};
+
+/// A bound for a hang.
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// Room for a few hundred builds. The image is a sparse file.
+const VOLUME_BYTES: u64 = 4 << 30;
+
+/// A way for clients to reach a cluster through one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Route {
+    /// One DNS name with the addresses of all nodes.
+    Dns,
+    /// HAProxy in TCP mode, which passes TLS through.
+    Tcp,
+    /// HAProxy, terminating TLS.
+    Haproxy,
+    /// nginx, terminating TLS.
+    Nginx,
+    /// Traefik, terminating TLS.
+    Traefik,
+}
+
+impl Route {
+    /// The proxy, or the program that installs it.
+    pub fn required_program(self) -> Result<Option<PathBuf>, Missing> {
+        Ok(Some(match self {
+            Route::Dns => return Ok(None),
+            Route::Tcp | Route::Haproxy => require("haproxy", "haproxy")?,
+            Route::Nginx => require("nginx", "nginx-light")?,
+            Route::Traefik => conda::installer()?,
+        }))
+    }
+
+    #[must_use]
+    pub fn terminates_tls(self) -> bool {
+        !matches!(self, Route::Dns | Route::Tcp)
+    }
+
+    #[must_use]
+    pub fn has_health_checks(self) -> bool {
+        !matches!(self, Route::Dns | Route::Nginx)
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let value = self.to_possible_value().ok_or(fmt::Error)?;
+        out.pad(value.get_name())
+    }
+}
+
+/// Differences from the guide's cluster and the plain sample.
+#[derive(Clone, Debug, Default)]
+pub struct Setup {
+    /// Configuration of every node, as `section.key=value`.
+    pub settings: Vec<String>,
+    /// `true` to follow the sample's instructions for `listen.trusted_proxies`.
+    pub trusts_proxy: bool,
+    /// `true` to give the proxy a CA that did not issue the nodes' certificates.
+    pub has_wrong_ca: bool,
+}
+
+/// A machine of the testbed that is not a node.
+#[derive(Clone)]
+pub struct Host {
+    /// The number of its namespace, for the rules of the network.
+    pub number: usize,
+    pub namespace: Arc<Namespace>,
+}
+
+/// Three nodes behind a route. While it exists, the thread that started it is on a client machine,
+/// which has no other network: install tools before.
+pub struct RoutedCluster {
+    // Dropped in this order.
+    _inside: MachineGuard,
+    proxy: Option<(Host, Process)>,
+    pub fleet: Fleet,
+    pub route: Route,
+    /// The address for clients.
+    pub url: String,
+    /// The CA that clients trust.
+    pub ca: PathBuf,
+    /// The token that may push.
+    pub token: String,
+}
+
+impl RoutedCluster {
+    /// Starts the nodes and the proxy, and waits until the route responds.
+    pub fn start(trial: &Trial, route: Route, setup: &Setup) -> Result<RoutedCluster> {
+        require("curl", "curl")?;
+        let proxy = Proxy::install(trial, route)?;
+        let options = Options {
+            nodes: 0,
+            settings: setup.settings.clone(),
+            secure: true,
+            may_fill: true,
+            volume: VolumeSpec {
+                bytes: VOLUME_BYTES,
+                ..VolumeSpec::default()
+            },
+            ..Options::default()
+        };
+        let mut fleet = Fleet::in_testbed(trial, options)?;
+        let proxy = match proxy {
+            Some(proxy) => Some((add_host(&mut fleet)?, proxy)),
+            None => None,
+        };
+        if let Some((host, proxy)) = proxy.as_ref().filter(|_| setup.trusts_proxy) {
+            let address = fleet.testbed()?.address(host.number);
+            fleet.configure(proxy.trusted_proxies(address)?);
+        }
+        start_nodes(&mut fleet)?;
+        publish_names(&fleet, proxy.as_ref().map(|(host, _)| host))?;
+        let cluster_ca = trial.dir().join("cluster-ca.pem");
+        fs::write(&cluster_ca, fleet.cluster_ca()?)?;
+        let proxy = match proxy {
+            Some((host, proxy)) => {
+                let process = proxy.start(&fleet, &host, &cluster_ca, setup)?;
+                Some((host, process))
+            }
+            None => None,
+        };
+        let port = if proxy.is_some() { 443 } else { 8980 };
+        let cluster = RoutedCluster {
+            _inside: fleet.testbed()?.namespace(CLIENTS).enter_with_mounts()?,
+            proxy,
+            route,
+            url: format!("https://{CLUSTER_NAME}:{port}"),
+            ca: match route.terminates_tls() {
+                true => fleet.certificate("ca.pem"),
+                false => cluster_ca,
+            },
+            token: fleet.push_token()?,
+            fleet,
+        };
+        let options: &[&str] = if setup.has_wrong_ca { &[] } else { &["--fail"] };
+        eventually("the route to respond", LIMIT, || {
+            cluster.curl("/ui/login", options)
+        })?;
+        Ok(cluster)
+    }
+
+    /// Adds a client machine.
+    pub fn add_host(&mut self) -> Result<Host> {
+        add_host(&mut self.fleet)
+    }
+
+    /// Makes the name server follow the members. A proxy keeps its list of nodes.
+    pub fn publish_names(&self) -> Result<()> {
+        publish_names(&self.fleet, self.proxy())
+    }
+
+    /// The machine of the proxy, on routes that have one.
+    #[must_use]
+    pub fn proxy(&self) -> Option<&Host> {
+        self.proxy.as_ref().map(|(host, _)| host)
+    }
+
+    /// Puts this link between a client machine and the proxy, or else each of the present nodes.
+    pub fn shape(&self, host: &Host, link: Link) -> Result<()> {
+        let nodes = (0..self.fleet.nodes().len()).map(|node| self.fleet.namespace_number(node));
+        let servers = match self.proxy() {
+            Some(proxy) => vec![proxy.number],
+            None => nodes.collect::<Result<_>>()?,
+        };
+        let pairs = servers.into_iter().flat_map(|to| both(host.number, to));
+        let switch = self.fleet.testbed()?.switch();
+        let _permanent = switch.lay("client link", pairs.map(|pair| (pair, link)));
+        Ok(())
+    }
+
+    /// Requests a path with `curl` from the calling thread's network, and returns its output.
+    pub fn curl(&self, path: &str, options: &[&str]) -> Result<String> {
+        let mut curl = Command::new(require("curl", "curl")?);
+        curl.env_clear();
+        curl.args(["--silent", "--show-error", "--max-time", "120", "--cacert"]);
+        curl.arg(&self.ca).args(options);
+        let output = curl.arg(format!("{}{path}", self.url)).output()?;
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        let printed = output.status.success().then(|| text(&output.stdout));
+        printed.with_context(|| format!("{path}: {}", text(&output.stderr)))
+    }
+}
+
+fn add_host(fleet: &mut Fleet) -> Result<Host> {
+    let testbed = fleet.testbed_mut()?;
+    let number = testbed.add_namespace()?;
+    let namespace = testbed.namespace(number).clone();
+    Ok(Host { number, namespace })
+}
+
+fn start_nodes(fleet: &mut Fleet) -> Result<()> {
+    let first = fleet.make()?;
+    fleet.init_with(first, &["--secure"])?;
+    fleet.start_all(&[first])?;
+    for _ in 0..2 {
+        let number = fleet.make()?;
+        fleet.join(number)?;
+        fleet.start_node(number)?;
+    }
+    fleet.wait_all_serving()?;
+    fleet.wait_settled()
+}
+
+fn publish_names(fleet: &Fleet, proxy: Option<&Host>) -> Result<()> {
+    let testbed = fleet.testbed()?;
+    let server = testbed.name_server()?;
+    let mut addresses = Vec::new();
+    for node in fleet.members() {
+        let address = testbed.address(fleet.namespace_number(node)?);
+        server.set_addresses(&node_host_name(node), vec![address]);
+        addresses.push(address);
+    }
+    let proxy = proxy.map(|proxy| vec![testbed.address(proxy.number)]);
+    server.set_addresses(CLUSTER_NAME, proxy.unwrap_or(addresses));
+    Ok(())
+}

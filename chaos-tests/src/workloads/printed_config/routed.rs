@@ -1,0 +1,141 @@
+//! Build tools with the printed configuration, behind a route.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    Tool,
+    machine::{Access, Machine, Printed},
+};
+use crate::{
+    harness::{
+        random,
+        routes::{Host, RoutedCluster},
+    },
+    workloads::load::content::Digest,
+};
+
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// Checks that a developer gets the result that CI pushed through a route, and that no tool warns.
+pub fn check_route(cluster: &RoutedCluster, tool: &Tool) -> Result<()> {
+    let name = |role| format!("{}-{role}", tool.name);
+    let pushed = machine(cluster, None, tool, &name("ci"), "--push")?.build("one")?;
+    let developer = machine(cluster, None, tool, &name("developer"), "--read-only")?;
+    ensure!(
+        developer.build("one")? == pushed,
+        "the developer got no hit"
+    );
+    Ok(())
+}
+
+/// A CI machine with BuildStream or Bazel, whose builds push or pull one large file.
+pub struct Transfers<'a> {
+    machine: Machine<'a>,
+    is_bazel: bool,
+    bytes: usize,
+    /// Number of files so far, and the seed of the latest.
+    files: u64,
+    is_pushed: bool,
+}
+
+impl<'a> Transfers<'a> {
+    /// Sets up `tool` on `host`, for files of this size.
+    pub fn new(
+        cluster: &RoutedCluster,
+        host: &Host,
+        tool: &'a Tool,
+        bytes: usize,
+    ) -> Result<Transfers<'a>> {
+        Ok(Transfers {
+            machine: machine(cluster, Some(host), tool, tool.name, "--push")?,
+            is_bazel: tool.name != "bst",
+            bytes,
+            files: 0,
+            is_pushed: false,
+        })
+    }
+
+    /// `true` if there is a file to [pull](Self::pull).
+    #[must_use]
+    pub fn is_pushed(&self) -> bool {
+        self.is_pushed
+    }
+
+    /// Builds a new file, and returns the tool's output. The upload may have failed.
+    pub fn build(&mut self) -> Result<String> {
+        self.files += 1;
+        self.is_pushed = false;
+        // Not a source of the project: the tools would have those without a download.
+        let file = self.machine.path("~/large");
+        let data = random::bytes(self.files, self.bytes);
+        fs::write(&file, &data)?;
+        let (file, hash) = (file.display(), Digest::of(&data).hex());
+        let (path, text) = match self.is_bazel {
+            true => (
+                "BUILD",
+                format!("genrule(name = 'large', outs = ['out'], cmd = 'cp {file} $@ # {hash}')\n"),
+            ),
+            false => (
+                "large.bst",
+                format!(
+                    "kind: import\nsources:\n- kind: remote\n  url: file://{file}\n  ref: '{hash}'\n"
+                ),
+            ),
+        };
+        fs::write(self.machine.path(path), text)?;
+        self.run("")
+    }
+
+    /// Builds a new file. Fails unless the build succeeds and pushes it.
+    pub fn push(&mut self) -> Result<()> {
+        let log = self.build()?;
+        self.is_pushed = match self.is_bazel {
+            true => !log.contains("WARNING"),
+            false => log.contains("Pushed artifact"),
+        };
+        ensure!(self.is_pushed, "the build did not push:\n{log}");
+        Ok(())
+    }
+
+    /// Builds the latest file with empty local caches. Fails unless the build succeeds and pulls it.
+    pub fn pull(&mut self) -> Result<()> {
+        let (forget, hit) = match self.is_bazel {
+            true => ("bazel clean", "1 remote cache hit"),
+            false => ("rm -rf ~/.cache/buildstream", "Pulled artifact"),
+        };
+        let log = self.run(forget)?;
+        ensure!(log.contains(hit), "the build did not pull:\n{log}");
+        Ok(())
+    }
+
+    fn run(&self, first: &str) -> Result<String> {
+        let build = match self.is_bazel {
+            true => "bazel build //:large",
+            false => "bst build large.bst",
+        };
+        self.machine.run(&format!("{first}\n{build}"))
+    }
+}
+
+/// A machine that has never built, with what `weir client-config TOOL ROLE --url URL` prints.
+fn machine<'a>(
+    cluster: &RoutedCluster,
+    host: Option<&Host>,
+    tool: &'a Tool,
+    name: &str,
+    role: &str,
+) -> Result<Machine<'a>> {
+    let url = &cluster.url;
+    let words = ["client-config", tool.name, role, "--json", "--url", url];
+    let json = cluster.fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let printed: Printed = serde_json::from_str(&json).context(json)?;
+    let access = Access {
+        fleet: &cluster.fleet,
+        ca: cluster.ca.clone(),
+        token: &cluster.token,
+        network: host.map(|host| host.namespace.clone()),
+    };
+    Machine::new(&access, tool, name, &printed)
+}

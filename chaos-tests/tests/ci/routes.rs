@@ -1,0 +1,169 @@
+//! Each documented route behaves like a direct connection to the guide's secure cluster.
+//! `long::routes` has the build tools and slow links, and `chaos drill --routes` the failures.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        process, program,
+        routes::{Route, RoutedCluster, Setup},
+        runtime::single_threaded,
+        support::{sample, says},
+        wait::eventually,
+    },
+    workloads::routed_client::{Pauses, RoutedClient},
+};
+
+/// A bound for a hang, including the installation of Traefik.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// More than the flow control windows on its way.
+const LARGE_BYTES: usize = 12 << 20;
+
+#[test]
+fn a_dns_name_behaves_like_a_direct_connection() {
+    check(Route::Dns);
+}
+
+#[test]
+fn a_tcp_balancer_behaves_like_a_direct_connection() {
+    check(Route::Tcp);
+}
+
+#[test]
+fn haproxy_behaves_like_a_direct_connection() {
+    check(Route::Haproxy);
+}
+
+#[test]
+fn nginx_behaves_like_a_direct_connection() {
+    check(Route::Nginx);
+}
+
+#[test]
+fn traefik_behaves_like_a_direct_connection() {
+    check(Route::Traefik);
+}
+
+fn check(route: Route) {
+    Trial::run("routes", LIMIT, move |trial| {
+        let setup = Setup {
+            trusts_proxy: true,
+            ..Setup::default()
+        };
+        let mut cluster = RoutedCluster::start(trial, route, &setup)?;
+        let runtime = single_threaded()?;
+        // One failure does not hide the others.
+        let results = [
+            ("guests", guests_see_only_their_builds(&mut cluster)),
+            ("small uploads", runtime.block_on(late_ends(&cluster))),
+            ("present blob", runtime.block_on(present_blob(&cluster))),
+            ("/kv", values_round_trip(&cluster)),
+            ("doctor", doctor_passes(&cluster)),
+            ("pages", pages_know_the_address(&cluster)),
+        ];
+        let failures = results.iter().filter_map(|(name, result)| {
+            let error = result.as_ref().err()?;
+            Some(format!("{route}, {name}: {error:#}"))
+        });
+        let failures: Vec<_> = failures.collect();
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
+        Ok(())
+    });
+}
+
+/// The end of a stream is a frame of its own, which may come after the node could respond.
+async fn late_ends(cluster: &RoutedCluster) -> Result<()> {
+    let client = &RoutedClient::new(cluster)?;
+    let uploads = stream::iter(0..200).map(|seed| async move {
+        let pauses = Pauses {
+            before_end: Duration::from_millis([0, 1, 10, 200][seed as usize % 4]),
+            ..Pauses::default()
+        };
+        client.write(&sample(seed, 2000), pauses).await.map(drop)
+    });
+    uploads.buffer_unordered(8).try_collect().await
+}
+
+/// A node can respond to the first message of a blob that it has.
+async fn present_blob(cluster: &RoutedCluster) -> Result<()> {
+    let (client, data) = (RoutedClient::new(cluster)?, sample(1000, LARGE_BYTES));
+    let digest = client.write(&data, Pauses::default()).await?;
+    for _ in 0..3 {
+        let again = client.write(&data, Pauses::default()).await;
+        again.context("a repeated upload")?;
+    }
+    client.read(digest).await
+}
+
+fn values_round_trip(cluster: &RoutedCluster) -> Result<()> {
+    let dir = cluster.fleet.trial().dir();
+    let [sent, received] = ["sent", "received"].map(|name| dir.join(name).display().to_string());
+    let token = format!("Authorization: Bearer {}", cluster.token);
+    for (seed, version) in [(1, "--http1.1"), (2, "--http2")] {
+        let (path, value) = (format!("/kv/test/{seed}"), sample(seed, 3 << 20));
+        fs::write(&sent, &value)?;
+        let expect = |code: &str, options: &[&str]| {
+            let common = [version, "--output", &received, "-w", "%{http_code}"];
+            let status = cluster.curl(&path, &[&common, options].concat())?;
+            ensure!(status == code, "{version} {options:?}: {status}");
+            Ok(())
+        };
+        expect("404", &[])?;
+        expect("403", &["--upload-file", &sent])?;
+        expect("200", &["--upload-file", &sent, "--header", &token])?;
+        expect("200", &["--head"])?;
+        expect("200", &[])?;
+        ensure!(fs::read(&received)? == value, "{version}: another value");
+    }
+    Ok(())
+}
+
+fn doctor_passes(cluster: &RoutedCluster) -> Result<()> {
+    let trial = cluster.fleet.trial();
+    let mut doctor = Command::new(program::weir(trial)?);
+    doctor.args(["doctor", &cluster.url, "--push", "--ca"]);
+    doctor.arg(&cluster.ca).env("WEIR_TOKEN", &cluster.token);
+    let log = trial.dir().join("doctor.log");
+    let printed = process::run(trial, "weir doctor", doctor, &log, STEP_LIMIT)?;
+    says(&printed, "works from here")
+}
+
+fn pages_know_the_address(cluster: &RoutedCluster) -> Result<()> {
+    let token = format!("token={}", cluster.token);
+    for version in ["--http1.1", "--http2"] {
+        let page = cluster.curl("/ui/connect", &["--fail", version])?;
+        // A browser leaves out the default port.
+        let url = cluster.url.trim_end_matches(":443");
+        says(&page, &format!("url: {url}"))?;
+        let options = [version, "--include", "--data-urlencode", &token];
+        let login = cluster.curl("/ui/login", &options)?.to_lowercase();
+        let cookie = login.lines().find(|line| line.starts_with("set-cookie:"));
+        says(cookie.context("no cookie")?, "; secure")?;
+    }
+    Ok(())
+}
+
+/// The second machine also claims the address of the first, which the proxy must not pass on.
+fn guests_see_only_their_builds(cluster: &mut RoutedCluster) -> Result<()> {
+    const BUILD_LINK: &str = "./build?";
+    let (builder, other) = (cluster.add_host()?, cluster.add_host()?);
+    let address = cluster.fleet.testbed()?.address(builder.number);
+    {
+        let _inside = builder.namespace.enter()?;
+        cluster.curl("/kv/ccache/key", &[])?;
+        eventually("the build to appear", STEP_LIMIT, || {
+            let page = cluster.curl("/ui/builds", &["--fail"])?;
+            says(&page, BUILD_LINK).and(says(&page, &address.to_string()))
+        })?;
+    }
+    let _inside = other.namespace.enter()?;
+    let claim = format!("X-Forwarded-For: {address}");
+    let page = cluster.curl("/ui/builds", &["--fail", "--header", &claim])?;
+    ensure!(!page.contains(BUILD_LINK), "another machine sees: {page}");
+    Ok(())
+}
