@@ -1,5 +1,7 @@
 //! The command line of `chaos`, and the view of applied state that its checks rely on.
 
+mod rehearsal;
+
 use std::time::Duration;
 
 use weir_chaos_tests::{

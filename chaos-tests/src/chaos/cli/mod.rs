@@ -4,6 +4,7 @@ mod drill;
 mod failover;
 mod histories;
 mod mutants;
+mod rehearsal;
 mod smoke;
 mod soak;
 mod workers;
@@ -16,12 +17,13 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
+use weir_node::cli::CredentialArgs;
 
 use crate::{
     chaos::{
-        run::{self, Report, RunOptions, Target, target},
+        run::{self, Report, RunOptions},
         scenario::{self, SCENARIOS, Scenario},
     },
     faults::{nemesis::Needs, rig},
@@ -46,7 +48,11 @@ const LISTED: usize = 5;
 /// It uses the `weir` binary next to it, and builds it with cargo if it is missing
 /// or older than its sources.
 ///
+/// `chaos run --target` instead rehearses a failover on an existing cluster. That
+/// needs neither root, `weir` nor the sources.
+///
 /// Examples:
+///   chaos run --target rehearsal.toml --ca cache-ca.pem --token-file push.token
 ///   chaos list
 ///   chaos run --scenario kill-leader
 ///   chaos run --scenario mixed-two --seed 7
@@ -56,7 +62,6 @@ const LISTED: usize = 5;
 ///   chaos soak --minutes 60
 ///   chaos histories --minutes 60
 ///   chaos failover --kills 200
-///   chaos run --scenario calm --target nodes.toml
 #[derive(Parser)]
 #[command(name = "chaos", version, verbatim_doc_comment)]
 struct Cli {
@@ -68,8 +73,8 @@ struct Cli {
 enum Command {
     /// List the scenarios: name, group numbers (shared by related faults), description.
     List,
-    /// Run one scenario.
-    Run(RunArgs),
+    /// Run one scenario, or rehearse a failover on your own cluster.
+    Run(Box<RunArgs>),
     /// Run a fixed selection of scenarios with fixed seeds, and one with a
     /// fresh seed, each in a process of its own. For every change of the code.
     Smoke(SmokeArgs),
@@ -130,22 +135,24 @@ enum Command {
 
 #[derive(Args)]
 struct RunArgs {
-    /// Its name, as `chaos list` shows it.
-    #[arg(long)]
-    scenario: String,
+    /// Name of the scenario, as `chaos list` shows it. With --target, only its workload
+    /// runs, and is checked for consistency.
+    #[arg(long, required_unless_present = "target")]
+    scenario: Option<String>,
     /// Seed of all random choices: of the work, of the faults, of their victims. A
     /// fresh one if none is given.
     #[arg(long)]
     seed: Option<u64>,
-    /// Run on the cluster that this file describes, with the faults that are
-    /// commands in it; see docs/testing.md.
+    /// Rehearse a failover on the cluster that this file describes, with the fault commands
+    /// in it. Exits with 0 if it passed, 1 if it failed, and 2 if it could not start or was
+    /// interrupted. See "Failover rehearsal" in the manual.
     #[arg(long, value_name = "FILE")]
     target: Option<PathBuf>,
     /// Repeat the faults for this long on the same cluster, and check whether memory, open
     /// files and disk space level off. Made for the scenario `endurance`.
     #[arg(long, conflicts_with = "target", default_value_t = 0)]
     minutes: u32,
-    /// Directory for the histories of a run on a target.
+    /// Directory for the report, the timeline and the logs of a run on a target.
     #[arg(long, value_name = "DIR", requires = "target")]
     keep: Option<PathBuf>,
     /// Keep the directory of the run also when nothing was found.
@@ -159,6 +166,8 @@ struct RunArgs {
     report: Option<PathBuf>,
     #[command(flatten)]
     fetches: FetchesArgs,
+    #[command(flatten, next_help_heading = "Connection to a target")]
+    credentials: CredentialArgs,
 }
 
 #[derive(Args, Clone, Copy)]
@@ -301,28 +310,24 @@ fn list() -> Result<bool> {
 }
 
 fn run_one(args: &RunArgs) -> Result<bool> {
-    let scenario = scenario::find(&args.scenario)?;
+    let scenario = args.scenario.as_deref().map(scenario::find).transpose()?;
     let seed = args.seed.map_or_else(fresh_seed, Ok)?;
+    if let Some(file) = &args.target {
+        return rehearsal::run(args, file, scenario, seed);
+    }
+    let scenario = scenario.context("--scenario is required")?;
     say(format!(
         "chaos run --scenario {} --seed {seed}",
         scenario.name
     ));
-    let report = match &args.target {
-        None => run::run(RunOptions {
-            scenario,
-            seed,
-            fetches_times: args.fetches.fetches_times,
-            minutes: args.minutes,
-            loopback: args.loopback,
-            keep: args.keep_always,
-        })?,
-        Some(file) => {
-            let target = Target::load(file)?;
-            let dir = args.keep.clone();
-            let dir = dir.unwrap_or_else(|| target::default_dir(scenario, seed));
-            target.run(scenario, seed, args.fetches.fetches_times, &dir)?
-        }
-    };
+    let report = run::run(RunOptions {
+        scenario,
+        seed,
+        fetches_times: args.fetches.fetches_times,
+        minutes: args.minutes,
+        loopback: args.loopback,
+        keep: args.keep_always,
+    })?;
     if let Some(file) = &args.report {
         report.save(file)?;
     }

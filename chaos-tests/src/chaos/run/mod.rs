@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - [`ClusterUnderTest`](cluster_under_test::ClusterUnderTest) is either a fleet of the
-//!   run's own, or an existing cluster, whose faults are shell commands.
+//!   run's own, or an existing cluster, whose faults are shell commands: see [`target`].
 //! - Histories are written to files before they are judged, with everything that is
 //!   needed to judge them again: see [`replay`].
 //! - All judges are asked, also when the first has found something. A call
@@ -38,5 +38,5 @@ pub use self::{
     record::replay,
     report::{COURSE, Report},
     summary::Summary,
-    target::Target,
+    target::{Target, TargetOptions},
 };

@@ -44,18 +44,17 @@ pub(super) fn all(
     report: &mut Report,
 ) -> Result<Vec<Operation>> {
     let _inside = cluster.enter()?;
-    let urls = cluster.urls();
     let names = ledger::blobs(promised);
     let depth = durable::Depth {
         seed,
         parts_every: names.len().div_ceil(IN_PARTS),
         patience: PATIENCE,
     };
-    match durable::check(&urls, &names, depth) {
+    match durable::check_within(cluster.clients().scope(), &cluster.urls(), &names, depth) {
         Ok(reads) => report.reads += reads as u64,
         Err(error) => note(report, "durable", Err(error)),
     }
-    walk(&urls, promised, clock, report)
+    walk(cluster, promised, clock, report)
 }
 
 /// Insists that a ref whose lease has [`ended`] is complete or absent: its blobs may be
@@ -70,7 +69,7 @@ pub(super) fn whole_or_gone(
         return Ok(Vec::new());
     }
     let _inside = cluster.enter()?;
-    let mut read = walk(&cluster.urls(), ended, clock, report)?;
+    let mut read = walk(cluster, ended, clock, report)?;
     let asked = read.len();
     read.retain(|read| read.value != ABSENT);
     let counts = json!({"reads": asked, "whole": read.len()});
@@ -80,12 +79,13 @@ pub(super) fn whole_or_gone(
 
 /// Reads each ref with its closure; none may be incomplete.
 fn walk(
-    urls: &[String],
+    cluster: &dyn ClusterUnderTest,
     entries: &[Entry],
     clock: Clock,
     report: &mut Report,
 ) -> Result<Vec<Operation>> {
-    let read = complete::check(urls, entries, clock, PATIENCE)?;
+    let (nodes, urls) = (cluster.clients(), cluster.urls());
+    let read = complete::check_within(nodes.scope(), &urls, entries, clock, PATIENCE)?;
     report.reads += read.len() as u64;
     Ok(read)
 }

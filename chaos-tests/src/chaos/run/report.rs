@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt, fs, path::Path, path::PathBuf};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use super::target::Rehearsal;
 use crate::checkers::invariants::levels::Level;
 
 /// Lines of one problem that are shown.
@@ -41,6 +42,9 @@ pub struct Report {
     pub problems: Vec<String>,
     /// The folder of a run that did not pass, or that was ordered to be kept.
     pub kept: Option<PathBuf>,
+    /// Figures of a run on an existing cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rehearsal: Option<Rehearsal>,
 }
 
 /// Measured figures, of one run or of all of them.

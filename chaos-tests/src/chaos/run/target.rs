@@ -1,331 +1,206 @@
-//! Runs on an existing cluster, through its ports for clients; its faults are shell
-//! commands of whoever runs it.
+//! A failover rehearsal: a run on an existing cluster, whose faults are the operator's shell
+//! commands.
+//!
+//! ```text
+//!  connect, check ──► start ──► for each fault: inject, hold, ──► expire or ──► text, JSON,
+//!  permissions        probe     heal, settle, read back           remove refs   timeline
+//!  cluster            probe     course, commands, read_back       cleanup       outcome, picture
+//! ```
+//!
+//! The cluster has real users. Every write therefore goes through a confined [`Scope`], and the
+//! only admin calls are `Status`, and `RemoveRefs` for the run's own instance.
+
+mod cleanup;
+mod cluster;
+mod commands;
+mod course;
+mod file;
+mod interrupt;
+mod journal;
+mod outcome;
+mod picture;
+mod probe;
+mod read_back;
 
 use std::{
-    cell::RefCell,
-    fs::{self, File},
-    io::Write,
-    path::{Path, PathBuf},
-    process::Command,
-    thread,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    fs,
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use anyhow::{Context, Result, ensure};
+use tokio::runtime::Builder;
+use weir_node::cli::CredentialArgs;
 
+pub use self::{
+    cleanup::Cleanup,
+    file::Target,
+    outcome::{Period, Rehearsal},
+};
+use self::{
+    cluster::Cluster, commands::Shell, course::Course, interrupt::Interrupt, journal::Journal,
+    probe::Probe,
+};
 use super::{
     cluster_under_test::ClusterUnderTest,
     execute::{RunSpec, execute, note},
     report::{COURSE, Report},
-    timeline::Timeline,
 };
 use crate::{
-    chaos::scenario::{Reads, Scenario},
-    checkers::{
-        history::Clock,
-        invariants::{self, convergence},
-        oracle::doubt::Cut,
-    },
-    faults::rig::namespace::NetworkGuard,
-    harness::wait::until,
-    workloads::load::Nodes,
+    chaos::scenario::Scenario,
+    workloads::load::{Scope, scope::Terms},
 };
 
-/// Description of an existing cluster, from its file.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Target {
-    /// `available` or `linearizable`, as the cluster is set.
-    #[serde(default)]
-    reads: ReadMode,
-    /// Number of faults, injected one after the other.
-    #[serde(default = "default_rounds")]
-    rounds: usize,
-    /// Seconds within which the cluster has to be whole again.
-    #[serde(default = "default_settle_seconds")]
-    settle_seconds: u64,
-    #[serde(rename = "node")]
-    nodes: Vec<Node>,
-    #[serde(default, rename = "fault")]
-    faults: Vec<Fault>,
-}
+/// Lifetime of the refs of a run that cannot clean up. Longer than the largest write limit lasts.
+const REF_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum ReadMode {
-    #[default]
-    Available,
-    Linearizable,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Node {
-    /// URL of its port for clients.
-    client: String,
-    /// URL of its admin port, if it can be reached from here.
-    admin: Option<String>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Fault {
-    name: String,
-    /// Shell command that injects it.
-    inject: String,
-    /// Shell command that heals it.
-    heal: String,
-    #[serde(default = "default_hold_seconds")]
-    hold_seconds: f64,
-}
-
-fn default_rounds() -> usize {
-    4
-}
-
-fn default_settle_seconds() -> u64 {
-    120
-}
-
-fn default_hold_seconds() -> f64 {
-    5.0
+/// Options of a rehearsal.
+pub struct TargetOptions<'a> {
+    /// Its workload runs beside the probe, and is checked for consistency.
+    pub scenario: Option<&'a Scenario>,
+    pub seed: u64,
+    pub fetches_times: u32,
+    pub credentials: &'a CredentialArgs,
+    /// Directory for the results.
+    pub dir: &'a Path,
 }
 
 impl Target {
-    /// Reads a description.
-    pub fn load(file: &Path) -> Result<Target> {
-        let text =
-            fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let target: Target =
-            toml::from_str(&text).with_context(|| format!("{} is no target", file.display()))?;
-        ensure!(
-            !target.nodes.is_empty(),
-            "{} names no [[node]]",
-            file.display()
-        );
-        Ok(target)
-    }
+    /// Runs the rehearsal. An error means that no fault was injected, or that the results could
+    /// not be saved.
+    pub fn run(&self, options: &TargetOptions<'_>) -> Result<Report> {
+        if let Some(scenario) = options.scenario {
+            self.check_scenario(scenario)?;
+        }
+        let dir = options.dir;
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let journal = Journal::create(&dir.join("events.jsonl"))?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        let interrupt = Interrupt::listen(&runtime)?;
+        let shell = Shell::new(dir, self.command_timeout(), interrupt.clone())?;
 
-    /// Runs the work of a scenario on it, and its own faults in an order that follows
-    /// from the seed. The folder keeps everything. An error if it does not become whole
-    /// before that.
-    pub fn run(
-        &self,
-        scenario: &Scenario,
-        seed: u64,
-        fetches_times: u32,
-        dir: &Path,
-    ) -> Result<Report> {
-        fs::create_dir_all(dir)?;
+        // Not from the seed: two runs with one seed must not share an instance.
+        let nonce: u64 = rand::random();
+        let instance = format!("{}/{nonce:016x}", self.instance);
+        let connecting = Cluster::connect(self, options.credentials, &instance, &journal);
+        let cluster = runtime.block_on(interrupt.cancel(connecting))?;
+        let scopes = self.scopes(&cluster, &instance, options.scenario.is_some())?;
+        journal.say(format!(
+            "writing at most {} MiB to the instance {instance}",
+            self.write_limit_mib
+        ));
+
         let mut report = Report {
-            scenario: scenario.name.into(),
-            seed,
-            fetches_times,
+            scenario: options.scenario.map_or("rehearsal", |it| it.name).into(),
+            seed: options.seed,
+            fetches_times: options.fetches_times,
+            kept: Some(dir.to_owned()),
             ..Report::default()
         };
-        let start = Instant::now();
-        let mut cluster = ExternalCluster {
-            target: self.clone(),
-            rng: SmallRng::seed_from_u64(seed),
-            start,
-            events: RefCell::new(File::create(dir.join("events.jsonl"))?),
+        let [probe_scope, work_scope] = scopes.clone();
+        let mut course = Course {
+            target: self,
+            cluster: &cluster,
+            runtime: &runtime,
+            journal: &journal,
+            interrupt: &interrupt,
+            shell,
+            probe: Probe::new(probe_scope, cluster.entrances(), nonce, journal.start()),
+            work_scope,
+            faults: self.schedule(options.seed, options.scenario.is_some()),
+            stages: Vec::new(),
+            checked: read_back::Checked::default(),
         };
-        // Else it could not be told in the end what came of the faults.
-        cluster.note("waits until the cluster is whole", json!({}));
-        cluster
-            .settle()
-            .context("the cluster is not whole, and nothing was done to it yet")?;
-        let mut work = scenario.work.fetches_times(fetches_times);
-        work.reads = match self.reads {
-            ReadMode::Available => Reads::Available,
-            ReadMode::Linearizable => Reads::Linearizable,
+        let begun = course.begin();
+        if begun.is_ok() {
+            let outcome = match options.scenario {
+                None => course.inject_faults(),
+                Some(scenario) => {
+                    let spec = self.spec(scenario, options, nonce);
+                    execute(&mut course, &spec, dir, &mut report).map(drop)
+                }
+            };
+            note(&mut report, COURSE, outcome);
+            course.finish();
+        }
+        let cleanup = runtime.block_on(cleanup::run(&cluster, &scopes));
+        journal.say(&cleanup);
+        begun.context("no fault was injected")?;
+
+        let samples = course.probe.samples();
+        let rehearsal = Rehearsal {
+            instance,
+            route: cluster.route.as_ref().map(ToString::to_string),
+            write_limit_bytes: self.write_limit_mib << 20,
+            written_bytes: scopes.iter().map(Scope::written_bytes).sum(),
+            interrupted: interrupt.is_set(),
+            cleanup,
+            ..Rehearsal::measure(&course.stages, &samples, &course.checked)
         };
+        rehearsal.enter_into(&mut report, &course.checked, self.max_outage_seconds);
+        report.seconds = journal.start().elapsed().as_secs_f64();
+        let picture = picture::draw(&rehearsal, &samples, &course.checked);
+        let file = dir.join("timeline.svg");
+        fs::write(&file, picture).with_context(|| format!("cannot write {}", file.display()))?;
+        report.rehearsal = Some(rehearsal);
+        report.save(&dir.join("report.json"))?;
+        Ok(report)
+    }
+
+    fn check_scenario(&self, scenario: &Scenario) -> Result<()> {
+        // Its checkers need to know which node gave each response.
+        ensure!(
+            !self.nodes.is_empty(),
+            "--scenario calls each node directly: add a [[node]] for each, or omit --scenario"
+        );
+        ensure!(
+            !scenario.work.builds,
+            "the scenario {} runs real builds, which --target does not support",
+            scenario.name
+        );
+        Ok(())
+    }
+
+    /// The scopes of the probe and of the scenario. Each has its own part of the limit, so that a
+    /// heavy scenario cannot end the measurement.
+    fn scopes(&self, cluster: &Cluster, instance: &str, has_scenario: bool) -> Result<[Scope; 2]> {
+        let limit = self.write_limit_mib << 20;
+        let for_scenario = if has_scenario { limit / 2 } else { 0 };
+        let end = SystemTime::now().duration_since(UNIX_EPOCH)? + REF_LIFETIME;
+        Ok([limit - for_scenario, for_scenario].map(|limit_bytes| {
+            Scope::confined(Terms {
+                instance: instance.to_owned(),
+                dialers: cluster.dialers().cloned().collect(),
+                limit_bytes,
+                expire_at: end.as_secs() as i64,
+            })
+        }))
+    }
+
+    fn spec(&self, scenario: &Scenario, options: &TargetOptions<'_>, nonce: u64) -> RunSpec<'_> {
+        let mut work = scenario.work.fetches_times(options.fetches_times);
+        work.reads = self.reads.into();
+        // Only a purge would remove action results and key-value entries again.
+        work.results = 0.0;
         let mut limits = scenario.limits;
-        limits.settled = Duration::from_secs(self.settle_seconds);
         if !self.faults.is_empty() {
-            // What commands of others do is not known here.
+            // The effect of the operator's commands is unknown.
             (limits.reads, limits.pushes) = (None, None);
         }
-        let spec = RunSpec {
+        RunSpec {
             name: scenario.name,
-            seed,
-            // Names of an earlier run of this seed may still be there.
-            work_seed: seed ^ now()?,
+            seed: options.seed,
+            // Blobs of an earlier run with this seed may still be there.
+            work_seed: !nonce,
             work,
             limits,
             is_calm: self.faults.is_empty(),
             lease: None,
             lasting: Duration::ZERO,
             builders: None,
-        };
-        let executed = execute(&mut cluster, &spec, dir, &mut report);
-        let done = Timeline::read(&dir.join("events.jsonl"))?;
-        match executed {
-            Ok(executed) => report.figures.failovers_ms = done.failovers(&executed.pushes),
-            Err(error) => note(&mut report, COURSE, Err(error)),
         }
-        report.faults = done.faults;
-        report.seconds = start.elapsed().as_secs_f64();
-        report.kept = Some(dir.to_owned());
-        report.save(&dir.join("report.json"))?;
-        Ok(report)
-    }
-}
-
-fn now() -> Result<u64> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    Ok(now.as_nanos() as u64)
-}
-
-/// Somebody else's cluster.
-struct ExternalCluster {
-    target: Target,
-    rng: SmallRng,
-    start: Instant,
-    /// Written by one thread.
-    events: RefCell<File>,
-}
-
-impl ExternalCluster {
-    fn settle(&self) -> Result<()> {
-        let limit = Duration::from_secs(self.target.settle_seconds);
-        for url in self.urls() {
-            until(format!("{url} to serve"), limit, || {
-                Ok(invariants::serves(&url)?.then_some(()))
-            })?;
-        }
-        convergence::wait(&self.admins(), limit)
-    }
-
-    fn shell(&self, line: &str) -> Result<()> {
-        self.note("command", json!(line));
-        let status = Command::new("sh").args(["-c", line]).status()?;
-        if !status.success() {
-            bail!("{line:?} ended with {status}");
-        }
-        Ok(())
-    }
-}
-
-impl ClusterUnderTest for ExternalCluster {
-    fn clients(&self) -> Nodes {
-        Nodes::new(self.urls())
-    }
-
-    fn urls(&self) -> Vec<String> {
-        let nodes = self.target.nodes.iter();
-        nodes.map(|node| node.client.clone()).collect()
-    }
-
-    fn admins(&self) -> Vec<String> {
-        let nodes = self.target.nodes.iter();
-        nodes.filter_map(|node| node.admin.clone()).collect()
-    }
-
-    fn enter(&self) -> Result<Option<NetworkGuard>> {
-        Ok(None)
-    }
-
-    /// None: the effect of the commands is not known.
-    fn cuts(&self, _: Clock) -> Vec<Cut> {
-        Vec::new()
-    }
-
-    fn note(&self, what: &str, detail: Value) {
-        let at_ms = self.start.elapsed().as_millis() as u64;
-        let line = json!({"at_ms": at_ms, "what": what, "detail": detail});
-        // A record that cannot be written is no reason to leave a fault
-        // unhealed.
-        let _ = writeln!(self.events.borrow_mut(), "{line}");
-        let _ = writeln!(
-            std::io::stderr(),
-            "[{:6.1}s] {what} {detail}",
-            at_ms as f64 / 1e3
-        );
-    }
-
-    fn inject_faults(&mut self) -> Result<()> {
-        if self.target.faults.is_empty() {
-            thread::sleep(Duration::from_secs_f64(default_hold_seconds()));
-            return Ok(());
-        }
-        for _ in 0..self.target.rounds {
-            let drawn = self.rng.random_range(0..self.target.faults.len());
-            let fault = self.target.faults[drawn].clone();
-            self.note("inject", json!({"fault": fault.name}));
-            let injected = self.shell(&fault.inject);
-            if injected.is_ok() {
-                thread::sleep(Duration::from_secs_f64(fault.hold_seconds));
-            }
-            self.note("heal", json!({"fault": fault.name}));
-            // Also what began only half.
-            let healed = self.shell(&fault.heal);
-            injected.and(healed)?;
-            self.settle()?;
-        }
-        Ok(())
-    }
-}
-
-/// Default folder of a run.
-#[must_use]
-pub fn default_dir(scenario: &Scenario, seed: u64) -> PathBuf {
-    PathBuf::from(format!("chaos-{}-{seed}", scenario.name))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn load(text: &str) -> Result<Target> {
-        let dir = tempfile::tempdir()?;
-        let file = dir.path().join("nodes.toml");
-        fs::write(&file, text)?;
-        Target::load(&file)
-    }
-
-    #[test]
-    fn a_target_is_its_nodes_and_its_faults() {
-        let target = load(
-            "reads = \"linearizable\"\n[[node]]\nclient = \"http://a:1\"\n\
-             [[node]]\nclient = \"http://b:1\"\nadmin = \"http://b:3\"\n\
-             [[fault]]\nname = \"kill\"\ninject = \"false\"\nheal = \"true\"\n",
-        )
-        .unwrap();
-        assert_eq!((target.nodes.len(), target.faults.len()), (2, 1));
-        assert!((target.faults[0].hold_seconds - 5.0).abs() < 1e-9);
-        for (text, says) in [
-            ("", "no target"),
-            ("node = []", "names no"),
-            ("[[node]]\nclient = \"http://a:1\"\nport = 3\n", "no target"),
-        ] {
-            let error = format!("{:#}", load(text).unwrap_err());
-            assert!(error.contains(says), "{error}");
-        }
-    }
-
-    /// A fault whose injection fails is healed all the same.
-    #[test]
-    fn what_began_is_ended() {
-        let dir = tempfile::tempdir().unwrap();
-        let healed = dir.path().join("healed");
-        let target = load(&format!(
-            "[[node]]\nclient = \"http://127.0.0.1:1\"\n[[fault]]\nname = \"x\"\n\
-             inject = \"false\"\nheal = \"touch '{}'\"\n",
-            healed.display()
-        ))
-        .unwrap();
-        let mut cluster = ExternalCluster {
-            target,
-            rng: SmallRng::seed_from_u64(1),
-            start: Instant::now(),
-            events: RefCell::new(File::create(dir.path().join("events")).unwrap()),
-        };
-        let error = cluster.inject_faults().unwrap_err().to_string();
-        assert!(error.contains("ended with"), "{error}");
-        assert!(healed.exists());
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     checkers::history::{ABSENT, Clock, Kind, Operation, Outcome},
     harness::runtime::single_threaded,
     workloads::load::{
-        closure,
+        Scope, closure,
         connection::Connection,
         ledger::{Acknowledged, Entry},
     },
@@ -37,6 +37,17 @@ pub fn check(
     clock: Clock,
     patience: Duration,
 ) -> Result<Vec<Operation>> {
+    check_within(&Scope::default(), urls, entries, clock, patience)
+}
+
+/// As [`check`], with the credentials and the instance of a scope.
+pub fn check_within(
+    scope: &Scope,
+    urls: &[String],
+    entries: &[Entry],
+    clock: Clock,
+    patience: Duration,
+) -> Result<Vec<Operation>> {
     let mut refs: BTreeMap<u32, &[String]> = BTreeMap::new();
     for entry in entries {
         if let Acknowledged::Ref { key, uris, .. } = &entry.what {
@@ -48,7 +59,7 @@ pub fn check(
     let mut broken = Vec::new();
     for (number, url) in urls.iter().enumerate() {
         runtime.block_on(async {
-            let node = &node(number, url, clock)?;
+            let node = &node(scope, number, url, clock)?;
             let questions = refs.iter().flat_map(|(key, uris)| {
                 let uris = uris.iter().enumerate();
                 uris.map(move |(uri, text)| (*key, uri as u8, text))

@@ -21,8 +21,8 @@ pub fn settled(status: &Value) -> Result<()> {
 
 /// As [`settled`], and every comparison of repair is at most so old.
 fn settled_within(status: &Value, age: Duration) -> Result<()> {
-    // The zones of nodes and the sizes of their volumes are no faults, and nothing heals them.
-    let lasting = ["copies share zones", "older blobs have fewer"];
+    // The zones and hosts of nodes and the sizes of their volumes are no faults; nothing heals them.
+    let lasting = ["copies share ", "older blobs have fewer"];
     let heals = |text: &&str| !lasting.iter().any(|start| text.starts_with(start));
     let mut open: Vec<String> = texts(status, "weaker")
         .into_iter()

@@ -16,6 +16,7 @@ use crate::{
     checkers::history::Clock,
     harness::runtime::single_threaded,
     workloads::load::{
+        Scope,
         connection::{BATCH_BYTES, Connection},
         content::Digest,
         verify::{self, SMALL_BYTES},
@@ -47,10 +48,20 @@ pub struct Depth {
 
 /// Insists that each node has each blob. Gives the number of reads.
 pub fn check(urls: &[String], blobs: &[Digest], depth: Depth) -> Result<usize> {
+    check_within(&Scope::default(), urls, blobs, depth)
+}
+
+/// As [`check`], with the credentials and the instance of a scope.
+pub fn check_within(
+    scope: &Scope,
+    urls: &[String],
+    blobs: &[Digest],
+    depth: Depth,
+) -> Result<usize> {
     let runtime = single_threaded()?;
     let mut reads = 0;
     for (number, url) in urls.iter().enumerate() {
-        let (done, lost) = runtime.block_on(check_node(number, url, blobs, depth))?;
+        let (done, lost) = runtime.block_on(check_node(scope, number, url, blobs, depth))?;
         reads += done;
         if !lost.is_empty() {
             let listed: Vec<_> = lost.iter().take(LISTED).cloned().collect();
@@ -66,12 +77,13 @@ pub fn check(urls: &[String], blobs: &[Digest], depth: Depth) -> Result<usize> {
 }
 
 async fn check_node(
+    scope: &Scope,
     number: usize,
     url: &str,
     blobs: &[Digest],
     depth: Depth,
 ) -> Result<(usize, Vec<String>)> {
-    let node = Arc::new(node(number, url, Clock::start())?);
+    let node = Arc::new(node(scope, number, url, Clock::start())?);
     let mut left = groups(blobs).into_iter();
     let mut running = JoinSet::new();
     let (mut reads, mut lost) = (0, Vec::new());

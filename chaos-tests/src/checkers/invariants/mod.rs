@@ -46,6 +46,7 @@ use crate::{
     checkers::history::{Clock, Outcome},
     harness::{runtime::single_threaded, wait::until},
     workloads::load::{
+        Scope,
         connection::{self, Answer, Connection},
         content::Digest,
         refusal::Refusal,
@@ -66,10 +67,11 @@ const STATUS_LIMIT: Duration = Duration::from_secs(10);
 
 /// A connection to the node at a URL, made on the runtime that this is called
 /// on.
-fn node(number: usize, url: &str, clock: Clock) -> Result<Connection> {
-    let node = Connection::at(number as u16, url, CALL_LIMIT);
-    let node = node.with_context(|| format!("no URL: {url}"))?;
-    Ok(Connection { clock, ..node })
+fn node(scope: &Scope, number: usize, url: &str, clock: Clock) -> Result<Connection> {
+    let node = Connection::within(scope, number as u16, url, CALL_LIMIT);
+    let mut node = node.with_context(|| format!("no URL: {url}"))?;
+    node.clock = clock;
+    Ok(node)
 }
 
 /// Calls again while the outcome is unknown, up to a limit. Calls of checks
@@ -152,19 +154,11 @@ fn wait_until_said(
 /// readable though one node is lost.
 pub fn present(url: &str, names: &[Digest]) -> Result<Vec<Digest>> {
     single_threaded()?.block_on(async {
-        let node = node(0, url, Clock::start())?;
+        let node = node(&Scope::default(), 0, url, Clock::start())?;
         let missing = node.find_missing(names).await;
         let missing = missing.map_err(|refusal| anyhow!("{url}: {refusal}"))?;
         let is_there = |name: &&Digest| !missing.contains(name);
         Ok(names.iter().filter(is_there).copied().collect())
-    })
-}
-
-/// `true` if the node at a URL answers clients now.
-pub fn serves(url: &str) -> Result<bool> {
-    single_threaded()?.block_on(async {
-        let node = node(0, url, Clock::start())?;
-        Ok(node.find_missing(&[]).await.is_ok())
     })
 }
 

@@ -11,9 +11,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Response, Status,
     body::Body,
+    service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
 use tower::ServiceExt;
+use weir_node::cli::Authorization;
 use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
@@ -33,6 +35,7 @@ use super::{
     content::Digest,
     meter::{Meter, Rpc},
     refusal::Refusal,
+    scope::Scope,
 };
 use crate::checkers::history::Clock;
 
@@ -56,19 +59,28 @@ pub struct Connection {
     pub channel: Channel,
     pub clock: Clock,
     pub meter: Meter,
+    authorization: Authorization,
+    scope: Scope,
 }
+
+/// A channel that sends the credentials.
+type Authorized = InterceptedService<Channel, Authorization>;
 
 /// Result of a call.
 pub type Answer<T> = Result<T, Refusal>;
 
 /// A connection that is made when it is first used.
 pub fn channel(url: &str, limit: Duration) -> Result<Channel, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(url.to_owned())?
+    Ok(with_timeouts(Endpoint::from_shared(url.to_owned())?, limit).connect_lazy())
+}
+
+/// Sets the timeout of calls, the timeout for connecting, and keepalives.
+pub fn with_timeouts(endpoint: Endpoint, limit: Duration) -> Endpoint {
+    endpoint
         .timeout(limit)
         .connect_timeout(CONNECT_LIMIT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
-        .connect_lazy())
 }
 
 impl Connection {
@@ -79,17 +91,31 @@ impl Connection {
         url: &str,
         limit: Duration,
     ) -> Result<Connection, tonic::transport::Error> {
+        Connection::within(&Scope::default(), number, url, limit)
+    }
+
+    /// As [`at`](Self::at), with the credentials, the instance and the limits of a scope.
+    pub fn within(
+        scope: &Scope,
+        number: u16,
+        url: &str,
+        limit: Duration,
+    ) -> Result<Connection, tonic::transport::Error> {
+        let (channel, authorization) = scope.dial(url, limit)?;
         Ok(Connection {
             number,
-            channel: channel(url, limit)?,
+            channel,
             clock: Clock::start(),
             meter: Meter::default(),
+            authorization,
+            scope: scope.clone(),
         })
     }
 
     /// FindMissingBlobs: the digests that the node calls missing.
     pub async fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
         let request = FindMissingBlobsRequest {
+            instance_name: self.scope.instance().into(),
             blob_digests: names.iter().map(Digest::to_wire).collect(),
             ..Default::default()
         };
@@ -101,6 +127,9 @@ impl Connection {
 
     /// BatchUpdateBlobs: uploads blobs in one message; an outcome for each, in order.
     pub async fn batch_update(&self, blobs: &[(Digest, Bytes)]) -> Answer<Vec<Answer<()>>> {
+        for (name, _) in blobs {
+            self.scope.admit_blob(*name)?;
+        }
         let requests = blobs
             .iter()
             .map(|(name, data)| batch_update_blobs_request::Request {
@@ -109,6 +138,7 @@ impl Connection {
                 ..Default::default()
             });
         let request = BatchUpdateBlobsRequest {
+            instance_name: self.scope.instance().into(),
             requests: requests.collect(),
             ..Default::default()
         };
@@ -135,6 +165,7 @@ impl Connection {
     /// order.
     pub async fn batch_read(&self, names: &[Digest]) -> Answer<Vec<Answer<Bytes>>> {
         let request = BatchReadBlobsRequest {
+            instance_name: self.scope.instance().into(),
             digests: names.iter().map(Digest::to_wire).collect(),
             ..Default::default()
         };
@@ -159,7 +190,7 @@ impl Connection {
     /// ByteStream.Read: reads a part of a blob; a limit of 0 means to its end.
     pub async fn read(&self, name: Digest, offset: u64, limit: u64) -> Answer<Vec<u8>> {
         let request = ReadRequest {
-            resource_name: format!("blobs/{}/{}", name.hex(), name.size),
+            resource_name: self.scope.resource(&format!("blobs/{name}")),
             read_offset: offset as i64,
             read_limit: limit as i64,
         };
@@ -181,7 +212,8 @@ impl Connection {
     /// upload. `committed_size` is checked against what was sent.
     pub async fn write(&self, upload: &str, data: Bytes, from: u64) -> Answer<()> {
         let size = data.len() as u64;
-        let messages = messages(upload, data, from);
+        self.scope.admit_data(&data)?;
+        let messages = messages(&self.scope.resource(upload), data, from);
         let call = async { self.bytes().write(tokio_stream::iter(messages)).await };
         let committed = self.measured(Rpc::Write, call).await?.committed_size;
         if committed != size as i64 {
@@ -193,7 +225,11 @@ impl Connection {
 
     /// Begins an upload, and breaks the connection off after the first bytes.
     pub async fn begin_write(&self, upload: &str, data: Bytes, bytes: usize) {
-        let mut parts = messages(upload, data.slice(..bytes.min(data.len())), 0);
+        if self.scope.admit_data(&data).is_err() {
+            return;
+        }
+        let upload = self.scope.resource(upload);
+        let mut parts = messages(&upload, data.slice(..bytes.min(data.len())), 0);
         for part in &mut parts {
             part.finish_write = false;
         }
@@ -221,7 +257,7 @@ impl Connection {
     /// Committed size of an upload, and whether the upload is complete.
     pub async fn query_write(&self, upload: &str) -> Answer<(u64, bool)> {
         let request = QueryWriteStatusRequest {
-            resource_name: upload.to_owned(),
+            resource_name: self.scope.resource(upload),
         };
         let call = async { self.bytes().query_write_status(request).await };
         let told = self.measured(Rpc::QueryWrite, call).await?;
@@ -232,11 +268,12 @@ impl Connection {
     /// FetchBlob: the first of the URIs that is found, and the blob that it names.
     pub async fn fetch_blob(&self, uris: &[String]) -> Answer<(String, Digest)> {
         let request = FetchBlobRequest {
+            instance_name: self.scope.instance().into(),
             uris: uris.to_vec(),
             ..Default::default()
         };
         let call = async {
-            let mut client = FetchClient::new(self.channel.clone());
+            let mut client = FetchClient::new(self.authorized());
             let answer = client.fetch_blob(request).await?.into_inner();
             let code = answer.status.as_ref().map_or(0, |status| status.code);
             match answer.blob_digest.as_ref().and_then(Digest::from_wire) {
@@ -252,9 +289,10 @@ impl Connection {
 
     /// PushBlob: points all URIs of the request at its blob. One that is answered and
     /// not kept, as there is no room, counts as refused.
-    pub async fn push_blob(&self, request: PushBlobRequest) -> Answer<()> {
+    pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
+        self.scope.admit_push(&mut request);
         let call = async {
-            let answer = PushClient::new(self.channel.clone())
+            let answer = PushClient::new(self.authorized())
                 .push_blob(request)
                 .await?;
             match answer.metadata().get("weir-not-kept") {
@@ -323,13 +361,18 @@ impl Connection {
         ActionCacheClient::new(self.channel.clone())
     }
 
-    fn cas(&self) -> CasClient<Channel> {
-        // Room for what surrounds a full batch.
-        CasClient::new(self.channel.clone()).max_decoding_message_size(8 << 20)
+    /// Action results and values do not use it: they cannot be confined to a scope.
+    fn authorized(&self) -> Authorized {
+        InterceptedService::new(self.channel.clone(), self.authorization.clone())
     }
 
-    fn bytes(&self) -> ByteStreamClient<Channel> {
-        ByteStreamClient::new(self.channel.clone()).max_decoding_message_size(8 << 20)
+    fn cas(&self) -> CasClient<Authorized> {
+        // Room for what surrounds a full batch.
+        CasClient::new(self.authorized()).max_decoding_message_size(8 << 20)
+    }
+
+    fn bytes(&self) -> ByteStreamClient<Authorized> {
+        ByteStreamClient::new(self.authorized()).max_decoding_message_size(8 << 20)
     }
 
     async fn measured<T>(

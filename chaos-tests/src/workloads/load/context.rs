@@ -8,13 +8,13 @@ use std::{
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use tonic::transport::Channel;
 
 use super::{
     Options,
-    connection::{self, Connection},
+    connection::Connection,
     ledger::{Acknowledged, Entry, Ledger},
     meter::Meter,
+    scope::Scope,
 };
 use crate::checkers::history::{Clock, Kind, Operation, Outcome, Recorder};
 
@@ -24,24 +24,41 @@ const KEPT: usize = 1_000;
 /// List of the nodes that clients ask, by number. Clones are handles of the same list,
 /// so that nodes can come, move and go while loads run.
 #[derive(Clone, Default)]
-pub struct Nodes(Arc<Mutex<Vec<Option<String>>>>);
+pub struct Nodes {
+    urls: Arc<Mutex<Vec<Option<String>>>>,
+    scope: Scope,
+}
 
 impl Nodes {
     /// Nodes 0, 1, … at these URLs.
     pub fn new(urls: impl IntoIterator<Item = String>) -> Nodes {
-        Nodes(Arc::new(Mutex::new(urls.into_iter().map(Some).collect())))
+        Nodes {
+            urls: Arc::new(Mutex::new(urls.into_iter().map(Some).collect())),
+            scope: Scope::default(),
+        }
+    }
+
+    /// The same nodes, for clients that are confined to a scope.
+    #[must_use]
+    pub fn within(self, scope: Scope) -> Nodes {
+        Nodes { scope, ..self }
+    }
+
+    #[must_use]
+    pub fn scope(&self) -> &Scope {
+        &self.scope
     }
 
     /// Adds a node; returns its number.
     pub fn add(&self, url: String) -> u16 {
-        let mut urls = self.0.lock();
+        let mut urls = self.urls.lock();
         urls.push(Some(url));
         (urls.len() - 1) as u16
     }
 
     /// Changes the URL of a node, or removes it.
     pub fn set(&self, number: u16, url: Option<String>) {
-        if let Some(place) = self.0.lock().get_mut(usize::from(number)) {
+        if let Some(place) = self.urls.lock().get_mut(usize::from(number)) {
             *place = url;
         }
     }
@@ -49,7 +66,7 @@ impl Nodes {
     /// Numbers and URLs of the present nodes.
     #[must_use]
     pub fn present(&self) -> Vec<(u16, String)> {
-        let urls = self.0.lock();
+        let urls = self.urls.lock();
         let present = urls.iter().enumerate();
         present
             .filter_map(|(number, url)| Some((number as u16, url.clone()?)))
@@ -80,7 +97,7 @@ pub struct LoadContext {
     nodes: Nodes,
     call_limit: Duration,
     /// Connections of this load, made on its own thread, with their URLs.
-    channels: Mutex<HashMap<u16, (String, Channel)>>,
+    channels: Mutex<HashMap<u16, (String, Connection)>>,
     breaches: Mutex<Vec<String>>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
@@ -126,12 +143,12 @@ impl LoadContext {
     fn node(&self, number: u16, url: &str) -> Option<Connection> {
         let mut channels = self.channels.lock();
         let known = channels.get(&number).filter(|(known, _)| known == url);
-        let channel = match known {
-            Some((_, channel)) => channel.clone(),
-            None => match connection::channel(url, self.call_limit) {
-                Ok(channel) => {
-                    channels.insert(number, (url.to_owned(), channel.clone()));
-                    channel
+        let mut connection = match known {
+            Some((_, connection)) => connection.clone(),
+            None => match Connection::within(&self.nodes.scope, number, url, self.call_limit) {
+                Ok(connection) => {
+                    channels.insert(number, (url.to_owned(), connection.clone()));
+                    connection
                 }
                 Err(error) => {
                     drop(channels);
@@ -140,12 +157,9 @@ impl LoadContext {
                 }
             },
         };
-        Some(Connection {
-            number,
-            channel,
-            clock: self.clock,
-            meter: self.meter.clone(),
-        })
+        connection.clock = self.clock;
+        connection.meter = self.meter.clone();
+        Some(connection)
     }
 
     /// Notes a breach: an answer that contradicts a promise by itself.

@@ -36,6 +36,7 @@ mod refs;
 pub mod refusal;
 mod results;
 mod retrying_reads;
+pub mod scope;
 pub mod verify;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, thread::JoinHandle, time::Duration};
@@ -50,6 +51,7 @@ use tokio::{
 pub use self::{
     artifacts::Artifacts, blobs::Blobs, context::LoadContext, context::Nodes, ledger::Ledger,
     meter::Meter, presence::Presence, refs::Refs, results::Results, retrying_reads::RetryingReads,
+    scope::Scope,
 };
 use crate::{
     checkers::history::{Clock, Operation},

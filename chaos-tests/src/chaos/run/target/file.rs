@@ -1,0 +1,261 @@
+//! The target file: a cluster's addresses, and the commands that inject and heal faults.
+
+use std::{fs::File, io::Read, ops::RangeInclusive, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use rand::{SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use serde::Deserialize;
+
+use crate::chaos::scenario::Reads;
+
+/// Far more than any list of nodes and faults.
+const FILE_BYTES: u64 = 1 << 20;
+
+/// Limit of every duration in the file: one day.
+const SECONDS: f64 = 86_400.0;
+
+/// The largest limit lasts the probe over two hours, which is within the default lease.
+const WRITE_LIMIT_MIB: RangeInclusive<u64> = 1..=2048;
+
+/// Each fault has a row in the report and in the timeline.
+const ROUNDS: usize = 10_000;
+
+/// Faults that a run with a scenario draws, unless the file has `rounds`.
+const SCENARIO_ROUNDS: usize = 4;
+
+/// An existing cluster, as its file describes it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Target {
+    /// The address that builds use: a load balancer, or a name with several addresses.
+    pub(super) route: Option<String>,
+    /// Shell command that succeeds while the cluster is healthy.
+    pub(super) healthy: Option<String>,
+    /// Parent of the run's instance.
+    #[serde(default = "default_instance")]
+    pub(super) instance: String,
+    #[serde(default = "default_write_limit_mib")]
+    pub(super) write_limit_mib: u64,
+    /// A longer outage fails the run.
+    pub(super) max_outage_seconds: Option<f64>,
+    /// The cluster's `refs.reads`.
+    #[serde(default)]
+    pub(super) reads: ReadMode,
+    /// Number of faults to draw at random.
+    rounds: Option<usize>,
+    /// Time within which the cluster has to be healthy again.
+    #[serde(default = "default_settle_seconds")]
+    settle_seconds: f64,
+    #[serde(default = "default_command_seconds")]
+    command_seconds: f64,
+    #[serde(default, rename = "node")]
+    pub(super) nodes: Vec<Node>,
+    #[serde(default, rename = "fault")]
+    pub(super) faults: Vec<Fault>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ReadMode {
+    #[default]
+    Available,
+    Linearizable,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Node {
+    /// URL of its client port.
+    pub(super) client: String,
+    /// URL of its admin port, if that is reachable from here.
+    pub(super) admin: Option<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Fault {
+    pub(super) name: String,
+    /// Shell command that injects it.
+    pub(super) inject: String,
+    /// Shell command that heals it.
+    pub(super) heal: String,
+    #[serde(default = "default_hold_seconds")]
+    pub(super) hold_seconds: f64,
+}
+
+fn default_instance() -> String {
+    "rehearsal".into()
+}
+
+fn default_write_limit_mib() -> u64 {
+    256
+}
+
+fn default_settle_seconds() -> f64 {
+    120.0
+}
+
+fn default_command_seconds() -> f64 {
+    600.0
+}
+
+fn default_hold_seconds() -> f64 {
+    5.0
+}
+
+impl Target {
+    /// Reads and checks a target file.
+    pub fn load(file: &Path) -> Result<Target> {
+        let name = file.display();
+        let text = read(file).with_context(|| format!("cannot read {name}"))?;
+        Target::parse(&text).with_context(|| format!("{name} is not a valid target file"))
+    }
+
+    /// Every shell command in the file.
+    pub fn commands(&self) -> impl Iterator<Item = &str> {
+        let faults = self.faults.iter().flat_map(|it| [&it.inject, &it.heal]);
+        self.healthy.iter().chain(faults).map(String::as_str)
+    }
+
+    pub(super) fn settle_timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.settle_seconds)
+    }
+
+    pub(super) fn command_timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.command_seconds)
+    }
+
+    /// The faults of a run: drawn by the seed if there is a number of rounds, or else each once.
+    pub(super) fn schedule(&self, seed: u64, has_scenario: bool) -> Vec<&Fault> {
+        let Some(rounds) = self.rounds.or(has_scenario.then_some(SCENARIO_ROUNDS)) else {
+            return self.faults.iter().collect();
+        };
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let draws = (0..rounds).filter_map(|_| self.faults.choose(&mut rng));
+        draws.collect()
+    }
+
+    fn parse(text: &str) -> Result<Target> {
+        let target: Target = toml::from_str(text)?;
+        target.check()?;
+        Ok(target)
+    }
+
+    fn check(&self) -> Result<()> {
+        ensure!(
+            self.route.is_some() || !self.nodes.is_empty(),
+            "it has neither a route nor a [[node]]"
+        );
+        // A route responds while a node is still down, so the next fault would take a second one.
+        ensure!(
+            self.faults.is_empty() || self.healthy.is_some() || !self.nodes.is_empty(),
+            "a route does not show whether a node is back after a fault: add a `healthy` command, \
+             or a [[node]] for each node"
+        );
+        ensure!(
+            self.healthy.as_ref().is_none_or(|it| !it.trim().is_empty()),
+            "the `healthy` command is empty"
+        );
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let is_segment = |segment: &str| !segment.is_empty() && segment.chars().all(is_plain);
+        ensure!(
+            self.instance.split('/').all(is_segment),
+            "instance is {:?}; expected a name such as \"rehearsal\" or \"team/rehearsal\"",
+            self.instance
+        );
+        ensure!(
+            WRITE_LIMIT_MIB.contains(&self.write_limit_mib),
+            "write_limit_mib is {}; expected {} to {}",
+            self.write_limit_mib,
+            WRITE_LIMIT_MIB.start(),
+            WRITE_LIMIT_MIB.end()
+        );
+        let rounds = self.rounds.unwrap_or(self.faults.len());
+        ensure!(
+            rounds <= ROUNDS,
+            "it has {rounds} rounds; the limit is {ROUNDS}"
+        );
+        check_seconds("settle_seconds", self.settle_seconds, 0.0)?;
+        check_seconds("command_seconds", self.command_seconds, 1.0)?;
+        if let Some(seconds) = self.max_outage_seconds {
+            check_seconds("max_outage_seconds", seconds, 0.0)?;
+        }
+        for fault in &self.faults {
+            let checked = check_seconds("hold_seconds", fault.hold_seconds, 0.0);
+            checked.with_context(|| format!("in the fault {:?}", fault.name))?;
+        }
+        Ok(())
+    }
+}
+
+impl From<ReadMode> for Reads {
+    fn from(mode: ReadMode) -> Reads {
+        match mode {
+            ReadMode::Available => Reads::Available,
+            ReadMode::Linearizable => Reads::Linearizable,
+        }
+    }
+}
+
+fn read(file: &Path) -> Result<String> {
+    let mut bytes = Vec::new();
+    let mut limited = File::open(file)?.take(FILE_BYTES + 1);
+    limited.read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= FILE_BYTES, "it is larger than 1 MiB");
+    let text = String::from_utf8(bytes).ok();
+    let text = text.filter(|text| !text.contains('\0'));
+    let text = text.context("it is not UTF-8; save the file as UTF-8")?;
+    // In a command of several lines, the shell would take each CR for part of a word.
+    Ok(text.replace("\r\n", "\n"))
+}
+
+fn check_seconds(key: &str, seconds: f64, least: f64) -> Result<()> {
+    ensure!(
+        (least..=SECONDS).contains(&seconds),
+        "{key} is {seconds}; expected {least} to {SECONDS}"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: &str = "[[node]]\nclient = 'http://a:1'\n";
+
+    fn fault(name: &str) -> String {
+        format!("[[fault]]\nname = '{name}'\ninject = 'false'\nheal = 'true'\n")
+    }
+
+    #[test]
+    fn faults_run_in_order_unless_rounds_are_drawn() {
+        let names = |head: &str, has_scenario| {
+            let text = format!("{head}\n{NODE}{}{}", fault("a"), fault("b"));
+            let target = Target::parse(&text).unwrap();
+            let faults = target.schedule(7, has_scenario);
+            faults.iter().map(|it| &*it.name).collect::<String>()
+        };
+        assert_eq!(names("", false), "ab");
+        assert_eq!(names("", true).len(), 4);
+        assert_eq!(names("rounds = 9", false).len(), 9);
+        assert_eq!(names("rounds = 9", false), names("rounds = 9", true));
+    }
+
+    #[test]
+    fn an_invalid_file_is_rejected_with_its_cause() {
+        let fault = fault("a");
+        for (text, cause) in [
+            (String::new(), "neither a route nor"),
+            (format!("{NODE}port = 3"), "unknown field `port`"),
+            (format!("route = 'a'\n{fault}"), "`healthy` command"),
+            (format!("healthy = ' '\n{NODE}"), "is empty"),
+            (format!("instance = ''\n{NODE}"), "instance is"),
+            (format!("write_limit_mib = 0\n{NODE}"), "1 to 2048"),
+            (format!("settle_seconds = nan\n{NODE}"), "settle_seconds"),
+            (format!("{NODE}{fault}hold_seconds = -1"), "hold_seconds"),
+        ] {
+            let error = format!("{:#}", Target::parse(&text).unwrap_err());
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! The figures of a rehearsal, per fault, as JSON and as a table.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    cleanup::Cleanup,
+    course::Stage,
+    journal::printable,
+    probe::{Kind, Samples},
+    read_back::Checked,
+};
+use crate::{
+    chaos::run::{COURSE, Report},
+    workloads::load::verify,
+};
+
+/// Results of a rehearsal. Times are milliseconds since its start.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Rehearsal {
+    pub instance: String,
+    pub route: Option<String>,
+    pub write_limit_bytes: u64,
+    pub written_bytes: u64,
+    pub acknowledged_writes: u64,
+    /// Reads that returned other bytes than were written.
+    pub corrupt_reads: u64,
+    pub interrupted: bool,
+    /// The time before the first fault.
+    pub baseline: Period,
+    pub faults: Vec<Period>,
+    pub cleanup: Cleanup,
+}
+
+/// The time from the injection of one fault to that of the next.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Period {
+    pub name: String,
+    pub start_ms: u64,
+    /// When the heal command had succeeded.
+    pub healed_ms: Option<u64>,
+    /// When the cluster was healthy again.
+    pub healthy_ms: Option<u64>,
+    pub end_ms: u64,
+    pub requests: u64,
+    pub failed_requests: u64,
+    /// Failed requests by gRPC status code.
+    pub failures: BTreeMap<String, u64>,
+    pub first_failure: Option<String>,
+    /// The longest that one client needed for one write or read, including retries.
+    pub longest_outage_ms: u64,
+    pub longest_write_outage_ms: u64,
+    pub longest_read_outage_ms: u64,
+    /// `true` if a client was still failing when the run ended, so the outage was longer.
+    pub outage_unfinished: bool,
+    /// Acknowledged writes that were first missed after this fault; none if that is unknown.
+    pub lost_writes: Option<u64>,
+}
+
+impl Rehearsal {
+    /// Assigns each attempt and operation to the period in which it ended.
+    pub(super) fn measure(stages: &[Stage], samples: &Samples, checked: &Checked) -> Rehearsal {
+        let mut periods: Vec<_> = stages.iter().map(Period::of).collect();
+        let index_at = |ms| stages[1..].partition_point(|stage| stage.start_ms <= ms);
+        let mut corrupt_reads = 0;
+        for attempt in &samples.attempts {
+            let period = &mut periods[index_at(attempt.end_ms)];
+            period.requests += attempt.requests;
+            period.end_ms = period.end_ms.max(attempt.end_ms);
+            if let Some(failure) = &attempt.failure {
+                period.failed_requests += 1;
+                let code = format!("{:?}", failure.code);
+                *period.failures.entry(code).or_default() += 1;
+                let first = &mut period.first_failure;
+                first.get_or_insert_with(|| printable(failure));
+                let is_corrupt = attempt.kind == Kind::Read && verify::is_wrong_bytes(failure);
+                corrupt_reads += u64::from(is_corrupt);
+            }
+        }
+        for operation in &samples.operations {
+            let period = &mut periods[index_at(operation.end_ms)];
+            let took_ms = operation.end_ms - operation.start_ms;
+            let longest = match operation.kind {
+                Kind::Write => &mut period.longest_write_outage_ms,
+                Kind::Read => &mut period.longest_read_outage_ms,
+            };
+            *longest = took_ms.max(*longest);
+            period.longest_outage_ms = took_ms.max(period.longest_outage_ms);
+            period.outage_unfinished |= !operation.has_succeeded;
+        }
+        for (index, period) in periods.iter_mut().enumerate() {
+            if let Some(next) = stages.get(index + 1) {
+                period.end_ms = next.start_ms;
+            }
+            let lost = checked.lost.values().filter(|it| it.period == index);
+            let lost = lost.count() as u64;
+            let is_known = lost > 0 || checked.through.is_some_and(|last| index <= last);
+            period.lost_writes = is_known.then_some(lost);
+        }
+        Rehearsal {
+            acknowledged_writes: samples.written.len() as u64,
+            corrupt_reads,
+            baseline: periods.remove(0),
+            faults: periods,
+            ..Rehearsal::default()
+        }
+    }
+
+    /// Adds the totals and the violations to the report of the run.
+    pub(super) fn enter_into(
+        &self,
+        report: &mut Report,
+        checked: &Checked,
+        max_outage: Option<f64>,
+    ) {
+        report.acknowledged += self.acknowledged_writes;
+        report.reads += checked.reads;
+        for fault in &self.faults {
+            *report.faults.entry(fault.name.clone()).or_default() += 1;
+        }
+        let problems = &mut report.problems;
+        if let Some((uri, lost)) = checked.lost.first_key_value() {
+            problems.push(format!(
+                "lost writes: {} of {} acknowledged writes are gone, such as {uri} ({})",
+                checked.lost.len(),
+                self.acknowledged_writes,
+                lost.why
+            ));
+        }
+        if let Some(failure) = &checked.failure {
+            problems.push(format!("lost writes: not all were checked: {failure}"));
+        }
+        if self.corrupt_reads > 0 {
+            let count = self.corrupt_reads;
+            problems.push(format!("corruption: {count} reads returned wrong bytes"));
+        }
+        for period in self.periods() {
+            let exceeds = |limit: &f64| period.longest_outage_ms as f64 > limit * 1e3;
+            if let Some(limit) = max_outage.filter(exceeds) {
+                let (name, outage) = (&period.name, seconds(period.longest_outage_ms));
+                problems.push(format!(
+                    "outage: {name}: {outage} exceeds max_outage_seconds = {limit}"
+                ));
+            }
+        }
+        if self.interrupted && problems.is_empty() {
+            problems.push(format!("{COURSE}: interrupted"));
+        }
+        if self.cleanup.error.is_some() {
+            problems.push(format!("cleanup: {}", self.cleanup));
+        }
+    }
+
+    /// The baseline, then the faults.
+    pub(super) fn periods(&self) -> impl Iterator<Item = &Period> {
+        std::iter::once(&self.baseline).chain(&self.faults)
+    }
+}
+
+impl Period {
+    /// Titles of the [`cells`](Self::cells).
+    pub(super) const COLUMNS: [&str; 6] = [
+        "requests",
+        "failed",
+        "write outage",
+        "read outage",
+        "lost writes",
+        "recovery",
+    ];
+
+    fn of(stage: &Stage) -> Period {
+        Period {
+            name: stage.fault.as_deref().unwrap_or("(no fault)").to_owned(),
+            start_ms: stage.start_ms,
+            healed_ms: stage.healed_ms,
+            healthy_ms: stage.healthy_ms,
+            end_ms: stage
+                .start_ms
+                .max(stage.healthy_ms.or(stage.healed_ms).unwrap_or(0)),
+            ..Period::default()
+        }
+    }
+
+    pub(super) fn cells(&self) -> [String; 6] {
+        let outage = |ms| match self.outage_unfinished {
+            true => format!(">= {}", seconds(ms)),
+            false => seconds(ms),
+        };
+        let recovery = self.healed_ms.zip(self.healthy_ms);
+        [
+            self.requests.to_string(),
+            self.failed_requests.to_string(),
+            outage(self.longest_write_outage_ms),
+            outage(self.longest_read_outage_ms),
+            self.lost_writes
+                .map_or("unknown".into(), |lost| lost.to_string()),
+            recovery.map_or("-".into(), |(from, to)| seconds(to - from)),
+        ]
+    }
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{:.1} s", ms as f64 / 1e3)
+}
+
+impl fmt::Display for Rehearsal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.periods().map(|it| it.name.chars().count());
+        let width = names.max().unwrap_or(0).min(60);
+        let mut row = |name: &str, cells: [String; 6]| {
+            write!(f, "{name:width$}")?;
+            for (cell, title) in cells.iter().zip(Period::COLUMNS) {
+                write!(f, "  {cell:>0$}", title.len())?;
+            }
+            writeln!(f)
+        };
+        row("FAULT", Period::COLUMNS.map(str::to_uppercase))?;
+        for period in self.periods() {
+            row(&period.name, period.cells())?;
+        }
+        writeln!(f)?;
+        for period in self.periods() {
+            if let Some(failure) = &period.first_failure {
+                writeln!(f, "first failure of {}: {failure}", period.name)?;
+            }
+        }
+        write!(
+            f,
+            "wrote {:.1} MiB of at most {} MiB to the instance {}",
+            self.written_bytes as f64 / f64::from(1 << 20),
+            self.write_limit_bytes >> 20,
+            self.instance
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::{
+        super::{
+            probe::{Attempt, Operation},
+            read_back::Lost,
+        },
+        *,
+    };
+
+    #[test]
+    fn figures_belong_to_the_fault_during_which_an_operation_ended() {
+        let stage = |fault: Option<&str>, start_ms| Stage {
+            fault: fault.map(String::from),
+            start_ms,
+            ..Stage::default()
+        };
+        let stages = [
+            stage(None, 0),
+            stage(Some("a"), 100),
+            stage(Some("b"), 5000),
+        ];
+        let operation = |kind, start_ms, end_ms, has_succeeded| Operation {
+            kind,
+            client: 0,
+            start_ms,
+            end_ms,
+            has_succeeded,
+        };
+        let attempt = |end_ms, status: Option<Status>| Attempt {
+            kind: Kind::Read,
+            client: 0,
+            end_ms,
+            requests: 2,
+            failure: status.as_ref().map(Into::into),
+        };
+        let samples = Samples {
+            operations: vec![
+                operation(Kind::Write, 10, 30, true),
+                operation(Kind::Read, 200, 500, true),
+                operation(Kind::Write, 90, 3090, true),
+                operation(Kind::Read, 5100, 5800, false),
+            ],
+            attempts: vec![
+                attempt(30, None),
+                attempt(250, Some(Status::unavailable("down"))),
+                attempt(500, None),
+                attempt(5800, Some(Status::data_loss("other bytes"))),
+            ],
+            ..Samples::default()
+        };
+        let lost = Lost {
+            period: 1,
+            written_ms: 30,
+            why: String::new(),
+        };
+        let checked = Checked {
+            lost: [("urn:1".into(), lost)].into(),
+            through: Some(1),
+            ..Checked::default()
+        };
+        let rehearsal = Rehearsal::measure(&stages, &samples, &checked);
+        let rows: Vec<_> = rehearsal.periods().map(|it| it.cells().join("|")).collect();
+        let expected = [
+            "2|0|0.0 s|0.0 s|0|-",
+            "4|1|3.0 s|0.3 s|1|-",
+            "2|1|>= 0.0 s|>= 0.7 s|unknown|-",
+        ];
+        assert_eq!(rows, expected);
+
+        let mut report = Report::default();
+        rehearsal.enter_into(&mut report, &checked, Some(2.0));
+        let kinds = report
+            .problems
+            .iter()
+            .map(|it| it.split(':').next().unwrap());
+        assert_eq!(
+            Vec::from_iter(kinds),
+            ["lost writes", "corruption", "outage"]
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! The search for lost writes: every acknowledged write is read back after every fault.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, bail};
+use futures::{StreamExt, stream};
+use tokio::time::sleep;
+
+use super::{
+    journal::printable,
+    probe::{self, Probe, Written},
+};
+use crate::workloads::load::{connection::Connection, refusal::Refusal, verify};
+
+/// Concurrent reads; few enough not to disturb the cluster's users.
+const READERS: usize = 8;
+
+/// Time for which one read is retried while the cluster neither finds the write nor denies it.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Findings of all read-backs so far.
+#[derive(Default)]
+pub(super) struct Checked {
+    /// By URI.
+    pub(super) lost: BTreeMap<String, Lost>,
+    pub(super) reads: u64,
+    /// Index of the last period after which a read-back completed.
+    pub(super) through: Option<usize>,
+    /// Why the last read-back did not complete.
+    pub(super) failure: Option<String>,
+}
+
+pub(super) struct Lost {
+    /// Index of the period after which it was first missed.
+    pub(super) period: usize,
+    pub(super) written_ms: u64,
+    pub(super) why: String,
+}
+
+impl Checked {
+    /// Reads each write that is not known to be lost, through the addresses in turn.
+    pub(super) async fn check(
+        &mut self,
+        probe: &Probe,
+        urls: &[String],
+        period: usize,
+    ) -> Result<()> {
+        let connections = urls.iter().map(|url| probe.connect(url));
+        let connections = connections.collect::<Result<Vec<_>>>()?;
+        let mut writes = probe.written();
+        writes.retain(|written| !self.lost.contains_key(&written.uri));
+        let mut outcomes = stream::iter(writes.iter().zip(period..))
+            .map(async |(written, turn)| (written, read(&connections, turn, written).await))
+            .buffer_unordered(READERS);
+        while let Some((written, outcome)) = outcomes.next().await {
+            self.reads += 1;
+            match outcome {
+                Ok(()) => {}
+                Err(refusal) if is_loss(&refusal) => {
+                    let lost = Lost {
+                        period,
+                        written_ms: written.at_ms,
+                        why: printable(refusal),
+                    };
+                    self.lost.insert(written.uri.clone(), lost);
+                }
+                Err(refusal) => bail!("cannot read {}: {}", written.uri, printable(refusal)),
+            }
+        }
+        self.through = Some(period);
+        Ok(())
+    }
+}
+
+/// A miss that a majority has confirmed, or wrong bytes.
+fn is_loss(refusal: &Refusal) -> bool {
+    refusal.is_absence() || verify::is_wrong_bytes(refusal)
+}
+
+async fn read(
+    connections: &[Connection],
+    mut turn: usize,
+    written: &Written,
+) -> Result<(), Refusal> {
+    let start = Instant::now();
+    loop {
+        match probe::read(&connections[turn % connections.len()], written).await {
+            Err(refusal) if !is_loss(&refusal) && start.elapsed() < PATIENCE => {
+                turn += 1;
+                sleep(RETRY_PAUSE).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Confinement of clients on a cluster that has real users: their credentials, their instance, and
+//! how much they may store.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tonic::{Status, transport::Channel};
+use weir_node::cli::{Authorization, Dialer};
+use weir_proto::asset::PushBlobRequest;
+
+use super::{
+    connection::{self, Answer},
+    content::Digest,
+    refusal::Refusal,
+};
+
+/// The default is for a test's own cluster: no credentials, the empty instance, and no limits.
+/// Clones share one budget.
+#[derive(Clone, Default)]
+pub struct Scope(Option<Arc<Confined>>);
+
+/// Terms of a confined [`Scope`].
+#[derive(Clone)]
+pub struct Terms {
+    pub instance: String,
+    /// One for each URL that clients use; a dialer displays as its URL.
+    pub dialers: Vec<Arc<Dialer>>,
+    /// Limit of the total size of distinct blobs.
+    pub limit_bytes: u64,
+    /// Unix second at which pushed refs expire.
+    pub expire_at: i64,
+}
+
+struct Confined {
+    terms: Terms,
+    written: Mutex<Written>,
+}
+
+/// Everything that was sent, whether or not it was acknowledged.
+#[derive(Default)]
+struct Written {
+    blobs: HashSet<Digest>,
+    bytes: u64,
+    uris: BTreeSet<String>,
+    is_exhausted: bool,
+}
+
+impl Scope {
+    #[must_use]
+    pub fn confined(terms: Terms) -> Scope {
+        let written = Mutex::default();
+        Scope(Some(Arc::new(Confined { terms, written })))
+    }
+
+    #[must_use]
+    pub fn instance(&self) -> &str {
+        self.0.as_ref().map_or("", |it| &it.terms.instance)
+    }
+
+    /// Total size of the blobs that were sent.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |it| it.written.lock().bytes)
+    }
+
+    /// URIs of the refs that were sent.
+    #[must_use]
+    pub fn pushed_uris(&self) -> BTreeSet<String> {
+        let uris = self.0.as_ref().map(|it| it.written.lock().uris.clone());
+        uris.unwrap_or_default()
+    }
+
+    /// `true` once an upload was rejected because of the limit.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        let confined = self.0.as_ref();
+        confined.is_some_and(|it| it.written.lock().is_exhausted)
+    }
+
+    /// A connection that is opened on first use, with the credentials for its requests.
+    pub(super) fn dial(
+        &self,
+        url: &str,
+        limit: Duration,
+    ) -> Result<(Channel, Authorization), tonic::transport::Error> {
+        let mut dialers = self.0.iter().flat_map(|it| &it.terms.dialers);
+        Ok(match dialers.find(|dialer| dialer.to_string() == url) {
+            Some(dialer) => (
+                dialer.channel(|endpoint| connection::with_timeouts(endpoint, limit)),
+                dialer.authorization(),
+            ),
+            None => (connection::channel(url, limit)?, Authorization::default()),
+        })
+    }
+
+    /// A ByteStream resource name within the instance.
+    pub(super) fn resource(&self, name: &str) -> String {
+        match self.instance() {
+            "" => name.to_owned(),
+            instance => format!("{instance}/{name}"),
+        }
+    }
+
+    /// Counts a blob before it is sent, or rejects it. Sending it again is free.
+    pub fn admit_blob(&self, blob: Digest) -> Answer<()> {
+        let Some(confined) = &self.0 else {
+            return Ok(());
+        };
+        let mut written = confined.written.lock();
+        if written.blobs.contains(&blob) {
+            return Ok(());
+        }
+        if written.bytes + blob.size > confined.terms.limit_bytes {
+            written.is_exhausted = true;
+            let status = Status::unavailable("the write limit is reached");
+            return Err(Refusal::from(&status));
+        }
+        written.blobs.insert(blob);
+        written.bytes += blob.size;
+        Ok(())
+    }
+
+    /// As [`admit_blob`](Self::admit_blob). Only a confined scope spends time on the hash.
+    pub(super) fn admit_data(&self, data: &[u8]) -> Answer<()> {
+        match self.0 {
+            Some(_) => self.admit_blob(Digest::of(data)),
+            None => Ok(()),
+        }
+    }
+
+    /// Moves a push into the instance, records its URIs, and makes it expire.
+    pub(super) fn admit_push(&self, push: &mut PushBlobRequest) {
+        let Some(confined) = &self.0 else {
+            return;
+        };
+        push.instance_name.clone_from(&confined.terms.instance);
+        if push.expire_at.is_none() {
+            push.expire_at.get_or_insert_default().seconds = confined.terms.expire_at;
+        }
+        let uris = push.uris.iter().cloned();
+        confined.written.lock().uris.extend(uris);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blobs_count_once_and_never_exceed_the_limit() {
+        let scope = Scope::confined(Terms {
+            instance: "rehearsal/1".into(),
+            dialers: Vec::new(),
+            limit_bytes: 10,
+            expire_at: 7,
+        });
+        let admit = |data: &[u8]| scope.admit_blob(Digest::of(data)).is_ok();
+        assert!(admit(b"123456") && admit(b"123456") && !scope.is_exhausted());
+        assert!(!admit(b"12345") && scope.is_exhausted());
+        assert!(admit(b"1234"));
+        assert_eq!(scope.written_bytes(), 10);
+    }
+}
