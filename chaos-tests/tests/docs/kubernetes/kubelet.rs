@@ -12,7 +12,7 @@ use std::{
     process::Command,
     sync::mpsc::{self, RecvTimeoutError},
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -28,7 +28,7 @@ use super::{
 
 pub(super) const MISSING_IMAGE: &str = "weir:missing";
 
-const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The running kubelet. Dropping it kills the pods.
 pub(super) struct Kubelet {
@@ -48,6 +48,8 @@ struct Pod {
     /// The program that enters the container, and the node. None if the image is missing.
     container: Option<(PathBuf, Process)>,
     started: bool,
+    /// When the readiness probe last passed.
+    ready_at: Option<Instant>,
     terminated: bool,
     reported: Value,
 }
@@ -115,7 +117,12 @@ impl Machine {
                     let is_alone = others.all(|other| {
                         is_ready(other) && other["metadata"]["deletionTimestamp"].is_null()
                     });
-                    ensure!(is_alone || !is_ready(pod), "{} stops too early", name(pod));
+                    let states: Vec<_> = all.iter().map(|it| (name(it), is_ready(it))).collect();
+                    ensure!(
+                        is_alone || !is_ready(pod),
+                        "{} stops too early; ready: {states:?}",
+                        name(pod)
+                    );
                     node.signal(Signal::TERM)?;
                     running.terminated = true;
                 }
@@ -150,6 +157,7 @@ impl Machine {
         Ok(Pod {
             container,
             started: false,
+            ready_at: None,
             terminated: false,
             reported: Value::Null,
         })
@@ -229,7 +237,14 @@ impl Pod {
                 (self.started, state) = (false, waiting("CrashLoopBackOff"));
             } else {
                 self.started = self.started || passes("startupProbe")?;
-                ready = self.started && passes("readinessProbe")?;
+                if self.started && passes("readinessProbe")? {
+                    self.ready_at = Some(Instant::now());
+                }
+                let number = |key: &str| spec["readinessProbe"][key].as_u64().unwrap_or_default();
+                let tolerated = number("periodSeconds") * number("failureThreshold");
+                ready = self
+                    .ready_at
+                    .is_some_and(|at| at.elapsed().as_secs() < tolerated);
                 state = json!({"running": {}});
             }
         }

@@ -92,7 +92,7 @@ impl Tools {
 
     /// Runs the upgrade script, and returns the pods that it replaced.
     pub(super) fn upgrade(&self, arguments: &str) -> Result<Vec<String>> {
-        let said = self.run(&format!("{UPGRADE} {arguments}"))?;
+        let said = self.run(&format!("{UPGRADE} --timeout 240 {arguments}"))?;
         let pods = said.lines().filter_map(|it| it.strip_prefix("replacing "));
         Ok(pods.map(str::to_owned).collect())
     }

@@ -3,11 +3,18 @@
 //! Protects: an upgrade stops one node at a time and only when that is safe, stops at a pod that
 //! does not come back, can be repeated and undone, and keeps data, credentials and names.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weir_chaos_tests::{Trial, harness::wait::eventually};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        process::Process,
+        wait::{eventually, until},
+    },
+    program,
+};
 
 use super::{
     CHART, MANIFEST, RELEASED_MANIFEST, UPGRADE,
@@ -21,8 +28,7 @@ use crate::{LIMIT, root};
 
 const PODS: [&str; 3] = ["weir-a-0", "weir-b-0", "weir-c-0"];
 
-/// Seconds for which the script waits where it is expected to give up.
-const PATIENCE: u32 = 20;
+const STEP_LIMIT: Duration = Duration::from_secs(240);
 
 #[test]
 fn released_installation_is_upgraded_and_moves_to_helm() {
@@ -46,7 +52,7 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
 
         trial.step("moving to Helm, with a certificate for an external name");
         let certs = trial.dir().join("certs").display().to_string();
-        let weir = weir_chaos_tests::program::weir(trial)?;
+        let weir = program::weir(trial)?;
         let weir = weir.display();
         tools.run(&format!(
             "{weir} certs server cache.example.com --dir {certs}"
@@ -75,17 +81,15 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
 
 #[test]
 fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
-    Trial::run("kubernetes-failures", LIMIT, |trial| {
+    Trial::run("kubernetes-failures", 2 * LIMIT, |trial| {
         let cluster = Cluster::start(trial)?;
         let tools = &cluster.tools;
         let values = |mut values: Value| -> Result<String> {
             values["shutdown"] = json!({"delaySeconds": 0});
             Ok(format!("--values {}", tools.file(values)?))
         };
-        let gives_up = |values: &str, reason: &str| {
-            tools.rejects(&format!("{UPGRADE} {values} --timeout {PATIENCE}"), reason)
-        };
-        let first = values(json!({}))?;
+        // With a tag, so that the default pull policy is the same for a re-created StatefulSet.
+        let first = values(json!({"image": "weir:first"}))?;
         tools.run(&format!("helm install weir {CHART} {first}"))?;
         ensure!(tools.upgrade("")?.is_empty());
         let ca = cluster.store_value()?;
@@ -93,7 +97,7 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
         trial.step("all pods are ready, but uploads need every node");
         cluster.weir("settings set write_quorum=3")?;
         let (before, next) = (cluster.uids()?, values(json!({"image": "weir:next"}))?);
-        gives_up(&next, "s: not safe to stop: weir-a-0, weir-b-0, weir-c-0")?;
+        cluster.check_upgrade_stops(&next, "not safe to stop: weir-a-0, weir-b-0, weir-c-0")?;
         ensure!(cluster.uids()? == before);
         cluster.weir("settings set write_quorum=2")?;
 
@@ -113,9 +117,9 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
             trial.step(format!("upgrading to {broken}, and back"));
             cluster.await_safe_to_stop(3)?;
             let before = cluster.uids()?;
-            gives_up(
+            cluster.check_upgrade_stops(
                 &values(broken)?,
-                &format!("s: weir-a-0 is not ready ({state})"),
+                &format!("weir-a-0 is not ready ({state})"),
             )?;
             ensure!(cluster.uids()?[1..] == before[1..]);
             ensure!(tools.upgrade(&next)? == ["weir-a-0"]);
@@ -124,7 +128,7 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
 
         trial.step("growing to two nodes per zone");
         let larger = values(json!({"image": "weir:next", "nodesPerZone": 2}))?;
-        gives_up(&larger, "--cascade=orphan")?;
+        tools.rejects(&format!("{UPGRADE} {larger}"), "--cascade=orphan")?;
         tools.run("kubectl delete statefulset --selector app=weir --cascade=orphan")?;
         ensure!(tools.upgrade(&larger)?.is_empty());
         cluster.await_safe_to_stop(6)?;
@@ -195,8 +199,22 @@ impl Cluster {
         Ok(())
     }
 
+    /// Interrupts an upgrade once it waits for `reason`. A second run must time out for that reason.
+    fn check_upgrade_stops(&self, values: &str, reason: &str) -> Result<()> {
+        let (trial, line) = (&self.tools.trial, format!("{UPGRADE} {values}"));
+        let log = self.tools.file("")?;
+        let mut first = Process::spawn(trial, UPGRADE, self.tools.command(&line)?, log.as_ref())?;
+        until(reason, STEP_LIMIT, || {
+            first.still_runs()?;
+            Ok(first.output().contains(reason).then_some(()))
+        })?;
+        first.kill();
+        let reason = format!("stopped after waiting 10 s: {reason}");
+        self.tools.rejects(&format!("{line} --timeout 10"), &reason)
+    }
+
     fn await_safe_to_stop(&self, nodes: usize) -> Result<()> {
-        eventually(format!("{nodes} nodes that may stop"), LIMIT / 10, || {
+        eventually(format!("{nodes} nodes that may stop"), STEP_LIMIT, || {
             let status: Value = serde_json::from_str(&self.weir("status --json")?)?;
             let safe = list(&status["safe_to_stop"]);
             ensure!(safe.len() == nodes, "{safe:?}: {}", status["weaker"]);
