@@ -47,14 +47,25 @@ pub struct RoutedClient {
 impl RoutedClient {
     /// Connects on first use. Call it inside a runtime.
     pub fn new(cluster: &RoutedCluster) -> Result<RoutedClient> {
+        RoutedClient::open(cluster, |endpoint| endpoint)
+    }
+
+    /// Like [`new`](Self::new), and pings find a silent node. Unlike those of build tools, they
+    /// also time out while a slow download arrives.
+    pub fn with_keepalive(cluster: &RoutedCluster) -> Result<RoutedClient> {
+        RoutedClient::open(cluster, |endpoint| {
+            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE);
+            endpoint.keep_alive_timeout(KEEPALIVE)
+        })
+    }
+
+    fn open(cluster: &RoutedCluster, configure: fn(Endpoint) -> Endpoint) -> Result<RoutedClient> {
         let ca = Certificate::from_pem(fs::read(&cluster.ca)?);
         let endpoint = Endpoint::from_shared(cluster.url.clone())?
             .tls_config(ClientTlsConfig::new().ca_certificate(ca))?
-            .connect_timeout(CONNECT_LIMIT)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE);
+            .connect_timeout(CONNECT_LIMIT);
         Ok(RoutedClient {
-            channel: endpoint.connect_lazy(),
+            channel: configure(endpoint).connect_lazy(),
             authorization: format!("Bearer {}", cluster.token).parse()?,
         })
     }

@@ -48,6 +48,8 @@ macro_rules! on_routes {
 on_routes!(build_tools_share_results: dns Dns, tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(a_full_cache_fails_no_build: dns Dns, tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(slow_transfers_are_not_cut: tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
+on_routes!(keepalives_cut_no_slow_bst: dns Dns, haproxy Haproxy, nginx Nginx, traefik Traefik);
+on_routes!(keepalives_cut_no_slow_bazel: dns Dns, traefik Traefik);
 on_routes!(reads_continue_without_a_quorum: tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(nodes_of_another_ca_are_rejected: haproxy Haproxy, nginx Nginx, traefik Traefik);
 
@@ -140,23 +142,17 @@ fn nodes_of_another_ca_are_rejected(trial: &Trial, route: Route) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn the_keepalives_of_buildstream_cut_no_slow_transfer() {
-    Trial::run("routes-slow-bst", LIMIT, |trial| {
-        check_keepalives(trial, &Tool::buildstream(trial)?)
-    });
+fn keepalives_cut_no_slow_bst(trial: &Trial, route: Route) -> Result<()> {
+    check_keepalives(trial, route, &Tool::buildstream(trial)?)
 }
 
-#[test]
-fn the_keepalives_of_bazel_cut_no_slow_transfer() {
-    Trial::run("routes-slow-bazel", LIMIT, |trial| {
-        check_keepalives(trial, &Tool::bazel(trial, Version::Nine)?)
-    });
+fn keepalives_cut_no_slow_bazel(trial: &Trial, route: Route) -> Result<()> {
+    check_keepalives(trial, route, &Tool::bazel(trial, Version::Nine)?)
 }
 
 /// Pings wait behind the data in a deep queue. Retries would hide a cut, so this counts connections.
-fn check_keepalives(trial: &Trial, tool: &Tool) -> Result<()> {
-    let mut cluster = RoutedCluster::start(trial, Route::Dns, &Setup::default())?;
+fn check_keepalives(trial: &Trial, route: Route, tool: &Tool) -> Result<()> {
+    let mut cluster = RoutedCluster::start(trial, route, &Setup::default())?;
     let host = cluster.add_host()?;
     let mut transfers = Transfers::new(&cluster, &host, tool, SLOW_BYTES)?;
     let mut connections = |link: &str| {

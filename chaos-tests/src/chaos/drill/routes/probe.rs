@@ -39,7 +39,7 @@ pub(super) struct Probe {
 impl Probe {
     pub(super) fn start(cluster: &RoutedCluster) -> Result<Probe> {
         let runtime = single_threaded()?;
-        let client = runtime.block_on(async { RoutedClient::new(cluster) })?;
+        let client = runtime.block_on(async { RoutedClient::with_keepalive(cluster) })?;
         let is_stopped = Arc::new(AtomicBool::new(false));
         let flag = is_stopped.clone();
         let thread = thread::spawn(move || {
