@@ -138,7 +138,15 @@ impl Picture {
                 self.bar(first.start_ms, last.end_ms, y + 4, 2, SERVED);
             }
             for slow in own.iter().filter(|it| it.end_ms - it.start_ms > OUTAGE_MS) {
-                self.bar(slow.start_ms, slow.end_ms, y + 1, 8, OUTAGE);
+                // The gap keeps successive operations from looking like one outage.
+                let gap_ms = 2 * self.span_ms / (RIGHT - LEFT);
+                self.bar(
+                    slow.start_ms,
+                    slow.end_ms.saturating_sub(gap_ms),
+                    y + 1,
+                    8,
+                    OUTAGE,
+                );
             }
             let attempts = samples.attempts.iter();
             let failed = attempts
