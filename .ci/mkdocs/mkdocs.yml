@@ -43,6 +43,7 @@ nav:
   - browsing.md
 - Deploy:
   - operations/machines.md
+  - operations/load-balancers.md
   - operations/docker.md
   - operations/kubernetes.md
   - operations/tls.md
@@ -56,6 +57,7 @@ nav:
   - operations/archive.md
   - operations/monitoring.md
   - operations/alerts.md
+  - operations/failover-rehearsal.md
   - operations/backup.md
   - operations/disaster-recovery.md
   - operations/upgrade.md

@@ -40,6 +40,17 @@ jobs:
           mkdir "$name"
           cp target/release/weir target/manuals/licenses README.md "$name/"
           tar -czf "dist/$name.tar.gz" "$name"
+      - name: Build and pack the failover rehearsal
+        run: |
+          cargo build --locked --release --package weir-chaos-tests --bin chaos
+          name=weir-chaos-${GITHUB_REF_NAME#v}-$(uname -m)-linux
+          mkdir "$name"
+          cp target/release/chaos deploy/rehearsal/*.toml "$name/"
+          cp docs/operations/failover-rehearsal.md "$name/README.md"
+          cp docs/operations/failover-rehearsal.svg "$name/"
+          sh deploy/licenses weir-chaos-tests >"$name/licenses"
+          "$name/chaos" --version
+          tar -czf "dist/$name.tar.gz" "$name"
       - uses: actions/upload-artifact@v4
         with:
           name: dist-${{ matrix.runner }}
