@@ -65,8 +65,6 @@ impl BlobsClient {
                     .breach(format!("{committed} bytes of {name} are said to be here"));
                 0
             }
-            // Another client has uploaded it meanwhile, so there is nothing to resume.
-            Ok((_, true)) => return,
             Ok((committed, _)) => committed,
             Err(_) => 0,
         };
