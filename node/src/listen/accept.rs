@@ -17,7 +17,7 @@ use tokio::{
     time::{Sleep, sleep, timeout},
 };
 use tokio_rustls::server::TlsStream;
-use tokio_util::either::Either;
+use tokio_util::{either::Either, sync::CancellationToken};
 use weir_cluster::{http2::ReadAhead, task::spawn};
 
 use super::{
@@ -39,14 +39,20 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
 const PREFACE_LIMIT: Duration = Duration::from_secs(10);
 
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
+
 /// Accepts the connections of a port. Greetings go on side by side, so that no client
-/// waits for another one.
+/// waits for another one. At `stop` the socket is closed, and those under way may finish.
 pub(super) fn accept(
     socket: TcpListener,
     handshake: Handshake,
+    stop: CancellationToken,
 ) -> impl Stream<Item = Accepted> + Send {
     let handshake = Arc::new(handshake);
-    let sockets = stream::unfold(socket, async |socket| Some((next(&socket).await, socket)));
+    let sockets = stream::unfold((socket, stop.clone()), async |(socket, stop)| {
+        let stream = stop.run_until_cancelled(next(&socket)).await?;
+        Some((stream, (socket, stop)))
+    });
     let greeted = sockets.map(move |stream| {
         let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
         // The first poll closes a connection that is one too many. Left to a task, a burst of
@@ -60,7 +66,16 @@ pub(super) fn accept(
     });
     // The port's limit of connections bounds them.
     let greeted = greeted.buffer_unordered(usize::MAX);
-    greeted.filter_map(ready)
+    greeted
+        .filter_map(ready)
+        .take_until(first_request_deadline(stop))
+}
+
+/// Ends when a stopping node gives up on connections that have sent no request. A proxy sends one as
+/// soon as it has connected, and cannot retry it once it has.
+pub(super) async fn first_request_deadline(stop: CancellationToken) {
+    stop.cancelled().await;
+    sleep(FIRST_REQUEST_GRACE).await;
 }
 
 async fn next(socket: &TcpListener) -> TcpStream {

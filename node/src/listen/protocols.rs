@@ -24,7 +24,10 @@ use tower::BoxError;
 use weir_cluster::http2::{self, Http2Settings};
 
 use super::{
-    accept::Accepted, deadline::with_deadline, hangup::Hangup, proxies::Proxies,
+    accept::{Accepted, first_request_deadline},
+    deadline::with_deadline,
+    hangup::Hangup,
+    proxies::Proxies,
     request_end::after_request_end,
 };
 use crate::telemetry::requests::is_grpc;
@@ -80,8 +83,9 @@ impl Protocols {
         };
         // A token of its own, or all connections would poll one mutex.
         let stop = self.stop.child_token();
-        let Some(is_http2) = stop.run_until_cancelled(stream.is_http2()).await else {
-            return Ok(());
+        let is_http2 = tokio::select! {
+            is_http2 = stream.is_http2() => is_http2,
+            () = first_request_deadline(stop.clone()) => return Ok(()),
         };
         if is_http2? || !self.http1 {
             let respond = |request: Request<Body>| match is_grpc(request.headers()) {
@@ -116,8 +120,11 @@ async fn serve_http1(
             Err(elapsed) => Err(elapsed.into()),
         }
     };
-    if let Some(served) = stop.run_until_cancelled(until_closed).await {
-        return served;
+    tokio::select! {
+        // A request that has arrived is read first.
+        biased;
+        served = until_closed => return served,
+        () = stop.cancelled() => {}
     }
     serving.as_mut().graceful_shutdown();
     Ok(serving.await?)

@@ -126,14 +126,10 @@ impl Listener {
         });
         let server = async move {
             let (all_closed, open) = watch::channel(());
-            {
-                // The socket is closed at the end of the block, before the connections are.
-                let accepted = accept(self.socket, handshake);
-                let mut accepted = pin!(accepted.take_until(protocols.stop.cancelled()));
-                while let Some(stream) = accepted.next().await {
-                    let open = open.clone();
-                    spawn(Arc::clone(&protocols).serve(stream).map(|()| drop(open)));
-                }
+            let mut accepted = pin!(accept(self.socket, handshake, protocols.stop.clone()));
+            while let Some(stream) = accepted.next().await {
+                let open = open.clone();
+                spawn(Arc::clone(&protocols).serve(stream).map(|()| drop(open)));
             }
             drop(open);
             all_closed.closed().await;
@@ -194,5 +190,31 @@ mod tests {
         assert!(answer.ends_with(&own), "{answer}");
         server.stop().await;
         assert!(TcpStream::connect(address).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_connection_from_before_the_stop_gets_its_first_response() {
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
+        let listener = Listener::bind(settings).await.unwrap();
+        let address = listener.address().unwrap();
+        let service =
+            tower::service_fn(async |_| Ok::<_, Infallible>(Response::new(Body::empty())));
+        let server = listener.serve(service, AccessSource::fixed(Access::default()));
+        let ask = async |mut client: TcpStream, rest: &[u8]| {
+            client.write_all(rest).await.unwrap();
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(response.contains(" 200 OK"), "{response:?}");
+        };
+        let request = b"PUT / HTTP/1.0\r\n\r\n";
+        let connect = async || TcpStream::connect(address).await.unwrap();
+        // One waits for its first byte, and one for those that tell HTTP/1 from HTTP/2.
+        let (silent, mut begun) = (connect().await, connect().await);
+        begun.write_all(&request[..1]).await.unwrap();
+        ask(connect().await, request).await;
+        tokio::join!(biased; server.stop(), async {
+            tokio::task::yield_now().await;
+            tokio::join!(ask(silent, request), ask(begun, &request[1..]))
+        });
     }
 }
