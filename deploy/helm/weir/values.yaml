@@ -73,7 +73,6 @@ serviceAccount:
   create: true
   # Default: the release name.
   name: ""
-  # For example the cloud role that may use the archive's bucket.
   annotations: {}
 
 monitoring:
