@@ -86,9 +86,11 @@ fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
         anyhow::bail!("the cache does not fill")
     })?;
     let host = cluster.add_host()?;
-    let log = Transfers::new(&cluster, &host, &bst, 8 << 20)?.build()?;
-    ensure!(!log.contains("Pushed artifact"), "the cache had room");
-    Ok(())
+    let mut transfers = Transfers::new(&cluster, &host, &bst, 8 << 20)?;
+    // BuildStream reports a push either way.
+    transfers.build()?;
+    let miss = transfers.pull().err().context("the cache had room")?;
+    says(&miss.to_string(), "the build did not pull")
 }
 
 /// The client does not retry. Its pause is longer than the timeouts that find a silent node.
