@@ -36,7 +36,7 @@ spec:
   selector:
     matchLabels: {app: "weir"}
 ---
-# An identity for cloud roles. Nodes do not use the Kubernetes API.
+# The identity of the pods. Nodes do not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,5 +1,5 @@
 {{- if .Values.serviceAccount.create -}}
-# An identity for cloud roles. Nodes do not use the Kubernetes API.
+# The identity of the pods. Nodes do not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
