@@ -43,9 +43,9 @@ pub(super) fn bazel(client: &Client) -> String {
     out += &option("remote_upload_local_results", &client.pushes().to_string());
     out + "# Seconds for a whole file, however large.\n\
            build --remote_timeout=600\n\
-           # Detect a node that has lost power or its network within 20 seconds.\n\
+           # Detect a node that has lost power or its network within 25 seconds.\n\
            build --grpc_keepalive_time=10s\n\
-           build --grpc_keepalive_timeout=10s\n\
+           build --grpc_keepalive_timeout=15s\n\
            # Actions that wait for the cache use no core. Local actions stay limited to the cores.\n\
            build --jobs=20\n\
            build --remote_local_fallback\n"
