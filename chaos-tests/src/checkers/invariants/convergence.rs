@@ -12,17 +12,23 @@ use serde_json::Value;
 use super::{look_anew, status, texts, wait_until_said};
 use crate::harness::wait::until;
 
+/// The zones of nodes and the sizes of their volumes are no faults, and nothing heals them.
+const LASTING: [&str; 2] = ["copies share zones", "older blobs have fewer"];
+
 /// Fails unless a status describes a whole cluster: a leader, every member up, with its
 /// volume in use, one epoch, no slot without its owners, nothing left to move, no
-/// promise weakened.
+/// promise weakened. It is for an operator's cluster, whose nodes may also share machines.
 pub fn settled(status: &Value) -> Result<()> {
-    settled_within(status, Duration::MAX)
+    let lasting = [&LASTING[..], &["copies share "]].concat();
+    settled_apart_from(&lasting, status, Duration::MAX)
 }
 
-/// As [`settled`], and every comparison of repair is at most so old.
+/// As [`settled`] for a cluster of the harness, and every comparison of repair is at most so old.
 fn settled_within(status: &Value, age: Duration) -> Result<()> {
-    // The zones and hosts of nodes and the sizes of their volumes are no faults; nothing heals them.
-    let lasting = ["copies share ", "older blobs have fewer"];
+    settled_apart_from(&LASTING, status, age)
+}
+
+fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result<()> {
     let heals = |text: &&str| !lasting.iter().any(|start| text.starts_with(start));
     let mut open: Vec<String> = texts(status, "weaker")
         .into_iter()
