@@ -152,27 +152,23 @@ impl Blobs {
             return Ok(Some(active(upload, name, start, None)));
         }
         self.resumable.forget(name);
+        let chunked = self.chunked.as_ref();
+        let chunked = chunked.filter(|it| !name.is_empty() && it.records_progress(digest));
         let Put::Upload(mut upload) = self.store.put(digest).await? else {
             return Ok(None);
         };
-        let received = match start {
-            0 => None,
-            _ => Some(Box::pin(self.read_received(digest, name, start)).await?),
-        };
-        let chunked = self.chunked.as_ref();
-        let chunked = chunked.filter(|it| !name.is_empty() && it.records_progress(digest));
         let mut is_recorded = !name.is_empty() && upload.record_progress(name);
-        if let Some(chunked) = chunked
-            && start > 0
-            && !is_recorded
-            && digest.size > MAX_CHUNK_BYTES
-            && let Ok(put) = timeout(CHUNKING_TIMEOUT, Box::pin(chunked.put_chunked(digest))).await
-        {
-            let Put::Upload(chunked_upload) = put? else {
-                return Ok(None);
-            };
-            upload = chunked_upload;
-            is_recorded = upload.record_progress(name);
+        let mut received = None;
+        if start > 0 {
+            received = Some(Box::pin(self.read_received(digest, name, start)).await?);
+            match Box::pin(put_resumed(chunked.filter(|_| !is_recorded), digest)).await? {
+                Some(Put::Present) => return Ok(None),
+                Some(Put::Upload(chunked_upload)) => {
+                    upload = chunked_upload;
+                    is_recorded = upload.record_progress(name);
+                }
+                None => {}
+            }
         }
         let mut upload = match is_recorded {
             true => active(upload, "", 0, None),
@@ -241,6 +237,15 @@ impl Blobs {
             is_complete,
         })
     }
+}
+
+/// Begins the chunked upload that replaces a resumed whole one; none if it has to stay whole.
+async fn put_resumed(chunked: Option<&Chunked>, digest: Digest) -> Result<Option<Put>, BlobError> {
+    let Some(chunked) = chunked.filter(|_| digest.size > MAX_CHUNK_BYTES) else {
+        return Ok(None);
+    };
+    let put = timeout(CHUNKING_TIMEOUT, chunked.put_chunked(digest)).await;
+    put.ok().transpose()
 }
 
 impl Prefix {

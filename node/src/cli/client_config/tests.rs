@@ -93,6 +93,12 @@ fn only_a_writer_enables_uploads() {
 }
 
 #[test]
+fn a_proxy_with_a_public_certificate_needs_no_ca_file() {
+    assert!(settings("bst,--read-only").contains("server-cert"));
+    assert!(!settings("bst,--read-only,--public-ca").contains("server-cert"));
+}
+
+#[test]
 fn each_tool_gets_the_settings_that_it_needs() {
     for (args, expected) in [
         ("bst,--push", "access-token-reload-interval: 1"),
