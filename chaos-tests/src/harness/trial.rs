@@ -127,6 +127,8 @@ impl Trial {
         trial.kill_all();
         if let Err(error) = outcome {
             trial.show_logs();
+            // libtest shows the panic only after all tests, far from these logs.
+            trial.step(format!("failed: {error:#}"));
             return Err((error, dir.keep()));
         }
         trial.step("done");

@@ -134,7 +134,9 @@ fn ten_images_fit_where_two_would_and_survive_a_lost_volume_and_a_drain() {
         until("a retention pass", STEP_LIMIT, || {
             Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
         })?;
-        displace(&fleet.node(0).client, 1, CAPACITY_MIB * 3 / 2)?;
+        // Blobs that were read get a second chance, so the volumes have to fill twice. The rest
+        // makes up for uploads that a full node misses while the two others take them.
+        displace(&fleet.node(0).client, 1, CAPACITY_MIB * 5 / 2)?;
         let reader = machine("late-reader", &fleet.node(1).client)?;
         reader.pull(&project, "image-0.bst", Deps::None)?;
         verify(&reader, "image-0.bst", &[0])?;
