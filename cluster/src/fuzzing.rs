@@ -14,22 +14,22 @@ use bytes::Bytes;
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::{Code, Status};
-use weir_proto::cluster::{ListRequest, ListResponse, SummariesResponse};
-
-use crate::{
+use weir_core::{
     Digest, Error, NodeId,
     blob::Version,
     disk::Disk,
     journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record},
-    peer::codec::{self, inventory},
-    raft::fuzzing as raft,
-    state::{
-        Ref, RefKey, RefKind, RefValue,
-        refs::manifest::{self, ArtifactParts},
-    },
     testing::{Keep, SimDisk},
     types::digest::pack,
 };
+use weir_proto::cluster::{ListRequest, ListResponse, SummariesResponse};
+use weir_replication::peer::codec::{self, inventory};
+use weir_state::{
+    Ref, RefKey, RefKind, RefValue,
+    refs::manifest::{self, ArtifactParts},
+};
+
+use crate::raft::fuzzing as raft;
 
 /// A fuzz target with its name.
 pub type Target = (&'static str, fn(&[u8]));

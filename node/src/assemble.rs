@@ -33,10 +33,8 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 use tonic_health::ServingStatus;
-use weir_cluster::{
-    http2::WindowBudget,
-    task::{spawn, spawn_blocking},
-};
+use weir_core::task::{spawn, spawn_blocking};
+use weir_net::http2::WindowBudget;
 
 #[doc(hidden)]
 pub use self::raft_lifecycle::RaftLifecycle as Starting;
@@ -45,14 +43,14 @@ pub use self::{
     raft_lifecycle::RaftLifecycle,
     services::NodeRoutes,
 };
-use self::{cluster::Cluster, services::Services, storage::Storage};
-use crate::{
+use weir_auth::{
     access::AccessSource,
-    config::Config,
-    data_dir::DataDir,
-    telemetry::metrics::Metrics,
     tls::{NodeTls, Tls},
 };
+use weir_server::telemetry::metrics::Metrics;
+
+use self::{cluster::Cluster, services::Services, storage::Storage};
+use crate::{config::Config, data_dir::DataDir};
 
 /// A running node, without its sockets.
 pub struct Node {

@@ -7,25 +7,21 @@ mod purges;
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::{mpsc, watch};
-use weir_cluster::{
-    Digest, NodeId,
-    blob::Lease,
+use weir_admin::{chunk_search::ChunkSearch, status::kept_text};
+use weir_auth::access::Access;
+use weir_core::{
+    Digest, NodeId, blob::Lease, clock::unix_now, disk::Disk, report::VolumeState, task::spawn,
+};
+use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
-    disk::Disk,
-    peer::{Peers, VolumeState},
-    placement::view::View,
-    raft::Consensus,
+    gateway::Replicated,
+    peer::Peers,
     repair::{INTERVAL, Repair, RepairParts},
-    replication::Replicated,
     retention::RetentionAdmin,
-    state::{ClusterVersion, Command},
-    task::spawn,
 };
+use weir_state::{ClusterVersion, Command, consensus::Consensus, placement::view::View};
 
-use crate::{
-    access::Access, chunk_search::ChunkSearch, clock::unix_now, status::kept_text,
-    store::LocalStore,
-};
+use crate::store::LocalStore;
 
 /// Most offered blobs whose slots wait for the next round of repair; later rounds find
 /// the others.

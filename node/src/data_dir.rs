@@ -37,7 +37,7 @@ use std::{
 };
 
 use rustix::fs::FlockOperation;
-use weir_cluster::{
+use weir_core::{
     ClusterId, NodeId,
     disk::{Disk, RealDisk},
 };
@@ -49,11 +49,12 @@ pub use identity::{Founding, Identity, Origin};
 pub(crate) use migration::migrate;
 pub use stopped::Salvaged;
 
+use weir_auth::tls::ClusterCa;
+
 use self::{
     error::{ca_error, failed, failed_in},
     identity::read_identity,
 };
-use crate::tls::ClusterCa;
 
 /// Version of the layout described above and of all formats in it. It is raised where an
 /// older version would not see by itself that it does not know a file.

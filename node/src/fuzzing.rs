@@ -20,24 +20,36 @@ use tokio::{
 };
 use tonic::{Code, body::Body, service::Routes};
 use tower::ServiceExt;
-use weir_cluster::{
-    Digest, Error, NodeId,
-    blob::put_bytes,
-    fuzzing::{Damage, Target},
-    state::Settings,
-    testing::{MemoryConsensus, MemoryStore, SimDisk, action_cache, member, sample},
-};
-use weir_proto::reapi::FindMissingBlobsRequest;
-
-use crate::{
-    access::{Access, AccessSource, Identity},
-    assemble::{ClientPort, ClientPortParts},
-    config::{ApiConfig, Config},
+use weir_api::{
     grpc::{find_missing_codec::FindMissingRequest, resource_name},
     http::Usage,
+};
+use weir_auth::access::{Access, AccessSource, Identity};
+use weir_cluster::fuzzing::{Damage, Target};
+use weir_core::{
+    Digest, Error, NodeId,
+    blob::put_bytes,
+    testing::{MemoryStore, SimDisk, sample},
+};
+use weir_proto::reapi::FindMissingBlobsRequest;
+use weir_reapi::{
+    digest,
     inspect::{Artifact, directory, log, yaml},
+};
+use weir_replication::testing::action_cache;
+use weir_server::{
+    config::ApiConfig,
     listen::{Port, caller::Connection},
-    service::{compression::Decoder, reapi_digest},
+};
+use weir_service::compression::Decoder;
+use weir_state::{
+    Settings,
+    testing::{MemoryConsensus, member},
+};
+
+use crate::{
+    assemble::{ClientPort, ClientPortParts},
+    config::Config,
     store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
 };
 
@@ -123,7 +135,7 @@ fn find_missing(input: &[u8]) {
     let own = FindMissingRequest::decode(&Bytes::copy_from_slice(input));
     let generated = FindMissingBlobsRequest::decode(input);
     if let (Ok(own), Ok(generated)) = (own, generated) {
-        let digests = generated.blob_digests.iter().map(reapi_digest::parse);
+        let digests = generated.blob_digests.iter().map(digest::parse);
         let digests: Result<Vec<_>, _> = digests.collect();
         assert_eq!(own.digests, digests.expect("the other codec has read them"));
         assert_eq!(own.instance, generated.instance_name);

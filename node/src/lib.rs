@@ -1,42 +1,54 @@
-//! One node of a Weir cluster: the services that clients call by gRPC and HTTP,
-//! and the commands of the `weir` binary.
+//! The `weir` program: its commands, its configuration, and the wiring of a node.
 //!
-//! [`assemble`] creates every part and connects them: begin to read there.
+//! [`assemble`] creates every part and connects them: begin to read there. The other modules that
+//! only export items give them their stable paths.
 
-pub mod access;
-pub mod admin;
-mod archive;
 pub mod assemble;
 mod background;
-mod backup;
-mod browse;
-mod builds;
-mod chunk_search;
 pub mod cli;
-mod client_config;
-mod clock;
 pub mod config;
 pub mod data_dir;
-mod download;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
-pub mod grpc;
-pub mod http;
-mod inspect;
-mod joining;
-pub mod listen;
-mod outbound;
-pub mod readiness;
-pub mod removals;
 pub mod serve;
-mod service;
-mod spool;
-pub mod status;
 pub mod telemetry;
-mod text_file;
-pub mod tls;
-mod ui;
-mod upstream;
 
-use weir_cluster::disk::open_files;
+pub use weir_admin::status;
+pub use weir_server::readiness;
+pub use weir_service::removals;
 pub use weir_store as store;
+
+/// Access rules.
+pub mod access {
+    #[doc(hidden)]
+    pub use weir_auth::access::Right;
+    pub use weir_auth::access::{Access, AccessSource, DocumentError, Permission};
+}
+
+/// The services of operators.
+pub mod admin {
+    pub use weir_admin::{Admin, AdminParts};
+}
+
+/// The gRPC services of the client port.
+pub mod grpc {
+    pub use weir_api::grpc::Health;
+}
+
+/// The HTTP routes of the client port.
+pub mod http {
+    pub use weir_api::http::{Usage, UsageSource};
+}
+
+/// Ports and their connections.
+pub mod listen {
+    pub use weir_server::listen::{ConnectionCounts, Listener, Port, PortSettings, RunningServer};
+}
+
+/// Certificates and keys.
+pub mod tls {
+    pub use weir_auth::tls::{
+        ClusterCa, PeerTlsMode, Tls, TlsConfig, TlsError, TlsFindings, check, read_certificates,
+        read_identity,
+    };
+}

@@ -20,21 +20,25 @@ use tokio::{
 };
 use tower::Layer;
 use tracing::{error, info, warn};
-use weir_cluster::task::spawn;
+use weir_auth::{
+    access::{Access, AccessSource},
+    tls::Tls,
+};
+use weir_core::{
+    disk::open_files::{self, OpenFiles},
+    task::spawn,
+};
+use weir_net::outbound::Outbound;
+use weir_server::{
+    listen::{Listener, PortSettings, RunningServer},
+    telemetry::requests::{Callers, RequestLayer},
+};
 
 use crate::{
-    access::{Access, AccessSource},
     assemble::Node,
     config::Config,
     data_dir::{self, DataDir},
-    listen::{Listener, PortSettings, RunningServer},
-    open_files::{self, OpenFiles},
-    outbound::Outbound,
-    telemetry::{
-        self,
-        requests::{Callers, RequestLayer},
-    },
-    tls::Tls,
+    telemetry,
 };
 
 struct Listeners {

@@ -3,12 +3,12 @@
 use std::{io, sync::Arc};
 
 use openraft::storage::RaftLogStorage;
-
-use super::{LogConfig, LogStore, snapshot::Snapshots};
-use crate::{
+use weir_core::{
     disk::{Disk, is_process_limit},
     journal::{JournalError, dry_run::DryRun},
 };
+
+use super::{LogConfig, LogStore, snapshot::Snapshots};
 
 /// Reads the Raft files of a stopped node, and returns one line for each damage. What a crash
 /// leaves behind is none. `has_run` is `true` if the node must have a journal. Blocks.
@@ -54,11 +54,10 @@ pub fn check_files(disk: Arc<dyn Disk>, has_run: bool) -> io::Result<Vec<String>
 mod tests {
     use std::path::Path;
 
+    use weir_core::testing::{Keep, SimDisk};
+
     use super::*;
-    use crate::{
-        raft::types::Vote,
-        testing::{Keep, SimDisk},
-    };
+    use crate::raft::types::Vote;
 
     /// A journal with some votes, each in a batch of its own.
     async fn voted() -> SimDisk {

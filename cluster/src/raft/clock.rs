@@ -12,11 +12,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::state::ClusterTime;
-
-/// Source of this node's wall clock, in Unix seconds.
-pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+use weir_core::clock::WallClock;
+use weir_state::ClusterTime;
 
 /// Difference up to which this node's own clock is used. Readings of other clocks are rounded and
 /// late, so a good own clock is the more exact one.

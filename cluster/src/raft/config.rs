@@ -1,8 +1,9 @@
 //! Raft settings: `[raft]` of `weir.toml`.
 
 use serde::{Deserialize, Serialize};
+use weir_core::{NodeId, types::units::deserialize::milliseconds};
 
-use crate::{NodeId, raft::consensus::QUEUE_LIMIT, types::units::deserialize::milliseconds};
+use crate::raft::consensus::QUEUE_LIMIT;
 
 /// Timing and snapshots of Raft. Use the same values on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,28 +18,28 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 use tracing::{Instrument, Span};
+use weir_core::{ClusterId, Error, NodeId, blocking, entropy, types::error::QuorumError};
 use weir_proto::cluster::raft_server::RaftServer;
+use weir_replication::peer::identity::RemovalNotice;
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, RequestId, Response,
+    consensus::{Consensus, Roles},
+};
 
-use crate::{
-    ClusterId, Error, NodeId, blocking, entropy,
-    peer::identity::RemovalNotice,
-    raft::{
-        Consensus, Raft, Roles,
-        clock::Clocks,
-        membership::{
-            addresses::Addresses,
-            contact::Contact,
-            gate::{Gate, Stage, UnknownVoter},
-            leader_liveness::LeaderLiveness,
-        },
-        proposals::{Pending, in_flight::InFlight, relay},
-        startup::Threads,
-        state_machine::StateMachine,
-        transport::{Network, Service, into_server},
-        types::{LogId, Proposal, TypeConfig},
+use crate::raft::{
+    Raft,
+    clock::Clocks,
+    membership::{
+        addresses::Addresses,
+        contact::Contact,
+        gate::{Gate, Stage, UnknownVoter},
+        leader_liveness::LeaderLiveness,
     },
-    state::{ClusterState, Command, Ref, RefKey, RequestId, Response},
-    types::error::QuorumError,
+    proposals::{Pending, in_flight::InFlight, relay},
+    startup::Threads,
+    state_machine::StateMachine,
+    transport::{Network, Service, into_server},
+    types::{LogId, Proposal, TypeConfig},
 };
 
 /// Most proposals that are queued; beyond it callers wait.

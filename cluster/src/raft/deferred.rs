@@ -10,18 +10,18 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use tokio::{sync::watch, time::timeout};
+use weir_core::{Error, NodeId};
 use weir_proto::cluster::raft_server::RaftServer;
-
-use crate::{
-    Error, NodeId,
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, Response,
+    consensus::{Consensus, Roles},
     membership::{CheckIn, Start},
-    raft::{
-        Consensus, Roles,
-        consensus::RaftConsensus,
-        state_machine::StateCache,
-        transport::{DeferredService, into_server},
-    },
-    state::{ClusterState, Command, Ref, RefKey, Response},
+};
+
+use crate::raft::{
+    consensus::RaftConsensus,
+    state_machine::StateCache,
+    transport::{DeferredService, into_server},
 };
 
 /// Consensus that is available before Raft has started on this node.
@@ -135,8 +135,10 @@ impl Consensus for DeferredConsensus {
 
 #[cfg(test)]
 mod tests {
+    use weir_core::{ClusterId, testing::SimDisk};
+
     use super::*;
-    use crate::{ClusterId, raft::ref_store::tests::key, testing::SimDisk};
+    use crate::raft::ref_store::tests::key;
 
     /// A node whose refs take longer to open than callers wait.
     #[tokio::test(start_paused = true)]

@@ -3,6 +3,8 @@
 use std::{io, sync::Arc};
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest};
+use weir_core::disk::Disk;
+use weir_state::{Ref, RefKey};
 
 use super::{
     codec::{Codec, decode, encode},
@@ -11,10 +13,6 @@ use super::{
     state_machine::CommittedState,
     transport::messages::{ForwardResponse, ReadIndexResponse, StreamHeader},
     types::{Entry, Proposal, SnapshotMeta, TypeConfig, Vote},
-};
-use crate::{
-    disk::Disk,
-    state::{Ref, RefKey},
 };
 
 /// Reads a value of Raft; the first byte says of which type.

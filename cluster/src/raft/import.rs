@@ -15,6 +15,11 @@ use openraft::{
     EntryPayload, RaftLogReader,
     storage::{RaftLogStorage, RaftLogStorageExt},
 };
+use weir_core::{
+    disk::Disk,
+    journal::{Journal, JournalConfig, JournalError, Replay, dry_run::DryRun},
+};
+use weir_state::{ClusterState, Command, Ref, RefKey, RequestId};
 
 use super::{
     LogConfig, LogStore,
@@ -22,11 +27,6 @@ use super::{
     ref_store,
     snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
     types,
-};
-use crate::{
-    disk::Disk,
-    journal::{Journal, JournalConfig, JournalError, Replay, dry_run::DryRun},
-    state::{ClusterState, Command, Ref, RefKey, RequestId},
 };
 
 /// Encoded bytes of entries that share one sync.

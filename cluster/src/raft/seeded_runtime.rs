@@ -1,5 +1,5 @@
 //! Seeded async runtime of openraft for tests: Tokio, with random numbers from
-//! [`crate::entropy`], so that a simulation's seed decides elections too.
+//! [`weir_core::entropy`], so that a simulation's seed decides elections too.
 
 use std::{future::Future, time::Duration};
 
@@ -7,8 +7,7 @@ use futures::FutureExt;
 use openraft::{
     AsyncRuntime, OptionalSend, impls::TokioRuntime, rt::deterministic_rng::DeterministicRng,
 };
-
-use crate::entropy;
+use weir_core::entropy;
 
 type Seeded = DeterministicRng<TokioRuntime>;
 

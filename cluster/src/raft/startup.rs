@@ -12,32 +12,31 @@ use tokio::{
     runtime::Runtime,
     sync::{Semaphore, mpsc},
 };
+use weir_core::{ClusterId, Error, NodeId, clock::WallClock, disk::Disk, task::spawn};
+use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
+use weir_state::{
+    ClusterVersion, Command, Member, Response, Settings,
+    consensus::{Consensus, RemovedRefsSink},
+};
 
-use crate::{
-    ClusterId, Error, NodeId,
-    disk::Disk,
-    peer::{dial::Dial, identity::RemovalNotice},
-    raft::{
-        Consensus, Divergence, LogStore, Raft,
-        clock::{Clocks, WallClock},
-        config::RaftConfig,
-        consensus::{QUEUE_LIMIT, RaftConsensus},
-        log::compaction,
-        membership::{
-            addresses::{Addresses, Location},
-            contact::Contact,
-            gate::{CatchUp, Gate, Stage, UnknownVoter},
-            leader_liveness::LeaderLiveness,
-            reconciler, search,
-        },
-        proposals::{self, in_flight::InFlight, read_index, relay},
-        snapshot::repair,
-        state_machine::{LogHistory, RemovedRefsSink, StateCache, StateMachine, log_history},
-        transport::{Network, NetworkParts},
-        types::{LogId, RaftNode, TypeConfig},
+use crate::raft::{
+    Divergence, LogStore, Raft,
+    clock::Clocks,
+    config::RaftConfig,
+    consensus::{QUEUE_LIMIT, RaftConsensus},
+    log::compaction,
+    membership::{
+        addresses::{Addresses, Location},
+        contact::Contact,
+        gate::{CatchUp, Gate, Stage, UnknownVoter},
+        leader_liveness::LeaderLiveness,
+        reconciler, search,
     },
-    state::{ClusterVersion, Command, Member, Response, Settings},
-    task::spawn,
+    proposals::{self, in_flight::InFlight, read_index, relay},
+    snapshot::repair,
+    state_machine::{LogHistory, StateCache, StateMachine, log_history},
+    transport::{Network, NetworkParts},
+    types::{LogId, RaftNode, TypeConfig},
 };
 
 /// Longest election timeouts without a majority after which a leader is not reported

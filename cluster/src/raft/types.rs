@@ -9,8 +9,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
-use crate::state::{Command, Response, command::RequestId};
+use weir_state::{Command, Response, command::RequestId};
 
 /// A command with a request id, so that it is applied once however often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
+use weir_core::{blob::put_bytes, entropy, testing::sample};
+use weir_state::{Command, Settings};
 
-use super::{Outcome, clients, cluster, cluster::Cluster, operator, simulate};
-use crate::{
-    blob::put_bytes,
-    entropy,
-    state::{Command, Settings},
-    testing::sample,
+use super::{
+    Outcome, clients,
+    cluster::{self, Cluster},
+    operator, simulate,
 };
 
 /// Time after which a dead member is removed.

@@ -6,6 +6,13 @@
 use bytes::Bytes;
 use rand::{Rng, seq::IndexedRandom};
 use tokio_util::sync::CancellationToken;
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, ByteRange, collect, put_bytes},
+    entropy,
+    testing::sample,
+};
+use weir_replication::chunking::{ChunkList, ChunkingConfig, ListRecord};
 
 use super::{
     Outcome,
@@ -13,13 +20,6 @@ use super::{
     cluster::{Cluster, pause},
     node::Process,
     simulate, under_faults,
-};
-use crate::{
-    Digest, Error,
-    blob::{BlobStore, ByteRange, collect, put_bytes},
-    chunking::{ChunkList, ChunkingConfig, ListRecord},
-    entropy,
-    testing::sample,
 };
 
 /// Size of the blob that all others are variants of. The longest are cut in two windows.

@@ -5,19 +5,18 @@ use std::time::Duration;
 use rand::{Rng, seq::IndexedRandom};
 use tokio::{task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
+use weir_core::{
+    Digest, Error,
+    blob::{Lease, Put, STREAM_BUFFER_BYTES, put_bytes},
+    entropy,
+    testing::sample,
+};
+use weir_state::{Command, RefKey, RefKind, RefValue, Response, consensus::Consensus};
 
 use super::{
     cluster::{Cluster, pause, read_blob},
     node::Process,
     recorder::Recorder,
-};
-use crate::{
-    Digest, Error,
-    blob::{Lease, Put, STREAM_BUFFER_BYTES, put_bytes},
-    entropy,
-    raft::Consensus,
-    state::{Command, RefKey, RefKind, RefValue, Response},
-    testing::sample,
 };
 
 pub(super) const CLIENTS: usize = 4;

@@ -10,6 +10,17 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng, seq::IteratorRandom};
 use tokio::time::{Instant, sleep, timeout};
+use weir_core::{
+    Digest, Error, NodeId,
+    blob::{ByteRange, collect},
+    entropy,
+    testing::MemoryStore,
+};
+use weir_replication::chunking::ChunkingConfig;
+use weir_state::{
+    ClusterState, Command, MemberStatus, Response, Settings, consensus::Consensus,
+    placement::view::View, settings::MAX_INITIAL_NODES,
+};
 
 use super::{
     clients::ref_key,
@@ -17,16 +28,7 @@ use super::{
     node::{self, Identity, Process, Volume},
     recorder::Recorder,
 };
-use crate::{
-    Digest, Error, NodeId,
-    blob::{ByteRange, collect},
-    chunking::ChunkingConfig,
-    entropy,
-    placement::view::View,
-    raft::{Barred, Consensus, RaftConfig},
-    state::{ClusterState, Command, MemberStatus, Response, Settings, settings::MAX_INITIAL_NODES},
-    testing::MemoryStore,
-};
+use crate::raft::{Barred, RaftConfig};
 
 /// Deadline for a cluster without faults to be whole.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use rand::Rng;
+use weir_core::{Digest, entropy};
+use weir_state::consensus::Consensus;
 
 use super::{
-    Outcome, clients,
-    clients::ref_key,
+    Outcome,
+    clients::{self, ref_key},
     cluster::{Cluster, pause, within},
     simulate,
 };
-use crate::{Digest, entropy, raft::Consensus};
 
 /// While a node is down that may hold a blob, the refs to it stay; when it is back
 /// and has evicted it as well, they are removed on every node, and no others.

@@ -1,9 +1,9 @@
 //! Random faults, one after the other and on top of each other.
 
 use rand::{Rng, seq::IndexedRandom};
+use weir_core::entropy;
 
 use super::cluster::{Cluster, pause};
-use crate::entropy;
 
 /// Makes faults until it is dropped.
 pub(super) async fn run(cluster: &Cluster) {

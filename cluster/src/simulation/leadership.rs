@@ -4,12 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use rand::seq::IteratorRandom;
 use tokio::time::{Instant, sleep};
+use weir_core::{NodeId, entropy};
+use weir_state::{Command, Response, consensus::Consensus};
 
-use super::{Outcome, cluster, cluster::Cluster, simulate};
-use crate::{
-    NodeId, entropy,
-    raft::Consensus,
-    state::{Command, Response},
+use super::{
+    Outcome,
+    cluster::{self, Cluster},
+    simulate,
 };
 
 const NODES: usize = 5;

@@ -5,9 +5,9 @@
 //! machine, the upkeep of members, check-in, gateways and repair, the services
 //! with their encoded messages. The layers under it are simulated: the network
 //! (`network`: delays, cuts one way and both ways, connections that break), the disk
-//! of Raft (a [`SimDisk`](crate::testing::SimDisk) that loses power), the
-//! clock (Tokio's, paused), random numbers ([`crate::entropy`]) and threads
-//! ([`crate::blocking`]). The applied state's rows and the blobs are in memory: the
+//! of Raft (a [`SimDisk`](weir_core::testing::SimDisk) that loses power), the
+//! clock (Tokio's, paused), random numbers ([`weir_core::entropy`]) and threads
+//! ([`weir_core::blocking`]). The applied state's rows and the blobs are in memory: the
 //! store has tests of its own.
 //!
 //! A run has three phases. While faults happen (`faults`) and an operator
@@ -48,10 +48,9 @@ use std::{
     time::Duration,
 };
 
-use rand::Rng;
-
-use crate::entropy;
 use cluster::Cluster;
+use rand::Rng;
+use weir_core::entropy;
 
 /// Duration of the phase with faults, in milliseconds.
 const FAULTS: std::ops::Range<u64> = 5_000..20_000;

@@ -22,12 +22,11 @@ use rand::Rng;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tower::ServiceExt;
+use weir_core::entropy;
+use weir_replication::peer::dial::{Channel, Dial, within_deadline};
 
 use super::{connection::Connection, recorder::Recorder};
-use crate::{
-    entropy,
-    peer::dial::{Channel, Dial, within_deadline},
-};
 
 /// Delay of a message, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 0..6;
@@ -177,7 +176,9 @@ impl Network {
             within_deadline(async move {
                 let line = network.connect(from, &life, &address).await;
                 let line = line.ok_or_else(|| "connection refused".to_owned())?;
-                Ok(Channel::new(line))
+                Ok(Channel::simulated(move |request| {
+                    line.clone().oneshot(request).boxed()
+                }))
             })
             .boxed()
         })

@@ -12,36 +12,39 @@ use std::{
 use tokio::{sync::mpsc, task::AbortHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use weir_core::{
+    ClusterId, NodeId,
+    blob::ClusterBlobs,
+    clock::WallClock,
+    disk::Disk,
+    entropy,
+    journal::JournalConfig,
+    report::Report,
+    testing::{Keep, MemoryStore, SimDisk},
+};
+use weir_replication::{
+    chunking::{Chunked, ChunkingConfig},
+    gateway::Replicated,
+    peer::{
+        client::GrpcPeers,
+        identity::RemovalNotice,
+        server::{PeerParts, PeerService},
+    },
+    repair::{Repair, RepairParts},
+    retention::{RetentionParts, RetentionTask},
+};
+use weir_state::{
+    Command, Member, Response, Settings, action_records::ResultEvents, consensus::Consensus,
+    membership::Start, placement::view,
+};
 
 use super::{
     network::{Listener, Network, address},
     recorder::Recorder,
 };
-use crate::{
-    ClusterId, NodeId,
-    action_records::ResultEvents,
-    blob::ClusterBlobs,
-    chunking::{Chunked, ChunkingConfig},
-    disk::Disk,
-    entropy,
-    journal::JournalConfig,
-    membership::Start,
-    peer::{
-        Report,
-        client::GrpcPeers,
-        identity::RemovalNotice,
-        server::{PeerParts, PeerService},
-    },
-    placement::view,
-    raft::{
-        Applied, Barred, CatchUp, Consensus, LogConfig, LogStore, MemoryRefStore, RaftConfig,
-        RaftConsensus, Setup, Standing, StateCache, WallClock,
-    },
-    repair::{Repair, RepairParts},
-    replication::Replicated,
-    retention::{RetentionParts, RetentionTask},
-    state::{Command, Member, Response, Settings},
-    testing::{Keep, MemoryStore, SimDisk},
+use crate::raft::{
+    Applied, Barred, CatchUp, LogConfig, LogStore, MemoryRefStore, RaftConfig, RaftConsensus,
+    Setup, Standing, StateCache,
 };
 
 const CLUSTER: ClusterId = ClusterId(42);
@@ -440,7 +443,8 @@ fn address_of(member: &Member) -> String {
 
 /// Makes a node's row of the node table.
 pub(super) fn member(number: usize, zone: usize) -> Member {
-    let mut member = crate::state::tests::member(&format!("n{number}"), &format!("z{zone}"));
+    let mut member =
+        weir_state::testing::states::joining_member(&format!("n{number}"), &format!("z{zone}"));
     member.peer_address = address(number);
     member
 }

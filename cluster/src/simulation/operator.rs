@@ -5,12 +5,10 @@ use std::time::Duration;
 use rand::{Rng, seq::IteratorRandom};
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
+use weir_core::{NodeId, entropy};
+use weir_state::{Command, MemberStatus, Settings};
 
 use super::cluster::{Cluster, pause, within};
-use crate::{
-    NodeId, entropy,
-    state::{Command, MemberStatus, Settings},
-};
 
 /// Most members at once.
 const MOST: usize = 7;

@@ -10,9 +10,10 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
+use weir_core::Digest;
 
 use super::{Outcome, history::History};
-use crate::{Digest, raft::Applied};
+use crate::raft::Applied;
 
 /// Numbers of events, to see that a run was worth it.
 #[derive(Clone, Copy, Default, Debug)]

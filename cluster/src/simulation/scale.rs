@@ -8,23 +8,23 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
-
-use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref, simulate};
-use crate::{
+use weir_core::{
     NodeId, Slot,
     blob::{BlobStore, Lease, Summaries, Summary, Version, put_bytes},
-    placement::{Placement, view::View},
-    raft::Consensus,
-    repair::{
-        peer_summaries::{PeerSummaries, SparseSummaries},
-        plan,
-    },
-    state::Command,
-    testing::{
-        sample,
-        states::{epoch_of, state_of},
-    },
+    testing::sample,
 };
+use weir_replication::repair::{
+    peer_summaries::{PeerSummaries, SparseSummaries},
+    plan,
+};
+use weir_state::{
+    Command,
+    consensus::Consensus,
+    placement::{Placement, view::View},
+    testing::states::{epoch_of, state_of},
+};
+
+use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref, simulate};
 
 /// Calls of a kind over which messages are averaged.
 const CALLS: u64 = 50;

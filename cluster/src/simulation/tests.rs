@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use weir_core::entropy;
+
 use super::{
     Outcome, broken_connections,
     changes::{death_in_a_handoff, growth, journal_error},
@@ -17,7 +19,6 @@ use super::{
     leadership::{leader_in_the_way, minority},
     older_copy, power_cuts, run,
 };
-use crate::entropy;
 
 /// Environment variable for the number of seeds, from 0 on, or for a range:
 /// `1000..2000`.

@@ -4,14 +4,12 @@
 use std::sync::Arc;
 
 use tonic::service::Routes;
-
-use crate::{
-    admin::browse_service::BrowseService,
-    config::ApiConfig,
+use weir_admin::browse_service::BrowseService;
+use weir_api::{
     grpc,
-    listen::admission::Limits,
     ui::{self, UiParts},
 };
+use weir_server::{config::ApiConfig, listen::admission::Limits};
 
 /// Share of `api.memory_bytes` that responses on the admin port may have beside it: an eighth.
 const OPERATORS_SHARE: u64 = 8;

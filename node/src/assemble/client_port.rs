@@ -6,24 +6,23 @@ use axum::{body::Body, extract::Request, response::Response};
 use tokio::sync::mpsc;
 use tonic::service::Routes;
 use tonic_reflection::server::Error;
-use weir_cluster::{
-    action_cache::ActionCache, blob::BlobStore, chunking::Chunked, raft::Consensus,
-    retention::Suspect,
-};
-
-use crate::{
-    config::ApiConfig,
+use weir_api::{
     grpc::{self, Health},
     http::{HttpCache, JsonMapping, UsageSource},
-    listen::admission::Limits,
-    service::{
-        ServiceParts, Services, publish::RejectionSource, read_through::Transfers,
-        result_finder::ResultFinder, sources::BlobSource,
-    },
-    spool::Spool,
-    telemetry::{metrics::Lookups, requests::is_grpc},
-    upstream::UpstreamClients,
 };
+use weir_core::blob::BlobStore;
+use weir_replication::{action_cache::ActionCache, chunking::Chunked, retention::Suspect};
+use weir_server::{
+    config::ApiConfig,
+    listen::admission::Limits,
+    telemetry::{metrics::Lookups, requests::is_grpc},
+};
+use weir_service::{
+    ServiceParts, Services, publish::RejectionSource, read_through::Transfers,
+    result_finder::ResultFinder, sources::BlobSource, spool::Spool,
+};
+use weir_state::consensus::Consensus;
+use weir_upstream::UpstreamClients;
 
 /// Dependencies of the client port.
 pub struct ClientPortParts {

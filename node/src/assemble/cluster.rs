@@ -4,18 +4,21 @@
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
-use weir_cluster::{
-    Digest, NodeId,
-    blob::ClusterBlobs,
+use weir_auth::tls::{NodeCa, NodeTls, Tls};
+use weir_cluster::raft::{DeferredConsensus, Location, Setup, Standing};
+use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::unix_now, disk::RealDisk};
+use weir_net::http2::WindowBudget;
+use weir_replication::{
     chunking::Chunked,
-    disk::RealDisk,
-    http2::WindowBudget,
+    gateway::Replicated,
     peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
-    placement::view::{self, View},
-    raft::{Consensus, DeferredConsensus, Location, Setup, Standing},
     repair::Repair,
-    replication::Replicated,
     retention::{self, RetentionParts, RetentionTask},
+};
+use weir_service::removals::RemovalLog;
+use weir_state::{
+    consensus::Consensus,
+    placement::view::{self, View},
 };
 
 use super::{
@@ -26,12 +29,9 @@ use crate::{
         self, BackgroundParts,
         marks::{self, MarksParts},
     },
-    clock::unix_now,
     config::Config,
     data_dir::{CA_FILE, DataDir, PURGES, RAFT, REMOVED, STATE},
-    removals::RemovalLog,
     store::LocalStore,
-    tls::{NodeCa, NodeTls, Tls},
 };
 
 /// This node's handles to the cluster. The services are built from them.

@@ -4,14 +4,16 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{sync::watch, time::timeout};
-use weir_cluster::{
+use weir_core::{
     NodeId,
-    peer::{Peers, Report, VolumeState},
-    placement::view::View,
+    report::{Report, VolumeState},
 };
+use weir_replication::peer::Peers;
+use weir_service::publish::RejectionSource;
+use weir_state::placement::view::View;
 
 use super::cluster::Cluster;
-use crate::{service::publish::RejectionSource, store::LocalStore};
+use crate::store::LocalStore;
 
 /// Timeout for the reports. A node that does not respond is assumed to have free space.
 const TIMEOUT: Duration = Duration::from_secs(2);

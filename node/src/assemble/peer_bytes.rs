@@ -14,16 +14,13 @@ use http_body_util::BodyExt;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 use tonic::{body::Body, service::Routes};
-use weir_cluster::{
-    NodeId,
-    peer::{
-        dial::{BodyObserver, Dial},
-        identity::FROM_KEY,
-    },
-    state::ClusterState,
+use weir_core::NodeId;
+use weir_replication::peer::{
+    dial::{BodyObserver, Dial},
+    identity::FROM_KEY,
 };
-
-use crate::telemetry::peer_bytes::{PeerBytes, ZoneBytes};
+use weir_server::telemetry::peer_bytes::{PeerBytes, ZoneBytes};
+use weir_state::ClusterState;
 
 pub(super) struct PeerMeter {
     pub(super) bytes: PeerBytes,

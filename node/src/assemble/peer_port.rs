@@ -6,16 +6,11 @@ use axum::{
     response::Response,
 };
 use tonic::{Status, service::Routes};
-use weir_cluster::{
-    NodeId,
-    peer::identity::{self, CLUSTER_KEY, FROM_KEY},
-};
-
-use crate::{
-    access::Identity,
-    joining::limit::{Joins, limit},
-    listen::caller::Connection,
-};
+use weir_admin::joining::limit::{Joins, limit};
+use weir_auth::access::Identity;
+use weir_core::NodeId;
+use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
+use weir_server::listen::caller::Connection;
 
 /// The one service for machines that are no nodes yet.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
@@ -92,29 +87,26 @@ mod tests {
     };
     use tokio::sync::watch;
     use tonic::{Code, Request};
-    use weir_cluster::{
-        ClusterId,
-        peer::{
-            dial::{self, Dial, Dialer},
-            identity::stamp,
+    use weir_auth::{
+        access::{Access, AccessSource},
+        tls::{
+            ClusterCa, NodeTls, PeerTlsMode,
+            authority::{Authority, Issued, Purpose},
+            cluster_ca::testing::phases,
         },
-        state::ClusterState,
     };
+    use weir_core::ClusterId;
     use weir_proto::cluster::{
         JoinRequest, ReportRequest, joining_client::JoiningClient, peer_client::PeerClient,
     };
+    use weir_replication::peer::{
+        dial::{self, Dial, Dialer},
+        identity::stamp,
+    };
+    use weir_server::listen::{Listener, PortSettings, RunningServer};
+    use weir_state::ClusterState;
 
     use super::*;
-    use crate::{
-        access::{Access, AccessSource},
-        config::PeerTlsMode,
-        listen::{Listener, PortSettings, RunningServer},
-        tls::{
-            ClusterCa, NodeTls,
-            authority::{Authority, Issued, Purpose},
-            cluster_ca::tests::phases,
-        },
-    };
 
     const CLUSTER: ClusterId = ClusterId(7);
     /// Let in: no service is there that could answer.

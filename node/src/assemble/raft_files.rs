@@ -13,10 +13,10 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use arc_swap::ArcSwap;
-use weir_cluster::{
+use weir_cluster::raft::{LogStore, StartError, StateCache};
+use weir_core::{
     disk::RealDisk,
     journal::{JournalError, reserve::ReservedDisk},
-    raft::{LogStore, StartError, StateCache},
     task::{spawn, spawn_blocking},
 };
 

@@ -6,23 +6,24 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tracing::{error, info, warn};
-use weir_cluster::{
+use weir_admin::joining::token_name;
+use weir_cluster::raft::{
+    Barred, CatchUp, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup, Standing,
+    StartError,
+};
+use weir_core::{
     Error, NodeId,
-    membership::Start,
-    raft::{
-        Barred, CatchUp, Consensus, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup,
-        Standing, StartError,
-    },
-    state::{Command, Member, MemberStatus, Response},
+    clock::unix_now,
     task::{spawn, spawn_blocking},
+};
+use weir_state::{
+    Command, Member, MemberStatus, Response, consensus::Consensus, membership::Start,
 };
 
 use super::raft_files::{self, RaftFiles};
 use crate::{
-    clock::unix_now,
     config::{Addresses, Config},
     data_dir::{Boots, DataDirError, Founding, Identity, Origin},
-    joining::token_name,
 };
 
 /// Pause before a start is announced again, as when the cluster has no leader.

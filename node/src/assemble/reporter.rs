@@ -8,22 +8,17 @@ use std::{
     time::Instant,
 };
 
-use weir_cluster::{
-    chunking::Chunked,
-    peer::{Report, server::ReportSource},
-    raft::DeferredConsensus,
-    repair::Repair,
-    retention::RetentionTask,
-    state::ClusterVersion,
+use weir_auth::tls::Tls;
+use weir_cluster::raft::DeferredConsensus;
+use weir_core::{clock::unix_now, report::Report};
+use weir_replication::{
+    chunking::Chunked, peer::server::ReportSource, repair::Repair, retention::RetentionTask,
 };
+use weir_server::telemetry::metrics::Metrics;
+use weir_state::ClusterVersion;
 
 use super::{cluster::Cluster, raft_files::RaftFiles};
-use crate::{
-    clock::unix_now,
-    store::LocalStore,
-    telemetry::{self, metrics::Metrics},
-    tls::Tls,
-};
+use crate::{store::LocalStore, telemetry};
 
 /// Collects a [`Report`] from the components of a node.
 pub(super) struct Reporter {

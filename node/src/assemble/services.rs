@@ -3,36 +3,37 @@
 use std::sync::Arc;
 
 use tonic::service::Routes;
-use weir_cluster::{
+use weir_admin::{Admin, AdminParts, joining::JoiningService};
+use weir_api::{
+    browse::{Browser, BrowserParts},
+    grpc::{self, Health},
+    http::{Usage, UsageSource},
+    ui::UiParts,
+};
+use weir_archive::{Archive, ArchiveParts};
+use weir_auth::{access::AccessSource, tls::Tls};
+use weir_core::{disk::RealDisk, task::spawn};
+use weir_replication::{
     action_cache::ActionCache,
     chunking::purge::ChunkPurger,
-    disk::RealDisk,
     peer::server::{CheckInSource, PeerParts, PeerService, ScrubTrigger},
-    raft::Consensus,
     retention::RetentionAdmin,
-    task::spawn,
 };
+use weir_server::{
+    build_log::BuildLog,
+    readiness::Readiness,
+    telemetry::{MeteredStore, activity::Activity, metrics::Metrics},
+};
+use weir_service::spool::Spool;
+use weir_state::consensus::Consensus;
 
 use super::{
     ClientPort, ClientPortParts, OutsideParts, browsing, cluster::Cluster,
     full_stores::FullStoreCheck, peer_port, reporter::Reporter,
 };
 use crate::{
-    access::AccessSource,
-    admin::{Admin, AdminParts},
-    archive::{Archive, ArchiveParts},
-    browse::{Browser, BrowserParts},
-    builds::BuildLog,
     config::Config,
     data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
-    grpc::{self, Health},
-    http::{Usage, UsageSource},
-    joining::JoiningService,
-    readiness::Readiness,
-    spool::Spool,
-    telemetry::{MeteredStore, activity::Activity, metrics::Metrics},
-    tls::Tls,
-    ui::UiParts,
 };
 
 /// The services of each listener.

@@ -4,11 +4,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use tracing::warn;
-use weir_cluster::{
-    disk::RealDisk,
-    raft::{CatchUp, LogStore, StateCache},
-    task::spawn_blocking,
-};
+use weir_cluster::raft::{CatchUp, LogStore, StateCache};
+use weir_core::{disk::RealDisk, task::spawn_blocking};
 
 use super::raft_files::RaftFiles;
 use crate::{

@@ -16,17 +16,21 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
-use weir_cluster::{
+use weir_core::{
     ClusterId, Error, NodeId,
     disk::{Disk, read_exact_at, replace_file},
-    raft::Consensus,
-    repair::Repair,
-    retention::{MarkCatchUp, Missed},
-    state::{ClusterState, Command},
     task::{spawn, spawn_blocking},
 };
+use weir_replication::{
+    repair::Repair,
+    retention::{MarkCatchUp, Missed},
+};
+use weir_state::{
+    ClusterState, Command,
+    consensus::{Consensus, cluster_now},
+};
 
-use crate::{clock::cluster_now, store::LocalStore};
+use crate::store::LocalStore;
 
 /// The saved [`Position`]. It is among the Raft files, so that it is set aside with them.
 const FILE: &str = "marks.json";

@@ -10,20 +10,15 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use weir_cluster::{
-    NodeId,
-    chunking::Chunked,
-    raft::Consensus,
-    state::{BlobPurges, ClusterState, Command, Response},
-    task::spawn,
-};
+use weir_core::{NodeId, task::spawn};
+use weir_replication::chunking::Chunked;
+use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 
 pub(super) use self::chunk_lists::ChunkLists;
+use weir_admin::chunk_search::{ChunkSearch, SearchError};
+
 use self::chunk_lists::ErasedChunks;
-use crate::{
-    chunk_search::{ChunkSearch, SearchError},
-    store::LocalStore,
-};
+use crate::store::LocalStore;
 
 /// Pause before the report of an erasure is proposed again.
 const REPORT_RETRY: Duration = Duration::from_secs(1);

@@ -8,13 +8,13 @@ use clap::{Args, Subcommand};
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::json;
 use tonic::Code;
-use weir_proto::cluster::{GetAccessRequest, Rules};
-
-use super::{NodeArgs, admin_client, block_on, rules_file, say, say_json, terminal::note};
-use crate::{
+use weir_auth::{
     access::{self, Identity, Permission, edit, token_hash},
     tls::CertificateNames,
 };
+use weir_proto::cluster::{GetAccessRequest, Rules};
+
+use super::{NodeArgs, admin_client, block_on, rules_file, say, say_json, terminal::note};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/access.toml");

@@ -4,7 +4,10 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use weir_cluster::{BlobHash, types::printable::printable};
+use weir_core::{
+    BlobHash,
+    types::{printable::printable, units::display::time_text},
+};
 use weir_proto::cluster::{ExplainResultRequest, ResultEvent, ResultFilter, ResultRow};
 
 use super::{
@@ -14,7 +17,6 @@ use super::{
     terminal::note,
     times::Moment,
 };
-use crate::status::time_text;
 
 /// Inspect and remove results in the action cache
 ///

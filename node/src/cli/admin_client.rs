@@ -3,10 +3,12 @@
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tonic::Code;
+use weir_admin::status::ClusterStatus;
+use weir_auth::tls::IssuedNames;
+use weir_core::clock::unix_now;
 use weir_proto::cluster::{StatusRequest, StatusResponse, admin_client::AdminClient};
 
 use super::{NodeArgs, connection::Connection};
-use crate::{clock::unix_now, status::ClusterStatus, tls::IssuedNames};
 
 /// A client that sends the token of the operator.
 pub(super) type Client = AdminClient<Connection>;

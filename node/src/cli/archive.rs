@@ -8,28 +8,28 @@ use std::{process::ExitCode, time::Duration};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use tonic::{Code, Response, Streaming};
-use weir_cluster::{
-    state::archive::{ArchiveConfig, ArchiveId},
-    types::{
-        printable::printable,
-        units::{parse_bytes, parse_seconds},
-    },
+use weir_core::types::{
+    printable::printable,
+    units::{parse_bytes, parse_seconds},
 };
 use weir_proto::cluster::{
     ArchiveUpdate, GetArchiveRequest, RemoveArchiveRequest, SetArchiveRequest, SyncArchiveRequest,
 };
+use weir_state::archive::{ArchiveConfig, ArchiveId};
 
 pub(super) use self::bucket_args::BucketArgs;
+use weir_admin::{
+    archive::{from_message, to_message},
+    status::ArchiveStatus,
+};
+use weir_archive::bucket::Location;
+use weir_core::types::units::display::{bytes_text, duration_text, time_text};
+
 use super::{
     NodeArgs, Output,
     admin_client::{self, Client},
     block_on,
     terminal::ProgressLine,
-};
-use crate::{
-    admin::archive::{from_message, to_message},
-    archive::bucket::Location,
-    status::{ArchiveStatus, bytes_text, duration_text, time_text},
 };
 
 const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;

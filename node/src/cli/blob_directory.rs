@@ -11,26 +11,20 @@ use std::{
 
 use anyhow::Context;
 use prost::Message;
-use weir_cluster::{
-    Digest,
-    blob::SMALL_BLOB_BYTES,
-    state::refs::{
-        RefKind, artifact_name,
-        manifest::{self, ArtifactParts},
-    },
-    types::hasher::Hasher,
-};
+use weir_core::{Digest, blob::SMALL_BLOB_BYTES, types::hasher::Hasher};
 use weir_proto::reapi;
+use weir_reapi::{
+    artifact,
+    closure::{ClosureLimits, ClosureWalk},
+    digest,
+};
+use weir_server::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
+use weir_state::refs::{
+    RefKind, artifact_name,
+    manifest::{self, ArtifactParts},
+};
 
 use super::backup::BackupRef;
-use crate::{
-    config::{ApiConfig, MAX_CLOSURE_DIGESTS},
-    service::{
-        artifact,
-        closure::{ClosureLimits, ClosureWalk},
-        reapi_digest,
-    },
-};
 
 /// What precedes the name in the URI of a BuildStream 2 source.
 pub(super) const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
@@ -212,7 +206,7 @@ impl BlobDirectory {
             false => artifact::references(&bytes).unwrap_or_default(),
         };
         let parse = |wires: Vec<reapi::Digest>| {
-            let digests = wires.iter().filter_map(|it| reapi_digest::parse(it).ok());
+            let digests = wires.iter().filter_map(|it| digest::parse(it).ok());
             Vec::from_iter(digests.map(|digest| digest.within(target.space)))
         };
         (closure.blobs, closure.directories) = (parse(blobs), parse(directories));

@@ -12,15 +12,14 @@ use std::{
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::json;
+use weir_auth::tls::{
+    authority::{self, Authority, CA_DAYS, DAY, Issued, PRIVATE, PUBLIC, Purpose},
+    certificate_expiry,
+};
+use weir_core::clock::seconds_until;
+use weir_net::pem::read_certificates;
 
 use super::{duration, say, say_json, terminal::note};
-use crate::{
-    clock::seconds_until,
-    tls::{
-        authority::{self, Authority, CA_DAYS, DAY, Issued, PRIVATE, PUBLIC, Purpose},
-        certificate_expiry, read_certificates,
-    },
-};
 
 /// Time before its end from which on --keep renews a certificate.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;

@@ -7,22 +7,22 @@ use std::{env, process::ExitCode};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use weir_api::client_config::{
+    client::{Auth, Client, DEFAULT_DIR, OtherServer, Role, WORKSPACE_DIR},
+    tools::Tool,
+};
+use weir_auth::{
+    access::{Access, Identity, Permission},
+    tls::IssuedNames,
+};
 use weir_proto::cluster::GetAccessRequest;
+use weir_server::listen::instance::{InstanceScope, is_unprintable};
 
 use super::{
     NodeArgs, admin_client, block_on,
     connection::{Address, Scheme},
     say, say_json,
     terminal::note,
-};
-use crate::{
-    access::{Access, Identity, Permission},
-    client_config::{
-        client::{Auth, Client, DEFAULT_DIR, OtherServer, Role, WORKSPACE_DIR},
-        tools::Tool,
-    },
-    listen::instance::{InstanceScope, is_unprintable},
-    tls::IssuedNames,
 };
 
 /// Print the configuration of a build tool for this cluster

@@ -14,9 +14,14 @@ use std::{
 use anyhow::{Context, bail};
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
-use weir_cluster::{NodeId, state::Settings};
+use weir_core::NodeId;
+use weir_state::Settings;
 
 pub(super) use self::first_rules::{FirstRules, PushToken};
+use weir_admin::joining::{Bootstrap, Invitation};
+use weir_auth::tls::ClusterCa;
+use weir_server::listen::{Listener, PortSettings};
+
 use self::introduction::{TokenSource, introduction};
 use super::{
     block_on,
@@ -28,9 +33,6 @@ use super::{
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding},
-    joining::{Bootstrap, Invitation},
-    listen::{Listener, PortSettings},
-    tls::ClusterCa,
 };
 
 /// Interval of lines that say what is waited for.

@@ -19,7 +19,10 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use tonic::Code;
-use weir_cluster::{Digest, types::hasher::Hasher};
+use weir_core::{
+    Digest,
+    types::{hasher::Hasher, units::display::bytes_text},
+};
 use weir_proto::cluster::{ReadBlobsRequest, RefRow};
 
 use super::{
@@ -30,7 +33,6 @@ use super::{
     say,
     terminal::{ProgressLine, note, say_json},
 };
-use crate::status::bytes_text;
 
 pub(super) const REFS: &str = "refs.jsonl";
 

@@ -5,7 +5,8 @@ use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
 use anyhow::Context;
 use clap::Args;
 use serde::Serialize;
-use weir_cluster::{Digest, disk::RealDisk, raft};
+use weir_cluster::raft;
+use weir_core::{Digest, disk::RealDisk};
 
 use super::{say, terminal::note};
 use crate::{

@@ -12,6 +12,7 @@ use clap::Args;
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use weir_core::{clock::unix_now, text_file, types::units::display::time_text};
 
 use super::{
     block_on,
@@ -20,7 +21,6 @@ use super::{
     terminal::note,
     token::github::{Github, GithubArgs},
 };
-use crate::{clock::unix_now, status::time_text, text_file};
 
 /// Seconds for which the caller may reuse a response without a token. By default a Bazel server
 /// would stay anonymous for 30 minutes; with zero it would run the helper for each call.

@@ -4,10 +4,11 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use weir_cluster::{
-    ClusterId, NodeId,
-    state::{JoinToken, Settings},
-};
+use weir_admin::joining::JoinSecret;
+use weir_auth::tls::ClusterCa;
+use weir_core::{ClusterId, NodeId};
+use weir_net::outbound::{Outbound, OutboundConfig};
+use weir_state::{JoinToken, Settings};
 
 use super::{
     ConfigArgs, Output,
@@ -20,12 +21,8 @@ use super::{
 };
 use crate::{
     config::Config,
-    config::OutboundConfig,
     data_dir::{BLOBS, DataDir, Founding, Origin},
-    joining::JoinSecret,
-    outbound::Outbound,
     store::reset_retention_marks,
-    tls::ClusterCa,
 };
 
 /// Create a new cluster with this machine as its first node
@@ -282,7 +279,7 @@ pub(super) fn apply_setting(settings: &mut Settings, text: &str) -> anyhow::Resu
 mod tests {
     use std::sync::Arc;
 
-    use weir_cluster::{
+    use weir_core::{
         blob::{BlobStore, Inventory, Lease, put_bytes},
         disk::RealDisk,
         testing::sample,

@@ -9,8 +9,13 @@ use std::{
 use anyhow::Context;
 use clap::Args;
 use futures::{StreamExt, stream::FuturesUnordered};
-use weir_cluster::NodeId;
+use weir_admin::joining::{
+    Bootstrap, Invitation, JoinSecret,
+    client::{self, JoinError, Joined},
+};
+use weir_core::{NodeId, text_file};
 use weir_proto::cluster::JoinRequest;
+use weir_server::listen::{Listener, PortSettings};
 
 use super::{
     ConfigArgs, NodeArgs, Output, block_on, create_files_for_owner_alone, init::id_for,
@@ -19,12 +24,6 @@ use super::{
 use crate::{
     config::Config,
     data_dir::{DataDir, Identity, Origin},
-    joining::{
-        Bootstrap, Invitation, JoinSecret,
-        client::{self, JoinError, Joined},
-    },
-    listen::{Listener, PortSettings},
-    text_file,
 };
 
 /// Longest wait for a cluster that is being founded or elects a leader.

@@ -4,6 +4,9 @@ use std::{collections::BTreeMap, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use weir_admin::status::table;
+use weir_auth::access::SPACES;
+use weir_core::types::units::display::{bytes_text, time_text};
 use weir_proto::cluster::{ResultFilter, ResultRow};
 
 use super::{
@@ -11,10 +14,6 @@ use super::{
     action_cache::{each_result, purge},
     admin_client::{self, Client},
     block_on, say, say_json,
-};
-use crate::{
-    access::SPACES,
-    status::{bytes_text, table, time_text},
 };
 
 /// List and clear the spaces of the key-value cache

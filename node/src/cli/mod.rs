@@ -57,16 +57,16 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use rustix::fs::Mode;
-
-use weir_cluster::types::units::parse_duration as duration;
+use weir_core::types::units::parse_duration as duration;
 
 pub use self::connection::{Authorization, CredentialArgs, Dialer, DialerError};
+use weir_net::outbound::Outbound;
+
 use self::{
     connection::NodeArgs,
     terminal::{Output, print_error, say, say_json},
 };
 use crate::config::{Config, ConfigError};
-use crate::outbound::Outbound;
 
 /// A replicated cache cluster for BuildStream, Bazel, Buck2, recc and Pants.
 ///

@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use weir_admin::status;
 use weir_proto::cluster::PlanRequest;
 
 use super::{NodeArgs, admin_client, block_on, node::Labels, say, settings::assignments};
-use crate::status;
 
 /// Show the effects of a change without making it
 ///

@@ -19,8 +19,10 @@ pub(super) use self::{
     output::{document, line},
     selection::{Empty, Selection},
 };
+use weir_core::clock::unix_now;
+use weir_state::refs::rows::pins_of_row;
+
 use super::{admin_client, block_on, export, say, terminal::note};
-use crate::{admin::pins_of_row, clock::unix_now};
 
 /// List, inspect, pin and remove refs: the names of artifacts, sources and other results
 ///

@@ -4,14 +4,15 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_cluster::retention::rules;
+use weir_admin::status::{RetentionPlan, evicted_text, usage_text};
+use weir_core::types::units::display::time_text;
 use weir_proto::cluster::{GetRetentionRequest, PlanRetentionRequest, Rules};
+use weir_replication::retention::rules;
 
 use super::{
     NodeArgs, admin_client, block_on, rules_file, say, say_json,
     terminal::{ProgressLine, note, warn_once},
 };
-use crate::status::{RetentionPlan, evicted_text, time_text, usage_text};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/retention.toml");

@@ -3,10 +3,10 @@
 use std::{io, path::Path};
 
 use anyhow::Context;
+use weir_core::text_file;
 use weir_proto::cluster::Rules;
 
 use super::{say, terminal::note};
-use crate::text_file;
 
 /// Beginning of the first line that is printed: the revision of the rules.
 const REVISION: &str = "# revision ";

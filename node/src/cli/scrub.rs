@@ -6,13 +6,14 @@ use std::{
 };
 
 use clap::Args;
+use weir_admin::status::{ClusterStatus, NodeStatus, table};
+use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::ScrubNodesRequest;
 
 use super::{
     NodeArgs, admin_client, block_on, duration, say,
     terminal::{ProgressLine, note},
 };
-use crate::status::{ClusterStatus, NodeStatus, bytes_text, table};
 
 /// Interval of status polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use weir_cluster::types::printable::printable;
+use weir_core::types::printable::printable;
 
 use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
 use crate::{

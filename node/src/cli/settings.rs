@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use weir_admin::status::table;
 use weir_proto::cluster::SettleRequest;
 
 use super::{NodeArgs, Output, admin_client, block_on, say};
-use crate::status::table;
 
 /// Show or change the cluster settings
 ///
@@ -96,7 +96,7 @@ pub(super) fn assignments(words: &[String]) -> Vec<String> {
     let mut assignments: Vec<String> = Vec::new();
     for word in words {
         let continues = |last: &&mut String| word.starts_with('=') || last.contains('=');
-        let is_name = weir_cluster::state::Settings::NAMES.contains(&word.as_str());
+        let is_name = weir_state::Settings::NAMES.contains(&word.as_str());
         let starts = is_name || word.find('=').is_some_and(|at| at > 0);
         match assignments.last_mut().filter(continues) {
             Some(last) if !starts => *last = format!("{last} {word}"),

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use weir_admin::status::Health;
 
 use super::{NodeArgs, admin_client, block_on, say};
-use crate::status::Health;
 
 /// Show the nodes, the leader, and any degraded guarantees
 ///

@@ -6,14 +6,16 @@ use clap::Args;
 use futures::{StreamExt, future::join_all, stream::SelectAll};
 use serde_json::json;
 use tonic::Streaming;
-use weir_cluster::types::{printable::printable, units::parse_duration_ms};
+use weir_core::types::{
+    printable::printable,
+    units::{display::time_text, parse_duration_ms},
+};
 use weir_proto::cluster::{RequestFilter, RequestRow};
 
 use super::{
     NodeArgs, admin_client, block_on,
     terminal::{note, try_say},
 };
-use crate::status::time_text;
 
 /// Show client requests as they complete
 ///

@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
-use weir_cluster::types::printable::{printable, printable_lines};
+use weir_core::types::printable::{printable, printable_lines};
 
 /// Minimum interval between progress lines in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);

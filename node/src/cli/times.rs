@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use weir_cluster::types::units::parse_duration;
+use weir_core::types::units::parse_duration;
 
 use super::{NodeArgs, admin_client};
 
@@ -145,16 +145,16 @@ mod tests {
 
         #[test]
         fn printed_times_are_read_back(second in 0..253_402_300_800u64) {
-            assert_eq!(end(&crate::status::time_text(second)), Ok(second));
+            assert_eq!(end(&weir_core::types::units::display::time_text(second)), Ok(second));
         }
     }
 
     #[test]
     fn a_duration_counts_from_now() {
-        let before = crate::clock::unix_now();
+        let before = weir_core::clock::unix_now();
         let past = ["2d", "2 days ago", "48h"].map(|text| moment(text).unwrap() + 172_800);
         let future = ["2d", "in 2 days", "1.5d 12h"].map(|text| end(text).unwrap() - 172_800);
-        let now = before..=crate::clock::unix_now();
+        let now = before..=weir_core::clock::unix_now();
         assert!(past.iter().chain(&future).all(|time| now.contains(time)));
     }
 

@@ -9,17 +9,15 @@ use anyhow::Context;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_cluster::types::units::{parse_duration_ms, parse_rate, parse_seconds};
+use weir_admin::status::table;
+use weir_core::types::units::{display::bytes_text, parse_duration_ms, parse_rate, parse_seconds};
+use weir_net::pem::read_certificates;
 use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ListUpstreamsRequest, RemoveUpstreamRequest, UpstreamRow,
 };
+use weir_upstream::Address;
 
 use super::{NodeArgs, Output, admin_client, block_on};
-use crate::{
-    status::{bytes_text, table},
-    tls::read_certificates,
-    upstream::Address,
-};
 
 /// Add, list or remove upstreams: other caches that are asked on a miss
 ///

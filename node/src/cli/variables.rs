@@ -3,12 +3,10 @@
 use std::env;
 
 use clap::{Command, CommandFactory};
+use weir_net::outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE};
 
 use super::Cli;
-use crate::{
-    config::Config,
-    outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE},
-};
+use crate::config::Config;
 
 /// A warning for each variable that is close to a known one. Other names that start with `WEIR_`
 /// are left alone: scripts have their own, and Kubernetes sets some for each service.

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use serde_json::json;
+use weir_api::grpc::capabilities::{CALLER_KEY, MAY_KEY};
+use weir_auth::access::Identity;
 use weir_proto::reapi::{
     CacheCapabilities, FindMissingBlobsRequest, GetCapabilitiesRequest,
     capabilities_client::CapabilitiesClient,
@@ -14,10 +16,6 @@ use weir_proto::reapi::{
 use super::{
     Output, block_on,
     connection::{Address, ClientArgs, Connection, explain},
-};
-use crate::{
-    access::Identity,
-    grpc::capabilities::{CALLER_KEY, MAY_KEY},
 };
 
 /// Show your identity and permissions, as a node sees them

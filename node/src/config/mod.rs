@@ -3,21 +3,15 @@
 //! It has one section for each component. Components import their section from here, and this
 //! module imports none of them, apart from the store and Raft, which define their own.
 //! Values that must be the same on all nodes are cluster settings
-//! instead ([`weir_cluster::state::Settings`]).
+//! instead ([`weir_state::Settings`]).
 //!
 //! Every key has a default. All faults are reported at once, each with its file,
 //! line, key and the expected value.
 
 mod advertise;
-mod api;
 mod capacity;
 mod correct;
-mod listen;
-mod outbound;
-mod proxies;
 mod read;
-mod shutdown;
-mod tls;
 mod trace;
 
 use std::{
@@ -26,26 +20,21 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-
-use weir_cluster::{raft::RaftConfig, ring::WEIGHT_LIMIT};
+use weir_cluster::raft::RaftConfig;
+use weir_state::membership::labels::{check_label, check_weight};
 
 pub use advertise::{Addresses, AdvertiseConfig};
-pub use api::ApiConfig;
-pub(crate) use api::{ANNOUNCED_BATCH_BYTES, MAX_CLOSURE_DIGESTS};
 pub(crate) use correct::log_filter;
-pub(crate) use listen::DEFAULT_CONNECTIONS;
-pub use listen::ListenConfig;
-pub use outbound::OutboundConfig;
-pub(crate) use outbound::{ProxyChoice, ProxyException, ProxyUrl};
-pub(crate) use proxies::ProxyMechanism;
-pub use proxies::TrustedProxy;
 use read::Override;
 pub use read::{ConfigError, Fault};
-pub use shutdown::ShutdownConfig;
-pub use tls::{PeerTlsMode, TlsConfig};
 pub use trace::TraceConfig;
+pub use weir_auth::tls::{PeerTlsMode, TlsConfig};
+pub use weir_net::outbound::OutboundConfig;
+pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
 
-use crate::{store::StoreConfig, text_file};
+use weir_core::text_file;
+
+use crate::store::StoreConfig;
 
 /// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
 const MAX_SEEDS: usize = 128;
@@ -254,27 +243,6 @@ impl Config {
         }
         faults
     }
-}
-
-/// Checks the name, zone or host of a node.
-pub(crate) fn check_label(text: &str) -> Result<(), String> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if (1..=64).contains(&text.len()) && text.bytes().all(is_plain) {
-        return Ok(());
-    }
-    Err(format!(
-        "{text:?}: expected 1 to 64 letters, digits, '-', '_' or '.'"
-    ))
-}
-
-/// Checks the weight of a node: the ring would count a larger one as [`WEIGHT_LIMIT`].
-pub(crate) fn check_weight(weight: u32) -> Result<(), String> {
-    if (1..=WEIGHT_LIMIT).contains(&weight) {
-        return Ok(());
-    }
-    Err(format!(
-        "{weight}: expected a number from 1 to {WEIGHT_LIMIT}"
-    ))
 }
 
 fn is_host_and_port(text: &str) -> bool {

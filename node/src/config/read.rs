@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, fmt, io, path::Path};
 
-use weir_cluster::types::toml_error::hidden_cause;
+use weir_core::types::toml_error::hidden_cause;
 
 use super::Config;
 

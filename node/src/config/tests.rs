@@ -1,5 +1,7 @@
 use std::ffi::OsString;
 
+use weir_state::ring::WEIGHT_LIMIT;
+
 use super::*;
 use crate::store::Capacity;
 
@@ -180,4 +182,22 @@ fn variables_count_more_than_the_file_and_those_of_others_do_not() {
 #[test]
 fn a_text_that_is_no_toml_is_one_fault_not_a_loop() {
     assert!(!faults("= = =\n[[[\n\"", &[]).is_empty());
+}
+
+#[test]
+fn an_override_of_trusted_proxies_is_checked_like_the_file() {
+    let read = |list| Config::parse("test", "", &[format!("listen.trusted_proxies={list}")]);
+    let config = read("10.0.0.5 forwarded, 127.0.0.2 proxy-protocol").unwrap();
+    assert_eq!(config.listen.trusted_proxies.len(), 2);
+    assert_eq!(config.warnings, []);
+    for list in ["0.0.0.0/0 forwarded", "127.0.0.0/8 forwarded"] {
+        assert_eq!(read(list).unwrap().warnings.len(), 1, "{list}");
+    }
+    for (list, cause) in [
+        ("10.0.0.5", "mechanism is missing"),
+        ("::1 forwarded,::1/128 proxy-protocol", "two mechanisms"),
+    ] {
+        let error = read(list).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }

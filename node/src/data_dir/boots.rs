@@ -7,12 +7,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::{
+use weir_cluster::raft::CatchUp;
+use weir_core::{
     ClusterId,
     disk::{RealDisk, replace_file},
-    membership::Start,
-    raft::CatchUp,
 };
+use weir_state::membership::Start;
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
 
@@ -181,10 +181,11 @@ fn read_boots(file: &Path, text: &[u8]) -> Result<KeptBoots, DataDirError> {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{ClusterId, NodeId};
+    use weir_auth::tls::ClusterCa;
+    use weir_core::{ClusterId, NodeId};
 
     use super::*;
-    use crate::{data_dir::Origin, tls::ClusterCa};
+    use crate::data_dir::Origin;
 
     #[test]
     fn each_start_is_known_to_the_next_and_to_no_copy_made_before_it() {

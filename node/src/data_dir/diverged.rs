@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weir_cluster::{
+use weir_core::{
     disk::{Disk, RealDisk},
     journal::reserve,
 };

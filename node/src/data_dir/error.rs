@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weir_cluster::{ClusterId, NodeId};
+use weir_core::{ClusterId, NodeId};
 
 use super::FORMAT;
 

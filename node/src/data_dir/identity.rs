@@ -3,11 +3,11 @@
 use std::{fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::{
+use weir_core::{
     ClusterId, NodeId,
     disk::{RealDisk, replace_file},
-    state::{JoinToken, Settings},
 };
+use weir_state::{JoinToken, Settings};
 
 use super::{DataDirError, FORMAT, IDENTITY_FILE, failed, failed_in, migration};
 
@@ -109,7 +109,7 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirErro
 /// Node ids in hexadecimal, as people see them everywhere else.
 pub(super) mod hex_id {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
-    use weir_cluster::NodeId;
+    use weir_core::NodeId;
 
     pub(in crate::data_dir) fn serialize<S: Serializer>(
         id: &NodeId,

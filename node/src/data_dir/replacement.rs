@@ -14,7 +14,8 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::{
+use weir_auth::tls::ClusterCa;
+use weir_core::{
     disk::{Disk, RealDisk},
     journal::reserve,
 };
@@ -23,7 +24,6 @@ use super::{
     CA_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity, LEFT, RAFT, STATE, boots::BOOTS_FILE,
     ca_error, create_subfolder, failed, lock, read_identity,
 };
-use crate::tls::ClusterCa;
 
 pub(super) const UNFINISHED: &str = "recovering.new";
 pub(super) const COMPLETE: &str = "recovering";
@@ -122,7 +122,7 @@ fn if_present(outcome: io::Result<()>, path: &Path) -> Result<(), DataDirError> 
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{ClusterId, NodeId, disk::replace_file};
+    use weir_core::{ClusterId, NodeId, disk::replace_file};
 
     use super::*;
     use crate::data_dir::Origin;

@@ -8,10 +8,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
-use weir_cluster::{
-    disk::RealDisk,
-    raft::recovery::{NodeFiles, Salvage},
-};
+use weir_cluster::raft::recovery::{NodeFiles, Salvage};
+use weir_core::disk::RealDisk;
 
 use super::{
     DataDir, DataDirError, LEFT, RAFT, STATE, failed, hold, read_identity, remove_tree,

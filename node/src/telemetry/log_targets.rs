@@ -4,18 +4,33 @@
 //! the filters that operators have written.
 
 /// Modules that have moved: the released path, and today's.
+#[rustfmt::skip]
 const MOVED: &[(&str, &str)] = &[
     ("weir_node::store", "weir_store"),
     ("weir_cluster::raft::rows", "weir_cluster::raft::ref_store"),
-    ("weir_cluster::journal::disk", "weir_cluster::disk"),
-    (
-        "weir_node::assemble::taking_part",
-        "weir_node::assemble::raft_lifecycle",
-    ),
-    (
-        "weir_node::listen::greeting",
-        "weir_node::listen::handshake",
-    ),
+    ("weir_cluster::journal::disk", "weir_core::disk"),
+    ("weir_cluster::disk", "weir_core::disk"),
+    ("weir_cluster::journal", "weir_core::journal"),
+    ("weir_cluster::http2", "weir_net::http2"),
+    ("weir_cluster::placement", "weir_state::placement"),
+    ("weir_cluster::action_cache", "weir_replication::action_cache"),
+    ("weir_cluster::chunking", "weir_replication::chunking"),
+    ("weir_cluster::peer", "weir_replication::peer"),
+    ("weir_cluster::repair", "weir_replication::repair"),
+    ("weir_cluster::retention", "weir_replication::retention"),
+    ("weir_cluster::replication", "weir_replication::gateway"),
+    ("weir_node::assemble::taking_part", "weir_node::assemble::raft_lifecycle"),
+    ("weir_node::access", "weir_auth::access"),
+    ("weir_node::tls", "weir_auth::tls"),
+    ("weir_node::listen", "weir_server::listen"),
+    ("weir_node::listen::greeting", "weir_server::listen::handshake"),
+    ("weir_node::telemetry", "weir_server::telemetry"),
+    ("weir_node::service", "weir_service"),
+    ("weir_node::removals", "weir_service::removals"),
+    ("weir_node::upstream", "weir_upstream"),
+    ("weir_node::archive", "weir_archive"),
+    ("weir_node::http", "weir_api::http"),
+    ("weir_node::admin", "weir_admin"),
 ];
 
 /// The filter, plus directives that give moved modules the level that they had before.

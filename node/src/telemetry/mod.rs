@@ -1,37 +1,21 @@
-//! Telemetry of a node: its log, the traces that it exports, and what it counts.
-//!
-//! ```text
-//!   events of `tracing` ─► log      standard error
-//!   spans of `tracing` ──► traces   a collector, by OTLP
-//!   requests, lookups ───► metrics  /metrics, by `admin`
-//!   requests of clients ─► activity the dashboard, the log of builds and `weir tail`
-//! ```
+//! The log and the exported traces of the process. What a node counts is in `weir-server`.
 //!
 //! Spans are at the level DEBUG. Where neither the log nor a collector wants them, one
 //! costs a look at a flag.
 
-pub mod activity;
-mod blob_sizes;
 mod log;
 mod log_queue;
 mod log_targets;
-mod metered_store;
-pub mod metrics;
-pub mod peer_bytes;
-pub(crate) mod request_names;
-pub mod requests;
 mod traces;
 
 use tracing_subscriber::{Layer, Registry, layer::SubscriberExt, util::SubscriberInitExt};
 
+pub use self::log::{dropped_log_lines, raft_ends};
 use self::traces::Traces;
-pub use self::{
-    log::{dropped_log_lines, raft_ends},
-    metered_store::MeteredStore,
-};
 use crate::config::Config;
 #[doc(hidden)]
 pub use crate::config::TraceConfig;
+pub use weir_server::telemetry::{MeteredStore, activity, metrics, peer_bytes, requests};
 
 /// A consumer of events and spans, with a filter of its own.
 type BoxedLayer = Box<dyn Layer<Registry> + Send + Sync>;

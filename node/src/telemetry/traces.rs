@@ -15,7 +15,6 @@ use std::{
 };
 
 use anyhow::Context;
-use http::HeaderMap;
 use opentelemetry::{
     KeyValue,
     propagation::TextMapPropagator,
@@ -31,7 +30,7 @@ use opentelemetry_sdk::{
 use tracing::{Level, Metadata, Span, info, level_filters::LevelFilter, warn};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::{Layer, filter::filter_fn};
-use weir_cluster::peer::trace_context;
+use weir_replication::peer::trace_context;
 
 use super::BoxedLayer;
 use crate::config::TraceConfig;
@@ -107,23 +106,6 @@ fn context_of(span: &Span) -> Option<String> {
     let mut fields = HashMap::new();
     TraceContextPropagator::new().inject_context(&context, &mut fields);
     fields.remove(trace_context::KEY)
-}
-
-/// `true` if the caller of a request traces it.
-pub(super) fn is_traced(headers: &HeaderMap) -> bool {
-    headers.contains_key(trace_context::KEY)
-}
-
-/// Makes a span a part of its caller's trace, if the caller names one.
-pub(super) fn continue_trace(span: &Span, headers: &HeaderMap) {
-    let Some(parent) = headers.get(trace_context::KEY) else {
-        return;
-    };
-    if let (false, Ok(parent)) = (span.is_disabled(), parent.to_str()) {
-        let fields = HashMap::from([(trace_context::KEY.to_owned(), parent.to_owned())]);
-        // An error means that this span is for the log alone.
-        let _ = span.set_parent(TraceContextPropagator::new().extract(&fields));
-    }
 }
 
 /// An exporter that logs when the collector begins and ceases to fail.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use weir_cluster::{
+use weir_core::{
     Error,
     blob::Held,
     types::units::display::{bytes_text, duration_text},
@@ -117,7 +117,7 @@ impl Admission {
     }
 
     /// `true` if the replica is purged or would be evicted again: see
-    /// [`weir_cluster::blob::Inventory::declines`].
+    /// [`weir_core::blob::Inventory::declines`].
     pub(crate) fn declines(&self, blob: &Held) -> bool {
         if self.purged.contains(&blob.digest) {
             return true;

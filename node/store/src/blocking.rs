@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::TryFutureExt;
 use tokio::sync::Semaphore;
-use weir_cluster::{Error, task::spawn_blocking};
+use weir_core::{Error, task::spawn_blocking};
 
 use crate::{error::closed, volume::Volume};
 

@@ -6,8 +6,7 @@ use serde::{
     Deserialize, Serialize, Serializer,
     de::{Deserializer, Error, Visitor},
 };
-
-use weir_cluster::types::units::parse_bytes;
+use weir_core::types::units::parse_bytes;
 
 /// Largest share. Raft and the applied state are on the volume, too.
 const PERCENT_MAX: u8 = 95;

@@ -6,7 +6,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
-use weir_cluster::Error;
+use weir_core::Error;
 
 use crate::{
     clock::Clock,
@@ -157,7 +157,7 @@ fn encode_section(number: usize, shard: &Shard, head: &Head) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{Digest, Keyspace};
+    use weir_core::{Digest, Keyspace};
 
     use super::*;
     use crate::{

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use weir_cluster::disk::Disk;
+use weir_core::disk::Disk;
 
 use crate::leases::marker;
 

@@ -1,7 +1,7 @@
 //! The `[store]` section of weir.toml.
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::types::units::deserialize::bytes;
+use weir_core::types::units::deserialize::bytes;
 
 use crate::{capacity::Capacity, error::OpenError};
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use weir_cluster::{Error, types::key::UnknownKeyspace};
+use weir_core::{Error, types::key::UnknownKeyspace};
 
 /// Error of opening a store.
 #[derive(Debug, thiserror::Error)]

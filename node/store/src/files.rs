@@ -17,7 +17,7 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, Staged},
     disk::{Disk, is_open_file_limit},

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
-use weir_cluster::Error;
+use weir_core::Error;
 
 use crate::error::closed;
 

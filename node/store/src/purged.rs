@@ -8,7 +8,8 @@ use std::{
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
-use weir_cluster::{Digest, results::stored_inlines_purged, types::key::BlobKind};
+use weir_core::{Digest, types::key::BlobKind};
+use weir_state::action_records::stored_inlines_purged;
 
 use crate::layout::record::NewRecord;
 

@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     disk::{DiskFile, is_process_limit},
 };

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::{
+use weir_core::{
     Digest,
     disk::{DiskFile, is_process_limit},
 };

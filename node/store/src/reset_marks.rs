@@ -5,7 +5,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use weir_cluster::disk::{RealDisk, open_files::OpenFiles};
+use weir_core::disk::{RealDisk, open_files::OpenFiles};
 
 use crate::{
     checkpoint::Checkpointer,

@@ -1,7 +1,7 @@
 //! Write and eviction statistics of a store, in all and in the last hour.
 
 use parking_lot::Mutex;
-use weir_cluster::peer::Usage;
+use weir_core::report::Usage;
 
 const MINUTES: usize = 60;
 const HOURS: usize = 24;

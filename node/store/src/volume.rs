@@ -23,7 +23,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use weir_cluster::{
+use weir_core::{
     Error,
     disk::{Disk, is_full, is_process_limit},
 };

@@ -72,10 +72,11 @@ pub struct Test {
 impl Test {
     /// Folder of its package, from the root of the repository.
     #[must_use]
-    pub fn folder(&self) -> &str {
+    pub fn folder(&self) -> String {
         match self.package.trim_start_matches("weir-") {
-            "store" => "node/store",
-            top_level => top_level,
+            name @ ("cluster" | "node") => name.into(),
+            name @ ("core" | "net" | "state" | "replication") => format!("cluster/{name}"),
+            name => format!("node/{name}"),
         }
     }
 }

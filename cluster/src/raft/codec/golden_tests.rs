@@ -17,34 +17,35 @@ use openraft::{
         VoteRequest, VoteResponse,
     },
 };
-
-use super::{Codec, decode, encode};
-use crate::{
+use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     disk::{Disk, read_exact_at},
-    raft::{
-        ref_store::Position,
-        snapshot::{SnapshotHeader, Snapshots},
-        types::{
-            CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode, StoredMembership,
-            TypeConfig, Vote,
-        },
+    testing::SimDisk,
+};
+use weir_state::{
+    BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
+    EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
+    RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
+    archive::{
+        ArchiveConfig, ArchiveId, ArchiveProgress, ArchiveStep, BackupId, CredentialSource, PackId,
+        ScrubPosition,
     },
-    state::{
-        BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
-        EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode,
-        Ref, RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
-        archive::{
-            ArchiveConfig, ArchiveId, ArchiveProgress, ArchiveStep, BackupId, CredentialSource,
-            PackId, ScrubPosition,
-        },
-        damage::Damage,
-        purges::ActionHash,
-        refs::manifest::ArtifactParts,
-        retention::{Usage, UsageRow},
-        upstreams::Upstream,
+    damage::Damage,
+    purges::ActionHash,
+    refs::manifest::ArtifactParts,
+    retention::{Usage, UsageRow},
+    testing::archive_config,
+    upstreams::Upstream,
+};
+
+use super::{Codec, decode, encode};
+use crate::raft::{
+    ref_store::Position,
+    snapshot::{SnapshotHeader, Snapshots},
+    types::{
+        CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode, StoredMembership,
+        TypeConfig, Vote,
     },
-    testing::{SimDisk, archive_config},
 };
 
 /// Checks that a value is written as `golden.txt` says, and can be read again.
@@ -297,7 +298,7 @@ fn blob_purges_stay_as_they_are() {
     let mut state = snapshot_header().state;
     for command in [purge, erased] {
         check("command", &command);
-        crate::state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+        weir_state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
     }
     check("state", &state);
     check("command", &Command::LiftPurges { hashes });
@@ -319,7 +320,7 @@ fn purges_of_chunked_blobs_stay_as_they_are() {
     let mut state = snapshot_header().state;
     for command in [Command::BeginChunkSearch, purge, Command::BeginChunkSearch] {
         check("command", &command);
-        crate::state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+        weir_state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
     }
     check("state", &state);
     check("command", &Command::EndChunkSearch { search: 7 });
@@ -361,7 +362,7 @@ fn upstreams_and_downloads_stay_as_they_are() {
         Command::SetUpstream { name, upstream },
     );
     check("command", &set);
-    crate::state::apply(&mut state, &BTreeMap::new(), 7, set).unwrap();
+    weir_state::apply(&mut state, &BTreeMap::new(), 7, set).unwrap();
     state
         .settings
         .downloads
@@ -414,7 +415,7 @@ fn the_archive_stays_as_it_is() {
     for step in configure.into_iter().chain(steps) {
         let command = Command::ChangeArchive { step };
         check("command", &command);
-        crate::state::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
+        weir_state::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
     }
     check("state", &state);
     let (refs, archive) = (vec![(key(), 4)], ArchiveId(3));
@@ -497,7 +498,7 @@ fn deletion_proofs_stay_as_they_are() {
     (state.version, state.retention.pinned) = (ClusterVersion::DELETION_PROOFS, 5);
     for command in commands {
         check("command", &command);
-        let effects = crate::state::apply(&mut state, &BTreeMap::new(), 7, command);
+        let effects = weir_state::apply(&mut state, &BTreeMap::new(), 7, command);
         assert!(effects.unwrap().changed);
     }
     check("state", &state);
@@ -587,7 +588,7 @@ fn snapshot_header() -> SnapshotHeader {
                 text: "r".into(),
                 revision: 6,
             },
-            authority: crate::state::authority::Authority::default(),
+            authority: weir_state::authority::Authority::default(),
             join_tokens: BTreeMap::from([(5, join_token())]),
             retention: Retention::default(),
             purges: Purges::default(),

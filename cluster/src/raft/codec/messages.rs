@@ -5,17 +5,15 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
+use weir_core::Error;
 
 use super::{
     Codec,
     raft_types::{LogIdForm, VoteForm},
 };
-use crate::{
-    Error,
-    raft::{
-        transport::messages::StreamHeader,
-        types::{Entry, SnapshotMeta, TypeConfig, Vote},
-    },
+use crate::raft::{
+    transport::messages::StreamHeader,
+    types::{Entry, SnapshotMeta, TypeConfig, Vote},
 };
 
 impl Codec for VoteRequest<TypeConfig> {

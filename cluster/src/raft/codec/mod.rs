@@ -16,7 +16,7 @@
 //! a bump of the crate change what is on disk; the forms here change only when
 //! we change them.
 //!
-//! [`ClusterVersion`]: crate::state::ClusterVersion
+//! [`ClusterVersion`]: weir_state::ClusterVersion
 
 #[cfg(test)]
 mod golden_tests;
@@ -26,8 +26,7 @@ mod state;
 
 use rmp_serde::decode::Error as ReadError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-
-use crate::Error;
+use weir_core::Error;
 
 /// First byte of everything that [`encode`] writes. 7: fields have names.
 pub(crate) const VERSION: u8 = 7;

@@ -4,14 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
+use weir_core::Error;
 
 use super::Codec;
-use crate::{
-    Error,
-    raft::types::{
-        CommittedLeaderId, Entry, LeaderId, LogId, Membership, Proposal, RaftNode, SnapshotMeta,
-        StoredMembership, Vote,
-    },
+use crate::raft::types::{
+    CommittedLeaderId, Entry, LeaderId, LogId, Membership, Proposal, RaftNode, SnapshotMeta,
+    StoredMembership, Vote,
 };
 
 /// Form of a log id.
@@ -176,12 +174,11 @@ impl Codec for SnapshotMeta {
 mod tests {
     use std::fmt::Debug;
 
+    use weir_core::NodeId;
+    use weir_state::{Command, command::RequestId};
+
     use super::*;
-    use crate::{
-        NodeId,
-        raft::codec::{VERSION, decode, encode},
-        state::{Command, command::RequestId},
-    };
+    use crate::raft::codec::{VERSION, decode, encode};
 
     fn check<T: Codec + PartialEq + Debug>(value: T) {
         let bytes = encode(&value);

@@ -1,22 +1,20 @@
 //! Forms of Weir's own types: commands, rows, snapshot headers, answers.
 
 use serde::{Deserialize, Serialize};
+use weir_core::Error;
+use weir_state::{ClusterState, Ref, RefKey, RequestId, Response, command::Command};
 
 use super::{Codec, raft_types::LogIdForm};
-use crate::{
-    Error,
-    raft::{
-        membership::comparison::{Comparison, History},
-        ref_store::{Position, RequestBatch},
-        snapshot::SnapshotHeader,
-        state_machine::{AnyState, CommittedState},
-        transport::{
-            LocateRequest, Located,
-            messages::{ForwardResponse, ReadIndexResponse},
-        },
-        types::{Proposal, StoredMembership},
+use crate::raft::{
+    membership::comparison::{Comparison, History},
+    ref_store::{Position, RequestBatch},
+    snapshot::SnapshotHeader,
+    state_machine::{AnyState, CommittedState},
+    transport::{
+        LocateRequest, Located,
+        messages::{ForwardResponse, ReadIndexResponse},
     },
-    state::{ClusterState, Ref, RefKey, RequestId, Response, command::Command},
+    types::{Proposal, StoredMembership},
 };
 
 /// Implements [`Codec`] for types whose derived serde form is the one written.

@@ -6,13 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use crate::{
+use weir_core::{
     Error,
     journal::{BadRecord, FIRST_MARK, Position},
-    raft::{
-        codec,
-        types::{Entry, LogId, Vote},
-    },
+};
+
+use crate::raft::{
+    codec,
+    types::{Entry, LogId, Vote},
 };
 
 pub(super) const ENTRY: u8 = 1;

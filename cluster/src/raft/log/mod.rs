@@ -1,4 +1,4 @@
-//! Raft's log on disk: entries, vote and marks in a [journal](crate::journal).
+//! Raft's log on disk: entries, vote and marks in a [journal](weir_core::journal).
 //!
 //! Every change is a record, in the order openraft made the changes:
 //!
@@ -39,16 +39,16 @@ use openraft::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-
-use self::index::{Index, Source};
-use crate::{
+use weir_core::{
     blocking,
     disk::Disk,
     journal::{Done, Journal, JournalConfig, JournalError, Position, Record},
-    raft::{
-        codec::{self, Codec},
-        types::{Entry, LogId, TypeConfig, Vote},
-    },
+};
+
+use self::index::{Index, Source};
+use crate::raft::{
+    codec::{self, Codec},
+    types::{Entry, LogId, TypeConfig, Vote},
 };
 
 /// Most bytes of entries read for one follower at once. Several messages' worth.

@@ -2,15 +2,16 @@
 
 use std::{io, sync::Arc};
 
+use weir_core::{
+    disk::{Disk, is_process_limit},
+    journal::{Journal, JournalError, dry_run::DryRun},
+};
+
 use super::{
     LogConfig,
     index::{Index, Source},
 };
-use crate::{
-    disk::{Disk, is_process_limit},
-    journal::{Journal, JournalError, dry_run::DryRun},
-    raft::types::Entry,
-};
+use crate::raft::types::Entry;
 
 /// A log up to its first damaged record.
 pub(crate) struct ReadableLog {

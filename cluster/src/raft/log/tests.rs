@@ -6,18 +6,18 @@ use openraft::{
     type_config::TypeConfigExt,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
-
-use super::{LogConfig, LogStore, index};
-use crate::{
+use weir_core::{
     NodeId,
     disk::Disk,
     journal::{Journal, JournalConfig, JournalError, Record},
-    raft::{
-        codec,
-        types::{CommittedLeaderId, Entry, LogId, Proposal, TypeConfig, Vote},
-    },
-    state::{Command, command::RequestId},
     testing::{Keep, SimDisk},
+};
+use weir_state::{Command, command::RequestId};
+
+use super::{LogConfig, LogStore, index};
+use crate::raft::{
+    codec,
+    types::{CommittedLeaderId, Entry, LogId, Proposal, TypeConfig, Vote},
 };
 
 mod suite;

@@ -12,13 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::{
-    NodeId,
-    state::{
-        ClusterState,
-        apply::{MAX_LABEL_BYTES, MAX_MEMBERS},
-    },
+use weir_core::NodeId;
+use weir_state::{
+    ClusterState,
+    apply::{MAX_LABEL_BYTES, MAX_MEMBERS},
 };
 
 /// Time for which the address of a caller is passed on.
@@ -135,8 +132,9 @@ impl Addresses {
 
 #[cfg(test)]
 mod tests {
+    use weir_state::testing::states::joining_member as member;
+
     use super::*;
-    use crate::state::tests::member;
 
     #[test]
     fn a_found_address_counts_until_the_node_announces_a_start() {

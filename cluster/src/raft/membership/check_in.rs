@@ -37,21 +37,21 @@ use std::{
 use futures::future::join_all;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
+use weir_core::NodeId;
+use weir_state::{
+    UnsupportedVersion,
+    consensus::Consensus,
+    membership::{self, CheckIn, LeaderRecord, Start},
+};
 
 use super::{
     follower::Verdict,
     gate::{CatchUp, Stage},
     leader_liveness::quorum_age,
 };
-use crate::{
-    NodeId,
-    membership::{self, CheckIn, LeaderRecord, Start},
-    raft::{
-        Consensus,
-        consensus::{IF_LOST, RaftConsensus},
-        state_machine::CommittedState,
-    },
-    state::UnsupportedVersion,
+use crate::raft::{
+    consensus::{IF_LOST, RaftConsensus},
+    state_machine::CommittedState,
 };
 
 /// Deadline of one answer. All nodes are asked at once, so it bounds a round.

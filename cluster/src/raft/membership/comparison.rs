@@ -13,15 +13,13 @@ use std::time::Duration;
 use openraft::{RaftMetrics, ServerState, async_runtime::WatchReceiver};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use weir_core::blocking;
 
-use crate::{
-    blocking,
-    raft::{
-        proposals::read_index::read_index_as_leader,
-        state_machine::{Checkpoint, CommittedState},
-        transport::{Service, messages::ReadIndexResponse},
-        types::{LogId, TypeConfig, Vote},
-    },
+use crate::raft::{
+    proposals::read_index::read_index_as_leader,
+    state_machine::{Checkpoint, CommittedState},
+    transport::{Service, messages::ReadIndexResponse},
+    types::{LogId, TypeConfig, Vote},
 };
 
 /// Wait for entries that the follower has applied before the leader, and deadline for the

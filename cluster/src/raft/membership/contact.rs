@@ -13,8 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::NodeId;
+use weir_core::NodeId;
 
 /// Reason why a follower that hears from a leader cannot have anything agreed.
 #[derive(Clone, PartialEq, Eq, Debug)]

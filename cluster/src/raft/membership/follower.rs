@@ -11,6 +11,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
+use weir_core::{Error, NodeId};
+use weir_state::{apply::is_next_boot, consensus::Consensus, membership::Start};
 
 use super::{
     check_in::{Barred, Divergence},
@@ -18,15 +20,7 @@ use super::{
     contact::FollowerFault,
     gate::Stage,
 };
-use crate::{
-    Error, NodeId,
-    membership::Start,
-    raft::{
-        Consensus,
-        consensus::{LEADER_DEADLINE, RaftConsensus},
-    },
-    state::apply::is_next_boot,
-};
+use crate::raft::consensus::{LEADER_DEADLINE, RaftConsensus};
 
 /// Pause between two comparisons, and the pause while something is wrong.
 const INTERVAL: Duration = Duration::from_secs(1);

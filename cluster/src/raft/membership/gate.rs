@@ -13,8 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::NodeId;
+use weir_core::NodeId;
 
 /// Reason why a node has to catch up with a leader before it votes. It has to survive restarts
 /// until [`RaftConsensus::voting`](crate::raft::RaftConsensus::voting) has returned.

@@ -3,14 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{ServerState, async_runtime::WatchReceiver, raft::VoteRequest};
+use weir_core::NodeId;
 
 use super::leader_liveness::quorum_age;
-use crate::{
-    NodeId,
-    raft::{
-        consensus::RaftConsensus,
-        types::{CommittedLeaderId, LogId, Vote},
-    },
+use crate::raft::{
+    consensus::RaftConsensus,
+    types::{CommittedLeaderId, LogId, Vote},
 };
 
 /// Pause between checks whether a majority is left that could elect another leader.

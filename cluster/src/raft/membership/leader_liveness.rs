@@ -13,11 +13,9 @@ use std::{sync::Arc, time::Duration};
 use openraft::{Instant as _, type_config::TypeConfigExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weir_core::NodeId;
 
-use crate::{
-    NodeId,
-    raft::types::{TypeConfig, Vote},
-};
+use crate::raft::types::{TypeConfig, Vote};
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
 

@@ -1,6 +1,6 @@
 //! Raft membership: which nodes take part, which of them vote, and who leads.
 //!
-//! Policy is [`crate::membership`]; here it is carried out.
+//! Policy is [`weir_state::membership`]; here it is carried out.
 
 pub(crate) mod addresses;
 pub(crate) mod check_in;

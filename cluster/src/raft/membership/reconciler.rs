@@ -1,7 +1,7 @@
 //! Membership reconciler: the leader's loop that makes Raft's learners and voters
 //! follow the node table.
 //!
-//! A dull loop around [`crate::membership`]. Every step may be cut off by the
+//! A dull loop around [`weir_state::membership`]. Every step may be cut off by the
 //! loss of leadership; the next leader's loop reads the state and goes on.
 //!
 //! One change of Raft's membership at a time, in this order: finish what was
@@ -17,20 +17,19 @@ use openraft::{
     type_config::TypeConfigExt,
 };
 use tokio::time::Instant;
-
-use crate::{
-    NodeId, blocking, entropy,
+use weir_core::{NodeId, blocking, entropy, report::VolumeState};
+use weir_state::{
+    ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId,
+    consensus::Consensus,
     membership::{Silence, choose_voters, to_remove},
-    peer::VolumeState,
     placement::view::View,
-    raft::{
-        Consensus,
-        consensus::{LEADER_DEADLINE, RaftConsensus},
-        proposals::propose_as_leader,
-        transport::messages::ForwardResponse,
-        types::{Proposal, RaftNode, TypeConfig},
-    },
-    state::{ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId},
+};
+
+use crate::raft::{
+    consensus::{LEADER_DEADLINE, RaftConsensus},
+    proposals::propose_as_leader,
+    transport::messages::ForwardResponse,
+    types::{Proposal, RaftNode, TypeConfig},
 };
 
 /// Pause between two steps.

@@ -9,15 +9,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;
+use weir_core::{NodeId, entropy};
+use weir_state::consensus::Consensus;
 
 use super::addresses::MAX_HINTS;
-use crate::{
-    NodeId, entropy,
-    raft::{
-        Consensus,
-        consensus::RaftConsensus,
-        transport::{Located, Reply, locate},
-    },
+use crate::raft::{
+    consensus::RaftConsensus,
+    transport::{Located, Reply, locate},
 };
 
 /// Pause between two rounds. An ordinary election ends before the first.

@@ -10,14 +10,12 @@ use std::{collections::HashMap, future::Future, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::Instrument;
+use weir_core::task::spawn;
+use weir_state::RequestId;
 
-use crate::{
-    raft::{
-        transport::messages::{ForwardResponse, Forwarded},
-        types::Proposal,
-    },
-    state::RequestId,
-    task::spawn,
+use crate::raft::{
+    transport::messages::{ForwardResponse, Forwarded},
+    types::Proposal,
 };
 
 /// Most requests that are tracked; copies of others are written again. A hundred
@@ -126,9 +124,9 @@ mod tests {
     use std::time::Duration;
 
     use tokio::{sync::oneshot, time::timeout};
+    use weir_state::{Command, Response};
 
     use super::*;
-    use crate::state::{Command, Response};
 
     fn proposal(request: u128) -> Proposal {
         Proposal {

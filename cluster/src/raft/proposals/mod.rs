@@ -22,19 +22,16 @@ use tokio::{
     time::sleep,
 };
 use tracing::{Instrument, Span};
+use weir_core::{entropy, task::spawn};
+use weir_replication::peer::trace_context;
+use weir_state::Response;
 
-use crate::{
-    entropy,
-    peer::trace_context,
-    raft::{
-        Raft,
-        clock::Clocks,
-        consensus::{LEADER_DEADLINE, RaftConsensus, Waiter},
-        transport::messages::{ForwardResponse, Forwarded},
-        types::Proposal,
-    },
-    state::Response,
-    task::spawn,
+use crate::raft::{
+    Raft,
+    clock::Clocks,
+    consensus::{LEADER_DEADLINE, RaftConsensus, Waiter},
+    transport::messages::{ForwardResponse, Forwarded},
+    types::Proposal,
 };
 
 /// Most proposals in one batch: one message and one fsync.
@@ -205,16 +202,14 @@ pub(crate) async fn pause() {
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
+    use weir_state::{Command, RefKey, RefKind, RequestId};
 
     use super::*;
-    use crate::{
-        raft::{
-            codec,
-            consensus::{PROPOSAL_BYTES, QUEUE_LIMIT},
-            ref_store::tests::value,
-            transport::MESSAGE_LIMIT_BYTES,
-        },
-        state::{Command, RefKey, RefKind, RequestId},
+    use crate::raft::{
+        codec,
+        consensus::{PROPOSAL_BYTES, QUEUE_LIMIT},
+        ref_store::tests::value,
+        transport::MESSAGE_LIMIT_BYTES,
     };
 
     fn pending(keys: usize, key_bytes: usize) -> Pending {

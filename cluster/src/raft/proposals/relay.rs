@@ -14,16 +14,14 @@ use std::{sync::Arc, time::Duration};
 
 use openraft::errors::Fatal;
 use tokio::time::sleep;
+use weir_core::{blocking, entropy};
+use weir_state::{Command, RequestId, Response};
 
 use super::pause;
-use crate::{
-    blocking, entropy,
-    raft::{
-        consensus::{LEADER_DEADLINE, RaftConsensus},
-        transport::messages::{ForwardResponse, Forwarded},
-        types::Proposal,
-    },
-    state::{Command, RequestId, Response},
+use crate::raft::{
+    consensus::{LEADER_DEADLINE, RaftConsensus},
+    transport::messages::{ForwardResponse, Forwarded},
+    types::Proposal,
 };
 
 /// Pause between two requests for the cluster state. Callers under a newer epoch

@@ -2,15 +2,13 @@
 
 use std::{fs, io, iter, path::Path, sync::Arc};
 
-use crate::{
-    disk::Disk,
-    journal::dry_run::DryRun,
-    raft::{
-        ref_store::{RefStoreDirectory, RowStore, RowStores},
-        snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
-        state_machine::AppliedState,
-    },
-    state::{Ref, RefKey},
+use weir_core::{disk::Disk, journal::dry_run::DryRun};
+use weir_state::{Ref, RefKey};
+
+use crate::raft::{
+    ref_store::{RefStoreDirectory, RowStore, RowStores},
+    snapshot::{SnapshotFile, SnapshotHeader, Snapshots},
+    state_machine::AppliedState,
 };
 
 /// Refs that are read from the applied state at once.

@@ -16,6 +16,8 @@ mod seed;
 #[cfg(test)]
 mod tests;
 
+pub use weir_state::refs::RefCounts;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, iter,
@@ -24,14 +26,11 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use weir_core::{ClusterId, NodeId, disk::Disk};
+use weir_state::{ClusterState, Ref, RefKey};
 
 use self::{base::Base, replay::Replayed};
 use super::{log::salvage, state_machine::CommittedState, types::LogId};
-use crate::{
-    ClusterId, NodeId,
-    disk::Disk,
-    state::{ClusterState, Ref, RefKey},
-};
 
 pub use seed::seed;
 
@@ -48,23 +47,6 @@ impl From<Option<LogId>> for LogEnd {
             term: last.leader_id.term,
             index: last.index,
         })
-    }
-}
-
-/// Totals of a set of refs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct RefCounts {
-    pub refs: u64,
-    pub pinned: u64,
-    /// Unix second of the newest push; 0 if there is none.
-    pub newest_push: u64,
-}
-
-impl RefCounts {
-    pub fn add(&mut self, pushed_at: u64, is_pinned: bool) {
-        self.refs += 1;
-        self.pinned += u64::from(is_pinned);
-        self.newest_push = self.newest_push.max(pushed_at);
     }
 }
 
@@ -166,7 +148,7 @@ impl Salvage {
 /// `false` for errors that say nothing about the content of a file.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{PermissionDenied, Unsupported};
-    !matches!(error.kind(), PermissionDenied | Unsupported) && !crate::disk::is_shortage(error)
+    !matches!(error.kind(), PermissionDenied | Unsupported) && !weir_core::disk::is_shortage(error)
 }
 
 /// Merges sorted refs with changes, which add, replace or (`None`) remove refs.

@@ -11,13 +11,11 @@ use std::{
 };
 
 use openraft::{EntryPayload, LogIdOptionExt};
+use weir_core::{Error, NodeId};
+use weir_state::{ClusterState, Ref, RefKey, RefRows, Response};
 
 use super::{LogEnd, RefCounts, base::Base};
-use crate::{
-    Error, NodeId,
-    raft::types::Entry,
-    state::{self, ClusterState, Ref, RefKey, RefRows, Response},
-};
+use crate::raft::types::Entry;
 
 type RefStore = BTreeMap<RefKey, Option<Ref>>;
 
@@ -81,7 +79,7 @@ impl Replayed {
                 EntryPayload::Membership(next) => membership = next,
                 EntryPayload::Normal(proposal) if !done.contains(&proposal.request) => {
                     let (index, command) = (entry.log_id.index, proposal.command.clone());
-                    let effects = state::apply(&mut state, &rows, index, command);
+                    let effects = weir_state::apply(&mut state, &rows, index, command);
                     let effects = effects.map_err(io::Error::other)?;
                     if matches!(effects.response, Response::Done { .. }) {
                         done.insert(proposal.request);

@@ -7,18 +7,15 @@ use std::{
 };
 
 use openraft::storage::RaftLogStorage;
+use weir_core::{NodeId, disk::Disk};
+use weir_state::{ClusterState, Ref, RefKey};
 
-use crate::{
-    NodeId,
-    disk::Disk,
-    raft::{
-        LogConfig, LogStore,
-        import::{self, Header, LogId, Membership},
-        snapshot::Snapshots,
-        state_machine::CommittedState,
-        types::Vote,
-    },
-    state::{ClusterState, Ref, RefKey},
+use crate::raft::{
+    LogConfig, LogStore,
+    import::{self, Header, LogId, Membership},
+    snapshot::Snapshots,
+    state_machine::CommittedState,
+    types::Vote,
 };
 
 /// The term of the first snapshot. Terms mean nothing across clusters.

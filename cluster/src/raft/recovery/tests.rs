@@ -8,16 +8,14 @@ use openraft::{
     storage::{RaftLogStorage, RaftLogStorageExt},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use weir_core::testing::SimDisk;
+use weir_state::{Command, Document, MemberStatus, Pin, RequestId, testing::states::state_of};
 
 use super::*;
-use crate::{
-    raft::{
-        LogConfig, LogStore,
-        ref_store::tests::{key, value},
-        types::{CommittedLeaderId, Entry, Proposal},
-    },
-    state::{self, Command, Document, MemberStatus, Pin, RequestId},
-    testing::{SimDisk, states::state_of},
+use crate::raft::{
+    LogConfig, LogStore,
+    ref_store::tests::{key, value},
+    types::{CommittedLeaderId, Entry, Proposal},
 };
 
 const FIRST: u64 = 10;
@@ -65,7 +63,7 @@ impl Node {
             };
             // A proposal that is sent again is not applied again.
             let proposal = last.take().filter(|_| index % 7 == 0).unwrap_or_else(|| {
-                let effects = state::apply(&mut state, &refs, index, command.clone()).unwrap();
+                let effects = weir_state::apply(&mut state, &refs, index, command.clone()).unwrap();
                 for (key, row) in effects.rows {
                     match row {
                         Some(row) => refs.insert(key, row),

@@ -9,17 +9,18 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use weir_core::{
+    blocking::Throttle,
+    disk::{Disk, RealDisk},
+};
+use weir_state::{Ref, RefKey};
+
 use super::{
     decode,
     key_codec::encode_key,
     table::{Table, TableWriter},
 };
-use crate::{
-    blocking::Throttle,
-    disk::{Disk, RealDisk},
-    raft::{codec, snapshot::SnapshotHeader},
-    state::{Ref, RefKey},
-};
+use crate::raft::{codec, snapshot::SnapshotHeader};
 
 /// Name of the file, in the folder of its database.
 pub(super) const NAME: &str = "refs.table";

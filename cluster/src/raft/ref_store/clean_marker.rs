@@ -23,7 +23,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::disk::{RealDisk, replace_file};
+use weir_core::disk::{RealDisk, replace_file};
 
 /// A new layout of the rows takes a new name here: each version then finds no rows of the other,
 /// and makes its own from the snapshot.

@@ -14,8 +14,9 @@ use std::{
     sync::Arc,
 };
 
+use weir_core::entropy;
+
 use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_store::SledRefStore};
-use crate::entropy;
 
 const PREFIX: &str = "rows-";
 

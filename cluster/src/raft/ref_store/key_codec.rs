@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::state::{RefKey, RefKind};
+use weir_state::{RefKey, RefKind};
 
 /// Encodes kind, instance, URI and qualifiers, each text ended by a zero byte,
 /// which is escaped within texts. So rows of one instance and a prefix of URIs

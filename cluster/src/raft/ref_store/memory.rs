@@ -3,13 +3,11 @@
 use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
 
 use parking_lot::Mutex;
+use weir_core::Error;
+use weir_state::{ClusterState, Ref, RefKey, RefRows};
 
 use super::{Batch, Position, RequestBatch, RowStore, RowStores};
-use crate::{
-    Error,
-    raft::snapshot::{Reader, SnapshotHeader},
-    state::{ClusterState, Ref, RefKey, RefRows},
-};
+use crate::raft::snapshot::{Reader, SnapshotHeader};
 
 /// Callback with the applied state, after each transaction.
 pub(crate) type Watcher = Arc<dyn Fn(&Applied) + Send + Sync>;

@@ -27,13 +27,12 @@ pub(crate) mod tests;
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use crate::{
-    raft::{
-        codec::{self, Codec},
-        snapshot::{Reader, SnapshotHeader},
-        types::{LogId, StoredMembership},
-    },
-    state::{ClusterState, Ref, RefKey, RefRows, RequestId},
+use weir_state::{ClusterState, Ref, RefKey, RefRows, RequestId};
+
+use crate::raft::{
+    codec::{self, Codec},
+    snapshot::{Reader, SnapshotHeader},
+    types::{LogId, StoredMembership},
 };
 
 pub(crate) use base::DamagedBase;

@@ -19,6 +19,8 @@
 use std::{fs::File, io, mem, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
+use weir_core::{Error, blocking::Throttle, disk::is_full};
+use weir_state::{ClusterState, Ref, RefKey, RefRows};
 
 use super::{
     Batch, Position, RequestBatch, RowStore,
@@ -27,15 +29,9 @@ use super::{
     directory::DatabaseDir,
     key_codec::{decode_key, encode_key},
 };
-use crate::{
-    Error,
-    blocking::Throttle,
-    disk::is_full,
-    raft::{
-        codec::{self, Codec},
-        snapshot::{Reader, SnapshotHeader},
-    },
-    state::{ClusterState, Ref, RefKey, RefRows},
+use crate::raft::{
+    codec::{self, Codec},
+    snapshot::{Reader, SnapshotHeader},
 };
 
 /// Memory for sled's pages. sled uses several times this.

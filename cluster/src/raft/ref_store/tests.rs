@@ -8,14 +8,11 @@ use std::{
 };
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use weir_core::{Digest, testing::SimDisk};
+use weir_state::{RefKind, RefValue};
 
 use super::*;
-use crate::{
-    Digest,
-    raft::{snapshot::Snapshots, types::CommittedLeaderId},
-    state::{RefKind, RefValue},
-    testing::SimDisk,
-};
+use crate::raft::{snapshot::Snapshots, types::CommittedLeaderId};
 
 pub(crate) fn key(number: u64) -> RefKey {
     RefKey::new(RefKind::Blob, "", format!("uri-{number}"), vec![])

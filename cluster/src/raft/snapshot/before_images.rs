@@ -6,14 +6,13 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
+use weir_core::entropy;
+use weir_state::{Ref, RefKey};
+
 use super::format::SnapshotHeader;
-use crate::{
-    entropy,
-    raft::{
-        ref_store::{Batch, RowStore},
-        state_machine::MachineState,
-    },
-    state::{Ref, RefKey},
+use crate::raft::{
+    ref_store::{Batch, RowStore},
+    state_machine::MachineState,
 };
 
 /// Most before-images of one snapshot: some hundred MiB. A build during which more

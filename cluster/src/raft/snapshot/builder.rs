@@ -8,6 +8,11 @@
 use std::{io, sync::Arc, time::Duration};
 
 use openraft::{RaftSnapshotBuilder, storage::Snapshot as RaftSnapshot};
+use weir_core::{
+    blocking::{self, Throttle},
+    disk::is_shortage,
+};
+use weir_state::{Ref, RefKey};
 
 use super::{
     Snapshot, SnapshotData, SnapshotFile,
@@ -15,12 +20,7 @@ use super::{
     format::{REFS_PER_FRAME, Writer},
     snapshot_meta,
 };
-use crate::{
-    blocking::{self, Throttle},
-    disk::is_shortage,
-    raft::{ref_store::DamagedBase, state_machine::MachineState, types::TypeConfig},
-    state::{Ref, RefKey},
-};
+use crate::raft::{ref_store::DamagedBase, state_machine::MachineState, types::TypeConfig};
 
 /// Pause between attempts: each may write all refs.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -16,15 +16,16 @@ use std::{
     sync::Arc,
 };
 
-use super::TemporarySnapshot;
-use crate::{
+use weir_core::{
     Error,
     disk::{Disk, DiskFile, read_exact_at},
-    raft::{
-        codec::{self, Codec},
-        ref_store::{Position, RequestBatch},
-    },
-    state::{ClusterState, Ref, RefKey},
+};
+use weir_state::{ClusterState, Ref, RefKey};
+
+use super::TemporarySnapshot;
+use crate::raft::{
+    codec::{self, Codec},
+    ref_store::{Position, RequestBatch},
 };
 
 const MAGIC: &[u8; 8] = b"WEIRSNAP";
@@ -259,10 +260,10 @@ fn damaged(what: &str) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use weir_core::{disk::is_full, journal::reserve::ReservedDisk, testing::SimDisk};
+
     use super::*;
-    use crate::{
-        disk::is_full, journal::reserve::ReservedDisk, raft::snapshot::Snapshots, testing::SimDisk,
-    };
+    use crate::raft::snapshot::Snapshots;
 
     #[test]
     fn a_snapshot_that_does_not_fit_leaves_room_for_the_journal() {

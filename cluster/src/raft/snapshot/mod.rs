@@ -26,18 +26,18 @@ use std::{
     sync::Arc,
 };
 
+use format::Writer;
 use tokio::sync::Notify;
-
-use crate::{
+use weir_core::{
     blocking::{BackgroundDrop, Throttle},
     disk::{Disk, DiskFile},
     entropy,
-    raft::{
-        ref_store::Position,
-        types::{SnapshotMeta, TypeConfig},
-    },
 };
-use format::Writer;
+
+use crate::raft::{
+    ref_store::Position,
+    types::{SnapshotMeta, TypeConfig},
+};
 
 pub(crate) use before_images::BeforeImages;
 pub(crate) use builder::Builder;
@@ -141,7 +141,7 @@ impl Snapshots {
     }
 
     /// Snapshot files, oldest first.
-    fn names(&self) -> io::Result<Vec<crate::disk::DirEntry>> {
+    fn names(&self) -> io::Result<Vec<weir_core::disk::DirEntry>> {
         let mut names = self.disk.list(Path::new(Self::DIR))?;
         names.retain(|entry| entry.name.ends_with(".snapshot"));
         names.sort_by(|a, b| a.name.cmp(&b.name));

@@ -15,17 +15,16 @@
 
 use std::{io, sync::Arc};
 
+use weir_core::blocking::{BackgroundDrop, Throttle};
+
 use super::{
     SnapshotData, TemporarySnapshot,
     format::{PREFIX_BYTES, Reader, SnapshotHeader, Writer},
 };
-use crate::{
-    blocking::{BackgroundDrop, Throttle},
-    raft::{
-        ref_store::RowStore,
-        state_machine::{AppliedState, StateMachine},
-        types::LogId,
-    },
+use crate::raft::{
+    ref_store::RowStore,
+    state_machine::{AppliedState, StateMachine},
+    types::LogId,
 };
 
 /// A whole snapshot from another node, and the applied state that follows from it.

@@ -10,8 +10,9 @@
 use std::{io, time::Duration};
 
 use openraft::RaftSnapshotBuilder;
+use weir_core::blocking;
 
-use crate::{blocking, raft::state_machine::StateMachine};
+use crate::raft::state_machine::StateMachine;
 
 /// Pause between checks of the snapshot: reports may come as often as it is sent.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -7,18 +7,16 @@ use openraft::{
     RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine, Snapshot as RaftSnapshot},
 };
+use weir_core::blocking;
 
 use super::{
     BATCH_ENTRIES, StateMachine,
     rebuild::{being_rebuilt, warn_of_lost_rows},
 };
-use crate::{
-    blocking,
-    raft::{
-        ref_store::Position,
-        snapshot::{Builder, Snapshot, SnapshotData, snapshot_meta},
-        types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
-    },
+use crate::raft::{
+    ref_store::Position,
+    snapshot::{Builder, Snapshot, SnapshotData, snapshot_meta},
+    types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

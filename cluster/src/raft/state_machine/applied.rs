@@ -7,6 +7,8 @@ use std::{io, ops::Range, sync::Arc};
 
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
+use weir_core::Error;
+use weir_state::{ClusterState, Ref, RefKey, RefRows, Response};
 
 use super::{
     RemovedRefsSink,
@@ -14,14 +16,10 @@ use super::{
     state_cache::StateCache,
     trail::{self, Checkpoint},
 };
-use crate::{
-    Error,
-    raft::{
-        ref_store::{Batch, Position, RowStore, RowStores},
-        snapshot::{SnapshotHeader, Snapshots},
-        types::{Entry, StoredMembership, TypeConfig},
-    },
-    state::{self, ClusterState, Ref, RefKey, RefRows, Response},
+use crate::raft::{
+    ref_store::{Batch, Position, RowStore, RowStores},
+    snapshot::{SnapshotHeader, Snapshots},
+    types::{Entry, StoredMembership, TypeConfig},
 };
 
 /// Reads entries of a range from the log, in order from its start: as many as are
@@ -157,8 +155,9 @@ impl AppliedState {
                     if let Some(revision) = self.recent.find(request, index, batch) {
                         Response::Done { revision }
                     } else {
-                        let effects = state::apply(&mut state, &overlay, index, proposal.command)
-                            .map_err(io::Error::other)?;
+                        let effects =
+                            weir_state::apply(&mut state, &overlay, index, proposal.command)
+                                .map_err(io::Error::other)?;
                         changed |= effects.changed;
                         overlay.batch.refs.extend(effects.rows);
                         // A refusal changed nothing; it may be judged again.

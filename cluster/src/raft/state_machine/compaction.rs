@@ -5,8 +5,9 @@
 
 use std::{io, time::Duration};
 
+use weir_core::blocking;
+
 use super::{StateMachine, rebuild::APPLY_HEADROOM_BYTES};
-use crate::blocking;
 
 /// Pause after an attempt that failed: each may write all refs.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);

@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::{raft::ref_store::RequestBatch, state::RequestId};
+use weir_state::RequestId;
+
+use crate::raft::ref_store::RequestBatch;
 
 /// Deduplication window in log entries: a proposal that is sent again within it is
 /// not applied again. At 30,000 entries a second it covers four seconds of retries;

@@ -24,41 +24,32 @@ mod trail;
 
 use std::{io, path::Path, sync::Arc};
 
+use applied::EntryReader;
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use rebuild::{being_rebuilt, warn_of_lost_rows};
 use tokio::sync::{Notify, watch};
-
-use crate::{
+use trail::Trail;
+use weir_core::{
     Error,
     blocking::{self, BackgroundDrop},
     disk::Disk,
-    raft::{
-        ref_store::{Batch, RefStoreDirectory, RowStore, RowStores},
-        snapshot::{BeforeImages, Received, Snapshots},
-        types::Entry,
-    },
-    state::{ClusterState, Command, Ref, RefKey, Response},
 };
-use applied::EntryReader;
-use rebuild::{being_rebuilt, warn_of_lost_rows};
-use trail::Trail;
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, Response,
+    consensus::{RemovedRefs, RemovedRefsSink},
+};
+
+use crate::raft::{
+    ref_store::{Batch, RefStoreDirectory, RowStore, RowStores},
+    snapshot::{BeforeImages, Received, Snapshots},
+    types::Entry,
+};
 
 pub(crate) use applied::{AppliedState, LogHistory, log_history};
 pub use state_cache::StateCache;
 pub(crate) use state_cache::{AnyState, CommittedState};
 pub(crate) use trail::Checkpoint;
-
-/// Refs that were removed in one step, and why.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RemovedRefs {
-    pub keys: Vec<RefKey>,
-    pub why: String,
-    /// Index of the command in the log: the same removal may be told again after a restart.
-    pub index: u64,
-}
-
-/// Function that is told of removals as they are applied here. It must not block.
-pub type RemovedRefsSink = Arc<dyn Fn(RemovedRefs) + Send + Sync>;
 
 /// Most entries in one transaction. More would delay answers more than it saves.
 const BATCH_ENTRIES: usize = 512;

@@ -10,9 +10,10 @@
 use std::{io, sync::Arc, time::Duration};
 
 use openraft::LogIdOptionExt;
+use weir_core::{blocking, disk::is_shortage};
+use weir_state::Response;
 
 use super::{BATCH_ENTRIES, StateMachine, applied::AppliedState};
-use crate::{blocking, disk::is_shortage, state::Response};
 
 /// Least free space before rows are written: a transaction and what sled writes on
 /// its own, several times over.

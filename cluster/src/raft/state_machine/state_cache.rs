@@ -15,14 +15,12 @@ use std::{io, path::Path, sync::Arc};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weir_core::disk::{Disk, read_exact_at, replace_file};
+use weir_state::{ClusterState, ClusterVersion};
 
-use crate::{
-    disk::{Disk, read_exact_at, replace_file},
-    raft::{
-        Divergence,
-        codec::{decode, encode},
-    },
-    state::{ClusterState, ClusterVersion},
+use crate::raft::{
+    Divergence,
+    codec::{decode, encode},
 };
 
 const NAME: &str = "agreed";
@@ -206,11 +204,10 @@ struct Versioned {
 
 #[cfg(test)]
 mod tests {
+    use weir_core::{ClusterId, testing::SimDisk};
+    use weir_state::testing::states::state_of;
+
     use super::*;
-    use crate::{
-        ClusterId,
-        testing::{SimDisk, states::state_of},
-    };
 
     fn state(number: u128) -> Arc<ClusterState> {
         Arc::new(ClusterState {

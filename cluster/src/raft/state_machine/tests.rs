@@ -5,18 +5,14 @@ use std::{collections::BTreeMap, path::PathBuf};
 use futures::FutureExt;
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use tempfile::TempDir;
+use weir_core::{ClusterId, disk::RealDisk};
+use weir_state::{Command, RequestId, Settings, testing::init_cluster};
 
 use super::*;
-use crate::{
-    ClusterId,
-    disk::RealDisk,
-    raft::{
-        ref_store::tests::{key, value},
-        snapshot::{Snapshot, SnapshotData, SnapshotFile},
-        types::{CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode},
-    },
-    state::{Command, RequestId, Settings},
-    testing::init_cluster,
+use crate::raft::{
+    ref_store::tests::{key, value},
+    snapshot::{Snapshot, SnapshotData, SnapshotFile},
+    types::{CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode},
 };
 
 /// A node's state machine with its folders.

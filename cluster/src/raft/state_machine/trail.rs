@@ -8,11 +8,9 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
+use weir_state::{ClusterState, ClusterVersion};
 
-use crate::{
-    raft::{codec, ref_store::Position, types::Entry},
-    state::{ClusterState, ClusterVersion},
-};
+use crate::raft::{codec, ref_store::Position, types::Entry};
 
 /// Most checkpoints that are kept, in 256 KiB. A follower that is further behind is compared
 /// when it has caught up.

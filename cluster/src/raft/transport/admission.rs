@@ -8,15 +8,13 @@
 
 use openraft::{ServerState, async_runtime::WatchReceiver};
 use tonic::{Status, metadata::MetadataMap};
+use weir_core::NodeId;
+use weir_replication::peer::identity;
 
 use super::Service;
-use crate::{
-    NodeId,
-    peer::identity,
-    raft::{
-        membership::{comparison::is_foreign, gate::Stage},
-        types::{LogId, Vote},
-    },
+use crate::raft::{
+    membership::{comparison::is_foreign, gate::Stage},
+    types::{LogId, Vote},
 };
 
 impl Service {

@@ -9,14 +9,12 @@ use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::{Code, Request, Status, metadata::MetadataMap};
+use weir_core::{ClusterId, NodeId};
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
+use weir_replication::peer::{dial::Dial, identity};
 
 use super::Service;
-use crate::{
-    ClusterId, NodeId,
-    peer::{dial::Dial, identity},
-    raft::{codec, recovery::LogEnd},
-};
+use crate::raft::{codec, recovery::LogEnd};
 
 /// Deadline of the call, once there is a connection.
 const DEADLINE: Duration = Duration::from_secs(2);

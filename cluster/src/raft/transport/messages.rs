@@ -1,11 +1,9 @@
 //! Answers to Weir's own messages between Raft nodes.
 
 use serde::{Deserialize, Serialize};
+use weir_state::Response;
 
-use crate::{
-    raft::types::{Proposal, SnapshotMeta, Vote},
-    state::Response,
-};
+use crate::raft::types::{Proposal, SnapshotMeta, Vote};
 
 /// A message that says nothing. It is an empty list, which is kept for its bytes on the wire.
 pub(super) type Empty = Vec<Proposal>;

@@ -2,7 +2,7 @@
 //!
 //! Over connections of their own, so that bulk traffic never delays a
 //! heartbeat. Every message names the cluster and the node it means
-//! ([`crate::peer::identity`]); every call has a deadline. A peer that cannot be
+//! ([`weir_replication::peer::identity`]); every call has a deadline. A peer that cannot be
 //! reached is reported as unreachable, which openraft backs off from; any other
 //! error it would try again at once.
 
@@ -17,8 +17,20 @@ use openraft::{RaftNetworkFactory, alias::WatchReceiverOf};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 use tonic::{Code, Request, Response, Status};
+use weir_core::{ClusterId, Error, NodeId, report::Report};
 use weir_proto::cluster::{
     Payload as Message, ReportRequest, peer_client::PeerClient, raft_client::RaftClient,
+};
+use weir_replication::peer::{
+    check_in_answer, check_in_message,
+    dial::{Channel, Dial},
+    identity::{self, RemovalNotice, is_misdirected, stamp},
+    link::Link,
+    report_of,
+};
+use weir_state::{
+    ClusterState,
+    membership::{CheckIn, Start},
 };
 
 use super::{
@@ -26,30 +38,18 @@ use super::{
     messages::{Empty, ForwardResponse, ReadIndexResponse},
     peer::Peer,
 };
-use crate::{
-    ClusterId, Error, NodeId,
-    membership::{CheckIn, Start},
-    peer::{
-        Report, check_in_answer, check_in_message,
-        dial::{Channel, Dial},
-        identity::{self, RemovalNotice, is_misdirected, stamp},
-        link::Link,
-        report_of,
+use crate::raft::{
+    clock::Clocks,
+    codec::{self, Codec},
+    membership::{
+        addresses::Addresses,
+        comparison::{Comparison, History},
+        contact::Contact,
+        gate::{Gate, Stage},
     },
-    raft::{
-        clock::Clocks,
-        codec::{self, Codec},
-        membership::{
-            addresses::Addresses,
-            comparison::{Comparison, History},
-            contact::Contact,
-            gate::{Gate, Stage},
-        },
-        snapshot::Snapshots,
-        state_machine::CommittedState,
-        types::{Proposal, RaftNode, TypeConfig},
-    },
-    state::ClusterState,
+    snapshot::Snapshots,
+    state_machine::CommittedState,
+    types::{Proposal, RaftNode, TypeConfig},
 };
 
 /// Connections to the other nodes. Clones share them.

@@ -18,8 +18,9 @@ use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
 };
+use weir_state::{Command, placement::NODE_LIMIT};
 
-use crate::{placement::NODE_LIMIT, raft::types::TypeConfig, state::Command};
+use crate::raft::types::TypeConfig;
 
 /// Clusters with at most this many learners do not pace them: it would save little.
 pub(super) const UNPACED_LEARNERS: usize = 2;

@@ -18,18 +18,16 @@ use openraft::{
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
+use weir_core::Error;
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
+use weir_replication::peer::dial::Channel;
 
 use super::{ADDRESS_KEY, QUORUM_KEY, messages::Empty, network::Network, pacing::UNPACED_LEARNERS};
-use crate::{
-    Error,
-    peer::dial::Channel,
-    raft::{
-        codec::Codec,
-        membership::{gate::Stage, leader_liveness::quorum_age},
-        snapshot::{Snapshot, SnapshotData},
-        types::{TypeConfig, Vote},
-    },
+use crate::raft::{
+    codec::Codec,
+    membership::{gate::Stage, leader_liveness::quorum_age},
+    snapshot::{Snapshot, SnapshotData},
+    types::{TypeConfig, Vote},
 };
 
 /// Deadline of a message with entries: the follower's fsync, and the way there and

@@ -9,22 +9,22 @@ use openraft::{
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+use weir_core::{
+    NodeId,
+    blob::STREAM_BUFFER_BYTES,
+    blocking,
+    disk::{DiskFile, read_exact_at},
+};
 use weir_proto::cluster::SnapshotChunk;
 
 use super::{
     messages::StreamHeader,
     peer::{Peer, rpc_error},
 };
-use crate::{
-    NodeId,
-    blob::STREAM_BUFFER_BYTES,
-    blocking,
-    disk::{DiskFile, read_exact_at},
-    raft::{
-        codec,
-        snapshot::{Snapshot, SnapshotData},
-        types::{TypeConfig, Vote},
-    },
+use crate::raft::{
+    codec,
+    snapshot::{Snapshot, SnapshotData},
+    types::{TypeConfig, Vote},
 };
 
 /// Deadline of a receiver for the next block of a snapshot, and in the end for making

@@ -14,36 +14,33 @@ use tokio::{
     time::timeout,
 };
 use tonic::{Request, Response, Status, Streaming};
+use weir_core::{ClusterId, Error, NodeId, blocking, task::spawn};
 use weir_proto::cluster::{
     Payload as Message, SnapshotChunk,
     raft_server::{Raft as RaftApi, RaftServer},
 };
+use weir_replication::peer::identity;
+use weir_state::ClusterState;
 
 use super::{
     ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY,
     messages::{Empty, StreamHeader},
 };
-use crate::{
-    ClusterId, Error, NodeId, blocking,
-    peer::identity,
-    raft::{
-        Raft,
-        clock::Clocks,
-        codec::{self, Codec},
-        membership::{
-            addresses::Addresses,
-            comparison::History,
-            contact::{Contact, FollowerFault},
-            gate::{Gate, Stage, UnknownVoter},
-            leader_liveness::LeaderLiveness,
-        },
-        proposals::{in_flight::InFlight, propose_as_leader, read_index::read_index_as_leader},
-        snapshot::Snapshot,
-        state_machine::StateMachine,
-        types::{Proposal, TypeConfig, Vote},
+use crate::raft::{
+    Raft,
+    clock::Clocks,
+    codec::{self, Codec},
+    membership::{
+        addresses::Addresses,
+        comparison::History,
+        contact::{Contact, FollowerFault},
+        gate::{Gate, Stage, UnknownVoter},
+        leader_liveness::LeaderLiveness,
     },
-    state::ClusterState,
-    task::spawn,
+    proposals::{in_flight::InFlight, propose_as_leader, read_index::read_index_as_leader},
+    snapshot::Snapshot,
+    state_machine::StateMachine,
+    types::{Proposal, TypeConfig, Vote},
 };
 
 /// Deadline of the sender of a snapshot for the next block.

@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
+use weir_core::{Epoch, Error};
+use weir_state::{Command, MemberStatus, Response, consensus::Consensus};
 
 use super::{check, id_of, leader, raft_of, set_ref, until};
-use crate::{
-    Epoch, Error,
-    raft::{Consensus, RaftConfig},
-    simulation::operator,
-    state::{Command, MemberStatus, Response},
-};
+use crate::{raft::RaftConfig, simulation::operator};
 
 #[test]
 fn what_any_node_proposes_every_node_finds() {

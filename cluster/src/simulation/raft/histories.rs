@@ -4,17 +4,17 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
+use weir_state::{RefKey, consensus::Consensus};
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
 use crate::{
-    raft::{Barred, CatchUp, Consensus, Standing},
+    raft::{Barred, CatchUp, Standing},
     simulation::{
         cluster::Cluster,
         node::{self, Identity, Volume},
         operator,
         recorder::Recorder,
     },
-    state::RefKey,
 };
 
 async fn push(cluster: &Cluster, name: &str, count: u64) -> Vec<RefKey> {

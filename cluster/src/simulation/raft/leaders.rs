@@ -3,13 +3,10 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use weir_state::{Command, Pin, RefKey, RefKind, consensus::Consensus};
 
 use super::{check, id_of, leader, raft_of, set_ref, until};
-use crate::{
-    raft::Consensus,
-    simulation::node::BEGAN,
-    state::{Command, Pin, RefKey, RefKind},
-};
+use crate::simulation::node::BEGAN;
 
 const DAY: u64 = 86_400;
 

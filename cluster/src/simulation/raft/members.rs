@@ -10,13 +10,13 @@ use std::{
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use weir_replication::peer::{Peers, client::GrpcPeers, dial::Dial, identity::RemovalNotice};
+use weir_state::{Command, LIVE_EPOCHS, consensus::Consensus};
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
 use crate::{
-    peer::{Peers, client::GrpcPeers, dial::Dial, identity::RemovalNotice},
-    raft::{Barred, Consensus},
+    raft::Barred,
     simulation::{cluster::Cluster, network::address, node, operator, recorder::Recorder},
-    state::{Command, LIVE_EPOCHS},
 };
 
 #[test]

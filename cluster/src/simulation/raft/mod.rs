@@ -13,13 +13,11 @@ mod members;
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
+use weir_core::{Digest, NodeId};
+use weir_state::{Command, RefKey, RefKind, RefValue};
 
 use super::{cluster::Cluster, leadership::known_leader, simulate};
-use crate::{
-    Digest, NodeId,
-    raft::{Barred, RaftConsensus},
-    state::{Command, RefKey, RefKind, RefValue},
-};
+use crate::raft::{Barred, RaftConsensus};
 
 /// Number of seeds of each script. They decide delays, ids and draws.
 const SEEDS: u64 = 3;

@@ -4,15 +4,14 @@ use std::{collections::BTreeSet, io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::sleep;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ClusterBlobs, Verified, put_blob},
-    chunking::purge::erasure_list,
     disk::{Disk, read_exact_at, replace_file},
-    replication::Replicated,
-    state::ChunkErasure,
     task::spawn_blocking,
 };
+use weir_replication::{chunking::purge::erasure_list, gateway::Replicated};
+use weir_state::ChunkErasure;
 
 /// This node's copy of the latest list. Without it, repair could restore erased chunks after a
 /// restart, from a node that has not erased them yet.

@@ -3,16 +3,14 @@
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use weir_admin::status::table;
+use weir_auth::access::{
+    Access, Permission,
+    edit::{self, Grant, TokenRule},
+};
 
 use super::{change, get, new_token};
-use crate::{
-    access::{
-        Access, Permission,
-        edit::{self, Grant, TokenRule},
-    },
-    cli::{NodeArgs, say, say_json, terminal::note},
-    status::table,
-};
+use crate::cli::{NodeArgs, say, say_json, terminal::note};
 
 /// Create, list and revoke the tokens of clients
 ///

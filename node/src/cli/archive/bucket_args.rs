@@ -4,13 +4,11 @@ use std::path::{self, Path};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use weir_cluster::state::archive::{BucketConfig, CredentialSource};
-
-use crate::{
-    admin::archive::{ENVIRONMENT, INSTANCE_METADATA},
-    archive::bucket::Location,
-    outbound, text_file,
-};
+use weir_admin::archive::{ENVIRONMENT, INSTANCE_METADATA};
+use weir_archive::bucket::Location;
+use weir_core::text_file;
+use weir_net::outbound;
+use weir_state::archive::{BucketConfig, CredentialSource};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const DEFAULT_PROFILE: &str = "default";

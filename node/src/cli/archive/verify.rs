@@ -4,17 +4,14 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
-use weir_cluster::types::printable::printable;
+use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
 
 use super::next;
-use crate::{
-    cli::{
-        Output,
-        admin_client::{self, Client},
-        terminal::ProgressLine,
-    },
-    status::bytes_text,
+use crate::cli::{
+    Output,
+    admin_client::{self, Client},
+    terminal::ProgressLine,
 };
 
 /// Check the packs in the bucket, and that every archived ref has all its blobs there

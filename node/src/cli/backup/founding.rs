@@ -4,26 +4,22 @@ use std::{collections::BTreeMap, io};
 
 use anyhow::{Context, anyhow};
 use serde::Serialize;
-use weir_cluster::{
-    BlobHash, ClusterId, Digest, NodeId,
-    raft::recovery::{self, RefCounts},
-    state::{
-        BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
-        Settings,
-        archive::{Archive, CredentialSource, History},
-        settings::MAX_INITIAL_NODES,
-    },
+use weir_archive::backup_format::Verified;
+use weir_auth::{access::Access, tls::ClusterCa};
+use weir_cluster::raft::recovery;
+use weir_core::{BlobHash, ClusterId, Digest, NodeId, types::units::display::time_text};
+use weir_state::{
+    BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
+    Settings,
+    archive::{Archive, CredentialSource, History},
+    refs::{RefCounts, rows::ref_of_row},
+    settings::MAX_INITIAL_NODES,
 };
 
 use super::{ONLY_AT_FIRST, Source, unknown_history};
 use crate::{
-    access::Access,
-    admin::ref_of_row,
-    backup::Verified,
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
-    status::time_text,
-    tls::ClusterCa,
 };
 
 /// The revision of everything that is restored.

@@ -17,11 +17,11 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
-use weir_cluster::{raft::recovery::RefCounts, state::upstreams::Upstreams};
 use weir_proto::cluster::{
     DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, ListUpstreamsRequest, RefFilter,
     RefRow,
 };
+use weir_state::{refs::RefCounts, upstreams::Upstreams};
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
 use super::{
@@ -30,14 +30,16 @@ use super::{
     block_on, say,
     terminal::{ProgressLine, note, say_json},
 };
-pub(super) use crate::backup::BackupRef;
-use crate::{
-    admin::{row_of_ref, upstreams},
-    backup::{BackupNode, BackupPurge, Head, VERSION, Writer},
+use weir_admin::upstreams;
+pub(super) use weir_archive::backup_format::BackupRef;
+use weir_archive::backup_format::{BackupNode, BackupPurge, Head, VERSION, Writer};
+use weir_core::{
     clock::unix_now,
-    data_dir::{DataDir, Salvaged},
-    status::{duration_text, time_text},
+    types::units::display::{duration_text, time_text},
 };
+use weir_state::refs::rows::row as row_of_ref;
+
+use crate::data_dir::{DataDir, Salvaged};
 
 /// The setting that has no effect after the beginning of a cluster.
 const ONLY_AT_FIRST: &str = "initial_nodes";

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
-use weir_cluster::types::printable::printable;
+use weir_admin::pin_label;
+use weir_archive::backup_format::Head;
+use weir_core::types::printable::printable;
 use weir_proto::cluster::{NamedPin, Pin, RefRow};
+use weir_state::refs::rows::pins_of_row;
 
 use super::Source;
-use crate::{
-    admin::{pin_label, pins_of_row},
-    backup::Head,
-};
 
 /// Most pin names in the error for an unknown one.
 const LISTED_NAMES: usize = 200;

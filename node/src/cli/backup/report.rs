@@ -3,15 +3,13 @@
 use std::process::ExitCode;
 
 use serde::Serialize;
-use weir_cluster::types::printable::printable;
+use weir_auth::access::AccessChanges;
+use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
 
-use crate::{
-    access::AccessChanges,
-    cli::{
-        say,
-        terminal::{note, say_json},
-    },
+use crate::cli::{
+    say,
+    terminal::{note, say_json},
 };
 
 #[derive(Default, Serialize)]

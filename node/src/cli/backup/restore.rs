@@ -5,11 +5,14 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures::stream;
-use weir_cluster::{ring::WEIGHT_LIMIT, state::archive::ArchiveConfig};
+use weir_admin::{archive, upstreams};
+use weir_archive::backup_format::{BackupNode, Head, Verified};
+use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{
     AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules,
     SetArchiveRequest, SettleRequest,
 };
+use weir_state::{archive::ArchiveConfig, membership::labels::check_label, ring::WEIGHT_LIMIT};
 
 use super::{
     ONLY_AT_FIRST, Source, purges,
@@ -17,18 +20,12 @@ use super::{
     report::{Report, warn_of_access_changes},
     unknown_history,
 };
-use crate::{
-    access::AccessChanges,
-    admin::{archive, upstreams},
-    backup::{BackupNode, Head, Verified},
-    cli::{
-        NodeArgs,
-        admin_client::{self, Client},
-        archive::{BucketArgs, current_config},
-        block_on, say,
-        terminal::{ProgressLine, note},
-    },
-    config::check_label,
+use crate::cli::{
+    NodeArgs,
+    admin_client::{self, Client},
+    archive::{BucketArgs, current_config},
+    block_on, say,
+    terminal::{ProgressLine, note},
 };
 
 /// Refs that are restored by one call.
@@ -206,7 +203,7 @@ impl Restore {
         } in nodes
         {
             let known = status.nodes.iter().find(|node| node.id == *id);
-            let is_as_before = |node: &crate::status::NodeStatus| {
+            let is_as_before = |node: &weir_admin::status::NodeStatus| {
                 (&node.zone, &node.host, node.weight) == (zone, host, *weight)
             };
             match known {

@@ -8,20 +8,18 @@ use std::{
 
 use anyhow::{Context, ensure};
 use futures::TryStreamExt;
-use weir_cluster::state::archive::BucketConfig;
+use weir_archive::{
+    backup_format::Verified,
+    backups,
+    bucket::{Bucket, BucketError, Location},
+};
+use weir_state::archive::BucketConfig;
 
 use super::STANDARD;
-use crate::{
-    archive::{
-        backups,
-        bucket::{Bucket, BucketError, Location},
-    },
-    backup::Verified,
-    cli::{
-        archive::BucketArgs,
-        block_on,
-        terminal::{ProgressLine, note},
-    },
+use crate::cli::{
+    archive::BucketArgs,
+    block_on,
+    terminal::{ProgressLine, note},
 };
 
 const NO_TEMPORARY_FILE: &str = "cannot copy it to a temporary file (TMPDIR)";
@@ -157,10 +155,11 @@ mod tests {
     use std::sync::Arc;
 
     use object_store::memory::InMemory;
-    use weir_cluster::{ClusterId, state::ClusterState};
+    use weir_archive::backup_format::{Head, Writer};
+    use weir_core::ClusterId;
+    use weir_state::ClusterState;
 
     use super::*;
-    use crate::backup::{Head, Writer};
 
     #[tokio::test]
     async fn a_damaged_backup_is_skipped_unless_it_was_named() {

@@ -6,12 +6,12 @@ use std::{
 };
 
 use anyhow::Context;
-use weir_cluster::{
+use weir_core::{
     DigestFunction,
-    state::ContentHash,
     types::{digest::hash_of_hex, hasher::Hasher},
 };
 use weir_proto::cluster::BlobHashes;
+use weir_state::ContentHash;
 
 /// The hashes of each blob. What looks like a digest is one; `./NAME` is always a file.
 pub(super) fn resolve(arguments: &[String]) -> anyhow::Result<Vec<BlobHashes>> {

@@ -7,12 +7,12 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use weir_core::types::units::display::time_text;
 use weir_proto::cluster::{
     LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, list_purges_response::Node,
 };
 
 use super::{NodeArgs, Output, admin_client, block_on, say, terminal::note};
-use crate::status::time_text;
 
 /// Erase blobs from every disk, such as a file with a leaked secret
 #[derive(Args)]

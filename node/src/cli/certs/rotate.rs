@@ -5,12 +5,10 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::ensure;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
+use weir_net::pem::read_certificates;
 use weir_proto::cluster::RotateCaRequest;
 
-use crate::{
-    cli::{NodeArgs, admin_client, block_on, duration, say, say_json},
-    tls::read_certificates,
-};
+use crate::cli::{NodeArgs, admin_client, block_on, duration, say, say_json};
 
 /// Replace the CA between the nodes of a running cluster
 ///
@@ -66,7 +64,8 @@ impl Rotate {
 impl Switch {
     pub(super) fn run(&self, json: bool) -> anyhow::Result<()> {
         ensure!(
-            !crate::text_file::read(&self.file).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
+            !weir_core::text_file::read(&self.file)
+                .is_ok_and(|text| text.contains("PRIVATE KEY-----")),
             "{} holds a private key; name the file that clients have, as \
              `weir client-config --print-ca` prints it",
             self.file.display()

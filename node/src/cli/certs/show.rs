@@ -3,13 +3,12 @@
 use std::path::Path;
 
 use anyhow::Context;
+use weir_admin::status::table;
+use weir_auth::tls::{CertificateNames, authority, certificate_expiry};
+use weir_core::{clock::seconds_until, types::units::display::duration_text};
+use weir_net::pem::read_certificates;
 
-use crate::{
-    cli::say,
-    clock::seconds_until,
-    status::{duration_text, table},
-    tls::{CertificateNames, authority, certificate_expiry, read_certificates},
-};
+use crate::cli::say;
 
 pub(super) fn show(dir: &Path, json: bool) -> anyhow::Result<()> {
     let entries = dir.read_dir();

@@ -10,15 +10,14 @@ use std::{
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-use weir_cluster::{retention::rules::Rules, state::Settings};
+use weir_auth::{access::Access, tls};
+use weir_core::text_file;
+use weir_net::outbound::Outbound;
+use weir_replication::retention::rules::Rules;
+use weir_state::Settings;
 
 use super::{ConfigArgs, Output, init::apply_setting, say, say_json, terminal::note, variables};
-use crate::{
-    access::Access,
-    config::{Config, ConfigError},
-    outbound::Outbound,
-    text_file, tls,
-};
+use crate::config::{Config, ConfigError};
 
 /// Check a configuration file and print it with every default filled in
 ///

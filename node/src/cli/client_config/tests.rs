@@ -4,9 +4,9 @@
 use std::process::Command;
 
 use clap::{Parser, ValueEnum};
+use weir_api::client_config::{client::shell_word, tools::Output};
 
 use super::*;
-use crate::client_config::{client::shell_word, tools::Output};
 
 const TLS: &str = "https://cache.example:8980";
 const PLAIN: &str = "http://cache.example:8980";

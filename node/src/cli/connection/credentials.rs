@@ -10,12 +10,9 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
-
-use crate::{
-    outbound::TlsClient,
-    text_file,
-    tls::{read_certificates, read_identity},
-};
+use weir_auth::tls::read_identity;
+use weir_core::text_file;
+use weir_net::{outbound::TlsClient, pem::read_certificates};
 
 /// An empty value counts as unset, because CI systems expand a missing secret to that.
 #[derive(Args, Clone, Default)]
@@ -157,8 +154,9 @@ fn read_ca(ca: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 mod tests {
     use std::fs;
 
+    use weir_auth::tls::ClusterCa;
+
     use super::*;
-    use crate::tls::ClusterCa;
 
     #[test]
     fn a_token_is_read_as_people_copy_it() {

@@ -10,10 +10,12 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
-use weir_cluster::dial;
+use weir_net::{
+    dial,
+    outbound::{Outbound, Proxy},
+};
 
 use super::address::Endpoint;
-use crate::outbound::{Outbound, Proxy};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

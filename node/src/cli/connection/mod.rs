@@ -31,8 +31,9 @@ pub use self::{
     credentials::CredentialArgs,
     dialer::{Dialer, DialerError},
 };
+use weir_net::outbound::Proxy;
+
 use super::terminal::warn_once;
-use crate::outbound::Proxy;
 
 /// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);

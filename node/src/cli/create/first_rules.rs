@@ -11,17 +11,19 @@ use std::{
 
 use anyhow::{Context, bail};
 use clap::Args;
+use weir_auth::{
+    access::{Access, Identity, Permission},
+    tls::authority::{self, PRIVATE},
+};
+use weir_core::text_file;
 
 use crate::{
-    access::{Access, Identity, Permission},
     cli::{
         ConfigArgs, Output,
         access::{new_token, token_entry},
         terminal::note,
     },
     config::Config,
-    text_file,
-    tls::authority::{self, PRIVATE},
 };
 
 /// Name of the token with which a new cluster takes pushes.

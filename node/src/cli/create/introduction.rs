@@ -5,14 +5,13 @@
 
 use std::{env, fs, path::PathBuf};
 
-use crate::{
-    access::Permission,
-    client_config::{
-        buildstream_config,
-        client::{Auth, Role},
-    },
-    config::Config,
+use weir_api::client_config::{
+    buildstream_config,
+    client::{Auth, Role},
 };
+use weir_auth::access::Permission;
+
+use crate::config::Config;
 
 /// Where an operator gets the push token.
 pub(super) enum TokenSource {

@@ -2,14 +2,13 @@
 
 use std::{fmt::Write, path::Path};
 
-use super::Layout;
-use crate::{
-    client_config::{
-        buildstream_config,
-        client::{Auth, Role},
-    },
-    status::ClusterStatus,
+use weir_admin::status::ClusterStatus;
+use weir_api::client_config::{
+    buildstream_config,
+    client::{Auth, Role},
 };
+
+use super::Layout;
 
 /// The start banner: the nodes, and the client configuration to paste.
 pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> String {

@@ -19,11 +19,13 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
-use weir_cluster::{
+use weir_admin::status::ClusterStatus;
+use weir_auth::tls::ClusterCa;
+use weir_core::{
     NodeId,
     disk::{RealDisk, replace_file},
-    state::Settings,
 };
+use weir_state::Settings;
 
 use self::{
     layout::{DevNode, Layout},
@@ -34,7 +36,7 @@ use super::{
     join::{self, JoinWait},
     say,
 };
-use crate::{data_dir::Founding, status::ClusterStatus, tls::ClusterCa};
+use crate::data_dir::Founding;
 
 /// Time limit until every node serves.
 const READY_LIMIT: Duration = Duration::from_secs(60);
@@ -78,7 +80,7 @@ pub(super) struct Dev {
     replicas: Option<u32>,
 
     /// Bytes that each node may use for blobs, e.g. 100GiB
-    #[arg(long, value_name = "BYTES", value_parser = weir_cluster::types::units::parse_bytes, default_value = "20GiB")]
+    #[arg(long, value_name = "BYTES", value_parser = weir_core::types::units::parse_bytes, default_value = "20GiB")]
     capacity: u64,
 
     /// Override a key of every node's weir.toml or, for a new cluster, a cluster

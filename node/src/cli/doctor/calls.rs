@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use rand::RngCore;
 use tonic::{Code, Status};
-use weir_cluster::{Digest, DigestFunction};
+use weir_core::{Digest, DigestFunction};
 use weir_proto::{
     asset::{FetchBlobRequest, fetch_client::FetchClient},
     reapi::{
@@ -15,14 +15,12 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
+use weir_reapi::digest;
 
 use super::report::{Failed, Report};
-use crate::{
-    cli::{
-        connection::{Address, ClientArgs, Connection, Target},
-        whoami::{self, Introduction},
-    },
-    service::reapi_digest,
+use crate::cli::{
+    connection::{Address, ClientArgs, Connection, Target},
+    whoami::{self, Introduction},
 };
 
 const BLOB_BYTES: usize = 64 << 10;
@@ -246,7 +244,7 @@ fn new_blob() -> Bytes {
 }
 
 fn digest(blob: &[u8]) -> weir_proto::reapi::Digest {
-    reapi_digest::to_wire(Digest::of(blob))
+    digest::to_wire(Digest::of(blob))
 }
 
 async fn in_time<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

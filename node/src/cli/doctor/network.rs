@@ -4,19 +4,16 @@ use std::{env, time::Instant};
 
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
+use weir_core::{clock::unix_now, types::units::display::time_text};
 use x509_parser::parse_x509_certificate;
 
 use super::report::{Failed, Report};
-use crate::{
-    cli::{
-        connection::{
-            Target,
-            dial::{self, DialError, Stream},
-        },
-        variables,
+use crate::cli::{
+    connection::{
+        Target,
+        dial::{self, DialError, Stream},
     },
-    clock::unix_now,
-    status::time_text,
+    variables,
 };
 
 /// A certificate that ends sooner gets a warning.

@@ -4,7 +4,7 @@ use std::{fmt::Display, process::ExitCode};
 
 use serde::Serialize;
 use serde_json::json;
-use weir_cluster::types::printable::printable;
+use weir_core::types::printable::printable;
 
 use crate::cli::{Output, connection::Address, say};
 

@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 use crate::cli::blob_directory::BlobDirectory;
 

@@ -5,23 +5,18 @@ use std::{fs::File, io::Read, path::Path};
 use anyhow::{Context, bail, ensure};
 use prost::Message;
 use prost_types::{Any, Timestamp};
-use weir_cluster::{
-    Digest,
-    blob::SMALL_BLOB_BYTES,
-    state::refs::{RefKind, artifact_name},
-};
+use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 use weir_proto::{
     asset::{FetchBlobResponse, FetchDirectoryResponse, Qualifier},
     reapi,
 };
+use weir_reapi::{artifact, digest};
+use weir_state::refs::{RefKind, artifact_name};
 
 use super::layout::{BlobFile, RefFile, RefFormat};
-use crate::{
-    cli::{
-        backup::BackupRef,
-        blob_directory::{BlobDirectory, SOURCE_PREFIX, SavedRef, SourceRecord},
-    },
-    service::{artifact, reapi_digest},
+use crate::cli::{
+    backup::BackupRef,
+    blob_directory::{BlobDirectory, SOURCE_PREFIX, SavedRef, SourceRecord},
 };
 
 /// A ref to import.
@@ -102,7 +97,7 @@ impl RefFile {
             }
             RefFormat::ElementSources => {
                 let files = SourceRecord::decode(bytes)?.files;
-                reapi_digest::required(files.as_ref(), "files")?;
+                digest::required(files.as_ref(), "files")?;
                 return self.self_targeted(format!("{SOURCE_PREFIX}{name}"), bytes);
             }
             RefFormat::Artifact => {
@@ -146,7 +141,7 @@ impl RefFile {
             digest: Digest::of(bytes),
             is_compressed: false,
         };
-        let wire = reapi_digest::to_wire(target.digest);
+        let wire = digest::to_wire(target.digest);
         let mut found = self.found(RefKind::Blob, uri, Some(wire))?;
         found.saved.target_file = Some(self.path.clone());
         Ok(Record::Ref(Box::new(found), Some(target)))
@@ -158,7 +153,7 @@ impl RefFile {
         uri: String,
         target: Option<reapi::Digest>,
     ) -> anyhow::Result<FoundRef> {
-        let target = reapi_digest::required(target.as_ref(), "its digest")?;
+        let target = digest::required(target.as_ref(), "its digest")?;
         Ok(FoundRef {
             saved: SavedRef::new(kind, uri, target),
             objects: self.objects.clone(),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::anyhow;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
-use weir_cluster::{Digest, state::refs::RefKind, task::spawn_blocking};
+use weir_core::{Digest, clock::unix_now, task::spawn_blocking};
 use weir_proto::{
     asset::{
         FetchBlobRequest, FetchDirectoryRequest, PushBlobRequest, PushDirectoryRequest,
@@ -21,6 +21,8 @@ use weir_proto::{
     },
     reapi,
 };
+use weir_reapi::digest::to_wire;
+use weir_state::refs::RefKind;
 
 use super::{
     layout::BlobFile,
@@ -28,11 +30,7 @@ use super::{
     totals::{FailedRef, Imported, Sum},
     upload::Uploader,
 };
-use crate::{
-    cli::{admin_client, blob_directory::Closure, terminal::ProgressLine},
-    clock::unix_now,
-    service::reapi_digest::to_wire,
-};
+use crate::cli::{admin_client, blob_directory::Closure, terminal::ProgressLine};
 
 /// Refs that are under way at once.
 const REFS_AT_ONCE: usize = 8;

@@ -1,9 +1,9 @@
 //! What `weir import` reports.
 
 use serde::Serialize;
-use weir_cluster::types::printable::printable;
+use weir_core::types::{printable::printable, units::display::bytes_text};
 
-use crate::{cli::terminal::note, status::bytes_text};
+use crate::cli::terminal::note;
 
 /// Totals of the imported blobs.
 #[derive(Clone, Copy, Default, Serialize)]

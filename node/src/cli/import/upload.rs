@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use weir_cluster::{Digest, DigestFunction, task::spawn_blocking};
+use weir_core::{Digest, DigestFunction, task::spawn_blocking};
 use weir_proto::{
     bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
     reapi::{
@@ -19,15 +19,13 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
+use weir_reapi::digest::to_wire;
 
 use super::{layout::BlobFile, totals::Sum};
-use crate::{
-    cli::{
-        admin_client,
-        connection::{Address, Connection, explain},
-        terminal::{ProgressLine, note},
-    },
-    service::reapi_digest::to_wire,
+use crate::cli::{
+    admin_client,
+    connection::{Address, Connection, explain},
+    terminal::{ProgressLine, note},
 };
 
 /// Digests in one FindMissingBlobs call: less than 1 MiB.

@@ -6,14 +6,16 @@ use std::{
 };
 
 use clap::Args;
+use weir_admin::status::{ClusterStatus, NodeStatus};
 use weir_proto::cluster::DrainRequest;
 
-use super::super::{
-    NodeArgs, Output, admin_client, block_on, duration, say,
-    terminal::{ProgressLine, note},
+use super::{
+    super::{
+        NodeArgs, Output, admin_client, block_on, duration, say,
+        terminal::{ProgressLine, note},
+    },
+    progress::Progress,
 };
-use super::progress::Progress;
-use crate::status::{ClusterStatus, NodeStatus};
 
 /// Interval of status polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -175,8 +177,9 @@ fn waits_for(status: &ClusterStatus, node: &NodeStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weir_admin::status::{EpochStatus, RepairStatus};
+
     use super::*;
-    use crate::status::{EpochStatus, RepairStatus};
 
     fn status(node: NodeStatus) -> ClusterStatus {
         ClusterStatus {

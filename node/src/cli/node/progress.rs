@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::status::{bytes_text, duration_text};
+use weir_core::types::units::display::{bytes_text, duration_text};
 
 /// Window of the average: long enough for a steady figure, short enough to notice a
 /// change of the rate.

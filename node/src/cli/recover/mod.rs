@@ -8,11 +8,12 @@ use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_cluster::{
-    ClusterId, NodeId,
+use weir_admin::status::share_text;
+use weir_cluster::raft::recovery::{self, LogEnd, Salvage};
+use weir_core::{ClusterId, NodeId, types::units::display::names_text};
+use weir_state::{
+    ClusterState,
     placement::{failure_impact::slots_without, view::View},
-    raft::recovery::{self, LogEnd, Salvage},
-    state::ClusterState,
 };
 
 use self::survey::Survey;
@@ -23,7 +24,6 @@ use super::{
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
-    status::{names_text, share_text},
 };
 
 /// Most former clusters whose members a node recognizes.

@@ -8,17 +8,16 @@ use std::{
 use anyhow::{bail, ensure};
 use futures::future::join_all;
 use tokio::sync::watch;
-use weir_cluster::{
-    NodeId,
-    raft::{
-        Located, Reply, locate,
-        recovery::{LogEnd, Salvage},
-    },
-    state::ClusterState,
+use weir_auth::tls::NodeTls;
+use weir_cluster::raft::{
+    Located, Reply, locate,
+    recovery::{LogEnd, Salvage},
 };
+use weir_core::{NodeId, types::units::display::names_text};
+use weir_state::ClusterState;
 
 use super::names;
-use crate::{config::Config, data_dir::DataDir, status::names_text, tls::NodeTls};
+use crate::{config::Config, data_dir::DataDir};
 
 pub(super) struct Survey {
     /// Other members that respond, with what they say if their version can.

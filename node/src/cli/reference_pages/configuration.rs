@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeSet, mem};
 
-use weir_cluster::{state::Settings, types::units::exact_bytes};
+use weir_core::types::units::exact_bytes;
+use weir_state::Settings;
 
 use super::markdown::{code, prose, table};
 use crate::config::Config;

@@ -13,13 +13,13 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::TryStreamExt;
 use serde_json::json;
-use weir_cluster::types::printable::printable;
+use weir_core::types::printable::printable;
+use weir_reapi::inspect::{
+    Content, Entry, Node, Part, Source, Walk, log::plain_text, resolve, tar, totals,
+};
 
 use super::remote::{Remote, RemoteArgs};
-use crate::{
-    cli::terminal::try_say,
-    inspect::{Content, Entry, Node, Part, Source, Walk, log::plain_text, resolve, tar, totals},
-};
+use crate::cli::terminal::try_say;
 
 /// A longer line of a log is printed in pieces.
 const LINE_BYTES: usize = 1 << 20;

@@ -4,16 +4,14 @@ use std::{fmt::Write, process::ExitCode};
 
 use clap::Args;
 use serde_json::json;
-use weir_cluster::types::printable::printable;
+use weir_core::types::printable::printable;
+use weir_reapi::inspect::{
+    comparison::{Changed, Comparison},
+    file_changes::{FileChange, FileChanges},
+};
 
 use super::remote::RemoteArgs;
-use crate::{
-    cli::{say, say_json},
-    inspect::{
-        comparison::{Changed, Comparison},
-        file_changes::{FileChange, FileChanges},
-    },
-};
+use crate::cli::{say, say_json};
 
 /// Explain why an element was built again, and list the files that differ
 ///

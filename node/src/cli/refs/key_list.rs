@@ -3,12 +3,9 @@
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context, bail, ensure};
-use weir_cluster::{state::refs::artifact_name::ArtifactName, types::printable::printable};
-
-use crate::{
-    admin::artifact_keys::{KEY_DIGITS, MAX_KEYS, SHORT_KEY_DIGITS},
-    text_file,
-};
+use weir_admin::artifact_keys::MAX_KEYS;
+use weir_core::{text_file, types::printable::printable};
+use weir_state::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
 
 /// The words of the states that `bst show` prints beside a key.
 const STATES: [&str; 7] = [

@@ -3,16 +3,15 @@
 use std::io::IsTerminal;
 
 use serde_json::{Value, json};
-use weir_cluster::types::printable::printable;
+use weir_core::{
+    clock::unix_now,
+    types::{printable::printable, units::display::time_text},
+};
 use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
+use weir_state::refs::rows::pins_of_row;
 
 use super::Selection;
-use crate::{
-    admin::pins_of_row,
-    cli::{say, terminal::note},
-    clock::unix_now,
-    status::time_text,
-};
+use crate::cli::{say, terminal::note};
 
 /// Widths of the columns for identity and instance on a terminal. Rows are printed as they come.
 const WIDTHS: (usize, usize) = (16, 10);

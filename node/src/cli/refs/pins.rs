@@ -9,26 +9,27 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use futures::{TryStreamExt, stream::BoxStream};
 use tonic::{Code, Status};
-use weir_cluster::retention::document::{is_forever, minutes_warning};
 use weir_proto::cluster::{
     AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
 };
+use weir_replication::retention::document::{is_forever, minutes_warning};
 
 pub(super) use self::list::list;
+use weir_core::{
+    clock::{seconds_until, unix_now},
+    types::units::display::{duration_text, time_text},
+};
+use weir_state::refs::rows::pins_of_row;
+
 use self::previous_release::started;
 use super::{
     Empty, Selection,
     output::{Lines, pin_document, pin_text, row_document},
 };
-use crate::{
-    admin::pins_of_row,
-    cli::{
-        admin_client,
-        terminal::{note, say_json, warn_once},
-        times,
-    },
-    clock::{seconds_until, unix_now},
-    status::{duration_text, time_text},
+use crate::cli::{
+    admin_client,
+    terminal::{note, say_json, warn_once},
+    times,
 };
 
 /// Different pins that a summary names.

@@ -6,16 +6,14 @@ use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 use tonic::{Code, Status, Streaming};
-use weir_cluster::{Digest, types::digest};
+use weir_api::browse::catalog::Selector;
+use weir_core::{Digest, types::digest};
 use weir_proto::cluster::{
     FindArtifactsRequest, PeekBlobsRequest, ReadBlobsResponse, browse_client::BrowseClient,
 };
+use weir_reapi::inspect::{Artifact, Content, Error, Source, Target};
 
-use crate::{
-    browse::catalog::Selector,
-    cli::{NodeArgs, connection::Connection},
-    inspect::{Artifact, Content, Error, Source, Target},
-};
+use crate::cli::{NodeArgs, connection::Connection};
 
 #[derive(Args)]
 pub(super) struct RemoteArgs {

@@ -5,21 +5,20 @@ use std::{collections::BTreeSet, path::PathBuf, process::ExitCode};
 use anyhow::{bail, ensure};
 use clap::Args;
 use tonic::{Code, Status, Streaming};
-use weir_cluster::{
-    state::refs::artifact_name::{ArtifactName, normal_element},
-    types::{glob::Glob, printable::printable},
-};
+use weir_admin::{artifact_keys::ArtifactKeys, pin_label};
+use weir_core::types::{glob::Glob, printable::printable};
 use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
+use weir_state::refs::{
+    artifact_name::{ArtifactName, normal_element},
+    rows::pins_of_row,
+};
 
 use super::key_list;
-use crate::{
-    admin::{artifact_keys::ArtifactKeys, pin_label, pins_of_row},
-    cli::{
-        NodeArgs,
-        admin_client::{self, Client},
-        terminal::note,
-        times::Moment,
-    },
+use crate::cli::{
+    NodeArgs,
+    admin_client::{self, Client},
+    terminal::note,
+    times::Moment,
 };
 
 #[derive(Args)]

@@ -8,16 +8,13 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
-use weir_cluster::types::printable::printable;
+use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 
 use super::{Empty, Reading, Selection, output};
-use crate::{
-    cli::{
-        admin_client, say,
-        terminal::{ProgressLine, note},
-    },
-    status::bytes_text,
+use crate::cli::{
+    admin_client, say,
+    terminal::{ProgressLine, note},
 };
 
 /// A check that is faster than this shows no progress.

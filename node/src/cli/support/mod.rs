@@ -14,6 +14,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use flate2::{Compression, write::GzEncoder};
 use serde_json::json;
+use weir_core::clock::unix_now;
 use weir_proto::cluster::DiagnosticsRequest;
 
 use self::redact::Redactor;
@@ -21,7 +22,6 @@ use super::{
     ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, say_json,
     terminal::note,
 };
-use crate::clock::unix_now;
 
 /// Last lines of a log that are taken: some megabytes.
 const LOG_LINES: usize = 20_000;

@@ -8,8 +8,10 @@ use jsonwebtoken::dangerous::insecure_decode_claims;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use tokio::time::sleep;
+use weir_auth::access::https::SecureUrl;
+use weir_core::clock::unix_now;
 
-use crate::{access::https::SecureUrl, cli::connection::clean_token, clock::unix_now};
+use crate::cli::connection::clean_token;
 
 /// Variables that the runner sets in a job with the permission `id-token: write`.
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";

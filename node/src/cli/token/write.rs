@@ -12,12 +12,10 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
+use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
-use crate::{
-    cli::terminal::note,
-    tls::authority::{self, PRIVATE},
-};
+use crate::cli::terminal::note;
 
 /// Longest pause after a renewal has failed.
 const RETRY: Duration = Duration::from_secs(10);

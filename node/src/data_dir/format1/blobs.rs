@@ -21,7 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use weir_cluster::{Digest, blob::Verified};
+use weir_core::{Digest, blob::Verified};
 
 use super::{list, u32_at, values};
 use crate::data_dir::BLOBS;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! There is no `ca.pem`: nodes talked in plain text. Manifests are blobs that refs name by their
-//! digest, so they cannot be rewritten; `weir_cluster::state::refs::manifest` still reads them.
+//! digest, so they cannot be rewritten; `weir_state::refs::manifest` still reads them.
 
 pub(super) mod blobs;
 pub(super) mod raft;
@@ -24,7 +24,7 @@ use std::{
 use anyhow::Context;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use weir_cluster::{ClusterId, NodeId};
+use weir_core::{ClusterId, NodeId};
 
 use super::{
     FORMAT, Founding, IDENTITY_FILE, Identity, Origin, boots::BOOTS_FILE, identity::hex_id,

@@ -15,13 +15,13 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::{
+use weir_cluster::raft::import::{self, Header, LogId, Marks, Payload};
+use weir_core::{
     NodeId,
     disk::RealDisk,
     journal::{BadRecord, Journal, Position},
-    raft::import::{self, Header, LogId, Marks, Payload},
-    state::{Ref, RefKey},
 };
+use weir_state::{Ref, RefKey};
 
 use super::{
     damaged, list, u32_at,

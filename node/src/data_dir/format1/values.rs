@@ -10,11 +10,9 @@ use std::{
 };
 
 use serde::{Deserialize, de::DeserializeOwned};
-use weir_cluster::{
-    ClusterId, Epoch, Keyspace, NodeId,
-    raft::import,
-    state::{self, ClusterVersion, RequestId},
-};
+use weir_cluster::raft::import;
+use weir_core::{ClusterId, Epoch, Keyspace, NodeId};
+use weir_state::{ClusterVersion, RequestId};
 
 use super::damaged;
 
@@ -214,21 +212,21 @@ impl From<SnapshotHeader> for import::Header {
             last: old.last.map(Into::into),
             membership_entry: old.membership_entry.map(Into::into),
             membership: old.membership.into(),
-            state: state::ClusterState {
+            state: weir_state::ClusterState {
                 cluster: old.cluster,
                 version: old.cluster.map(|_| CLUSTER_VERSION).unwrap_or_default(),
                 settings: old.settings.into(),
                 members: by_node(old.members),
                 removed: old.removed,
                 epochs: old.epochs.into_iter().map(Into::into).collect(),
-                ..state::ClusterState::default()
+                ..weir_state::ClusterState::default()
             },
             recent: old.recent.into_iter().map(batch).collect(),
         }
     }
 }
 
-impl From<Command> for state::Command {
+impl From<Command> for weir_state::Command {
     fn from(old: Command) -> Self {
         match old {
             Command::Found(cluster, settings) => Self::InitCluster {
@@ -281,15 +279,15 @@ impl From<Command> for state::Command {
     }
 }
 
-impl From<Settings> for state::Settings {
+impl From<Settings> for weir_state::Settings {
     fn from(old: Settings) -> Self {
         Self {
             replicas: old.replicas,
             write_quorum: old.write_quorum,
             lease_seconds: old.lease_seconds,
             ref_reads: match old.ref_reads {
-                ReadMode::Available => state::ReadMode::Available,
-                ReadMode::Linearizable => state::ReadMode::Linearizable,
+                ReadMode::Available => weir_state::ReadMode::Available,
+                ReadMode::Linearizable => weir_state::ReadMode::Linearizable,
             },
             ref_patience_ms: old.ref_patience_ms,
             initial_nodes: old.initial_nodes,
@@ -301,7 +299,7 @@ impl From<Settings> for state::Settings {
     }
 }
 
-impl From<Member> for state::Member {
+impl From<Member> for weir_state::Member {
     fn from(old: Member) -> Self {
         Self {
             name: old.name,
@@ -312,22 +310,22 @@ impl From<Member> for state::Member {
             client_address: old.addresses.client,
             admin_address: old.addresses.admin,
             status: match old.status {
-                MemberStatus::Joining => state::MemberStatus::Joining,
-                MemberStatus::Active => state::MemberStatus::Active,
-                MemberStatus::Draining => state::MemberStatus::Draining,
+                MemberStatus::Joining => weir_state::MemberStatus::Joining,
+                MemberStatus::Active => weir_state::MemberStatus::Active,
+                MemberStatus::Draining => weir_state::MemberStatus::Draining,
             },
             boot: old.boot,
         }
     }
 }
 
-impl From<Share> for state::Share {
+impl From<Share> for weir_state::Share {
     fn from(Share { zone, host, weight }: Share) -> Self {
         Self { zone, host, weight }
     }
 }
 
-impl From<EpochPlan> for state::EpochPlan {
+impl From<EpochPlan> for weir_state::EpochPlan {
     fn from(old: EpochPlan) -> Self {
         Self {
             epoch: old.epoch,
@@ -338,13 +336,13 @@ impl From<EpochPlan> for state::EpochPlan {
     }
 }
 
-impl From<RefKey> for state::RefKey {
+impl From<RefKey> for weir_state::RefKey {
     fn from(old: RefKey) -> Self {
         Self {
             kind: match old.kind {
-                RefKind::Blob => state::RefKind::Blob,
-                RefKind::Directory => state::RefKind::Directory,
-                RefKind::BuildStream1 => state::RefKind::BuildStream1,
+                RefKind::Blob => weir_state::RefKind::Blob,
+                RefKind::Directory => weir_state::RefKind::Directory,
+                RefKind::BuildStream1 => weir_state::RefKind::BuildStream1,
             },
             instance: old.instance,
             uri: old.uri,
@@ -353,7 +351,7 @@ impl From<RefKey> for state::RefKey {
     }
 }
 
-impl From<RefValue> for state::RefValue {
+impl From<RefValue> for weir_state::RefValue {
     fn from(old: RefValue) -> Self {
         Self {
             digest: old.digest.into(),
@@ -366,7 +364,7 @@ impl From<RefValue> for state::RefValue {
     }
 }
 
-impl From<Digest> for weir_cluster::Digest {
+impl From<Digest> for weir_core::Digest {
     fn from(Digest(hash, size): Digest) -> Self {
         let space = Keyspace::SHARED;
         Self { hash, size, space }

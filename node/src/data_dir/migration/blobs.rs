@@ -5,7 +5,7 @@ use std::{fs::File, io::Read, path::Path, sync::Arc};
 use anyhow::Context;
 use futures::TryStreamExt;
 use tracing::{info, warn};
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{Held, Inventory, Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Stage, Verified},
     disk::RealDisk,

@@ -21,9 +21,11 @@ use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use anyhow::{Context, bail, ensure};
 use tracing::{info, warn};
-use weir_cluster::{
+use weir_auth::tls::ClusterCa;
+use weir_cluster::raft::import;
+use weir_core::{
     disk::{Disk, RealDisk, replace_file},
-    raft::import,
+    types::units::display::bytes_text,
 };
 
 use self::progress::Progress;
@@ -34,11 +36,7 @@ use super::{
     format1::{self, raft::RaftFiles},
     lock, read_identity, remove_tree,
 };
-use crate::{
-    config::{Config, NodeConfig},
-    status::bytes_text,
-    tls::ClusterCa,
-};
+use crate::config::{Config, NodeConfig};
 
 /// Working directory of a migration, and in it the new and the old files.
 const WORK: &str = "migration";

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use tempfile::TempDir;
-use weir_cluster::{Slot, blob::Inventory};
+use weir_core::{Slot, blob::Inventory};
 
 use super::*;
 use crate::{data_dir::DataDir, store::LocalStore};
@@ -70,7 +70,7 @@ fn damage(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
     fs::write(dir.join(name), bytes).unwrap();
 }
 
-async fn migrated_blobs(dir: &TempDir) -> Vec<weir_cluster::blob::Held> {
+async fn migrated_blobs(dir: &TempDir) -> Vec<weir_core::blob::Held> {
     let config = config(dir);
     migrate(&config).await.unwrap();
     let disk = Arc::new(RealDisk::new(dir.path().join(BLOBS)));
@@ -132,7 +132,7 @@ async fn blobs_keep_their_time_of_last_use() {
     let blobs = migrated_blobs(&dir).await;
     let idle = |name: &str| {
         let content: Vec<u8> = name.bytes().cycle().take(100).collect();
-        let digest = weir_cluster::Digest::of(&content);
+        let digest = weir_core::Digest::of(&content);
         blobs
             .iter()
             .find(|held| held.digest == digest)

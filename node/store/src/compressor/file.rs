@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{FRAME_BYTES, Frame},
     types::hasher::Hasher,

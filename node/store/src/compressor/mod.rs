@@ -22,7 +22,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use weir_cluster::{Digest, Error};
+use weir_core::{Digest, Error};
 
 use self::throttle::{Load, Throttle};
 use crate::{

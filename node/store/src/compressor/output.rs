@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use weir_cluster::{
+use weir_core::{
     Error,
     disk::{DiskFile, is_shortage},
 };

@@ -10,7 +10,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{FRAME_BYTES, Frame},
 };

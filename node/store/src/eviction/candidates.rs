@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 use super::policy::{Candidate, CandidateId, CandidateSource, EvictionOrder, Rank};
 use crate::{

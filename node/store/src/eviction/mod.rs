@@ -9,7 +9,7 @@ pub(crate) mod shares;
 
 use std::sync::Arc;
 
-use weir_cluster::Error;
+use weir_core::Error;
 
 use self::{
     candidates::CandidateList,

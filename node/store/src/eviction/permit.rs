@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::{sync::watch, time::timeout};
-use weir_cluster::Error;
+use weir_core::Error;
 
 /// Time after the end of a permit for which writes wait for the next: enough for an election. Later
 /// ones are rejected at once.

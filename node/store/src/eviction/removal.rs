@@ -6,11 +6,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use parking_lot::Mutex;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
-    results::{ResultEvent, ResultEvents},
     types::key::{ActionKey, BlobKind},
 };
+use weir_state::action_records::{ResultEvent, ResultEvents};
 
 use crate::{
     clock::{Clock, unix_now},

@@ -15,7 +15,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use weir_cluster::Error;
+use weir_core::Error;
 
 use super::{policy::CandidateId, removal::Remover};
 use crate::{

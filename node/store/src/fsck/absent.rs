@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 use super::FsckReport;
 use crate::{files, segments};

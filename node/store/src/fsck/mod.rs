@@ -14,7 +14,7 @@ use std::{
     path::Path,
 };
 
-use weir_cluster::{
+use weir_core::{
     Digest,
     disk::{Disk, DiskFile, read_exact_at},
     types::hasher::Hasher,

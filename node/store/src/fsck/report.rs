@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use serde::Serialize;
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 /// Most damages that are listed one by one; the count has all.
 const LISTED_MAX: usize = 1000;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{Summaries, Summary, Version, inventory::fingerprint},
     types::ids::SLOTS,

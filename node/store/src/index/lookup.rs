@@ -1,6 +1,6 @@
 //! Lookups by place in a segment and by prefix of the hash.
 
-use weir_cluster::{BlobHash, Digest, Keyspace, types::key::ActionKey};
+use weir_core::{BlobHash, Digest, Keyspace, types::key::ActionKey};
 
 use super::{Index, LargeEntry, SmallEntry, shard_of};
 use crate::{

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use hashbrown::HashTable;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{Lease, SMALL_BLOB_BYTES},
 };

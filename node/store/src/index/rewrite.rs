@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 use super::{Index, LargeEntry, SmallEntry, shard_of};
 use crate::{

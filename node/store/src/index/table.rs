@@ -9,7 +9,7 @@
 //! Invariant: `places` holds each index of `entries` once.
 
 use hashbrown::HashTable;
-use weir_cluster::Digest;
+use weir_core::Digest;
 
 use super::SmallEntry;
 

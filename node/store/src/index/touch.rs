@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use weir_cluster::{Digest, blob::Lease};
+use weir_core::{Digest, blob::Lease};
 
 use super::{Index, Shard, shard_of};
 use crate::{

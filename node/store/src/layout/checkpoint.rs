@@ -24,7 +24,7 @@
 
 use std::{io, path::Path};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     disk::{Disk, DiskFile, read_exact_at},
 };

@@ -18,7 +18,7 @@
 
 use std::io;
 
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     disk::{DiskFile, read_exact_at},
 };

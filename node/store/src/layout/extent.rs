@@ -205,7 +205,7 @@ impl FileExtent {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::blob::SMALL_BLOB_BYTES;
+    use weir_core::blob::SMALL_BLOB_BYTES;
 
     use super::*;
 

@@ -11,7 +11,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{FRAME_BYTES, Frame},
 };

@@ -1,8 +1,6 @@
 //! Packed forms of a digest, shared by the index and the files on disk.
 
-use weir_cluster::{
-    Digest, DigestFunction, Keyspace, blob::SMALL_BLOB_BYTES, types::key::BlobKind,
-};
+use weir_core::{Digest, DigestFunction, Keyspace, blob::SMALL_BLOB_BYTES, types::key::BlobKind};
 
 /// Bits of the size in a [`SmallKey`].
 const SIZE_BITS: u32 = 24;

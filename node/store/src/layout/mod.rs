@@ -22,7 +22,7 @@ pub(crate) mod scan;
 pub(crate) mod segment;
 pub(crate) mod trailer;
 
-use weir_cluster::blob::SMALL_BLOB_BYTES;
+use weir_core::blob::SMALL_BLOB_BYTES;
 
 pub(crate) use self::{
     extent::{Encoding, Extent, FileExtent, Footprint, Location},

@@ -17,7 +17,7 @@
 use std::{io, ops::Range};
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     blob::{SMALL_BLOB_BYTES, VerifiedPieces},
     disk::{DiskFile, read_exact_at},
@@ -359,7 +359,7 @@ fn header_crc(header: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::{
+    use weir_core::{
         blob::{Frame, Verified},
         testing::sample,
     };

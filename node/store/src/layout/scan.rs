@@ -10,7 +10,7 @@
 
 use std::{cell::LazyCell, collections::HashSet, io};
 
-use weir_cluster::{Digest, disk::DiskFile, types::key::BlobKind};
+use weir_core::{Digest, disk::DiskFile, types::key::BlobKind};
 
 use super::{
     ALIGN, Extent, Location, contents,

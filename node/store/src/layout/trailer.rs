@@ -18,7 +18,7 @@
 use std::{io, ops::Range};
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     blob::{FRAME_BYTES, Frame},
     disk::{DiskFile, read_exact_at},
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn checksums_do_not_depend_on_the_pieces() {
-        let bytes = weir_cluster::testing::sample(1, 600_000);
+        let bytes = weir_core::testing::sample(1, 600_000);
         let expected: Vec<_> = bytes
             .chunks(BLOCK_BYTES as usize)
             .map(crc32c::crc32c)

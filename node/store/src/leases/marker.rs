@@ -7,7 +7,7 @@
 
 use std::{io, path::Path};
 
-use weir_cluster::disk::{Disk, read_exact_at, replace_file};
+use weir_core::disk::{Disk, read_exact_at, replace_file};
 
 use crate::{
     error::UnknownFormat,
@@ -75,7 +75,7 @@ fn encode(checkpoint: u64) -> [u8; LEN] {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::testing::SimDisk;
+    use weir_core::testing::SimDisk;
 
     use super::*;
 

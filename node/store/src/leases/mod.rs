@@ -32,7 +32,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use weir_cluster::{
+use weir_core::{
     Keyspace,
     disk::{Disk, is_full, is_shortage},
     journal::{Journal, JournalConfig, JournalError},
@@ -284,7 +284,7 @@ fn describe(error: &JournalError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weir_cluster::Digest;
+    use weir_core::Digest;
 
     use super::*;
     use crate::{layout::FileExtent, lease_state::Unsaved};

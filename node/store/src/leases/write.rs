@@ -11,7 +11,7 @@ use std::{
 };
 
 use tokio::sync::oneshot;
-use weir_cluster::{
+use weir_core::{
     Error,
     journal::{Journal, JournalError, Position, Record},
 };

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     BlobHash, Digest, Error,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, SMALL_BLOB_BYTES,

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Keyspace, Slot,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Put,

@@ -13,12 +13,12 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use weir_cluster::{
+use weir_core::{
     Error,
     blob::Lease,
-    peer::{Report, ScrubReport, VolumeState},
-    results::ResultEvents,
+    report::{Report, ScrubReport, VolumeState},
 };
+use weir_state::action_records::ResultEvents;
 
 use crate::{
     admission::Admission,
@@ -148,7 +148,7 @@ impl LocalStore {
 
     /// Digests of replicas found damaged since the start, oldest first.
     #[cfg(test)]
-    pub(crate) fn quarantined(&self) -> Vec<weir_cluster::Digest> {
+    pub(crate) fn quarantined(&self) -> Vec<weir_core::Digest> {
         self.quarantine.digests()
     }
 

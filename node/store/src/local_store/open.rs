@@ -7,10 +7,8 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use weir_cluster::{
-    disk::{Disk, open_files::OpenFiles},
-    results::ResultEvents,
-};
+use weir_core::disk::{Disk, open_files::OpenFiles};
+use weir_state::action_records::ResultEvents;
 
 use super::LocalStore;
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use weir_cluster::{Error, types::units::display::bytes_text};
+use weir_core::{Error, types::units::display::bytes_text};
 
 use crate::{
     admission::Admission,

@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, sync::Arc, thread};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     blob::{Lease, Verified, put_blob},
     testing::{SimDisk, sample},

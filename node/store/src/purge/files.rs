@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, path::Path};
 
-use weir_cluster::{Digest, Error};
+use weir_core::{Digest, Error};
 
 use super::Eraser;
 use crate::{files, purged::PurgedHashes};

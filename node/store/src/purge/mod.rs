@@ -22,7 +22,7 @@ mod segments;
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{Error, blob::SMALL_BLOB_BYTES};
+use weir_core::{Error, blob::SMALL_BLOB_BYTES};
 
 use crate::{
     compressor_control::CompressorControl,

@@ -9,12 +9,12 @@
 
 use std::{collections::HashSet, io, path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Error,
     disk::{DiskFile, is_process_limit},
-    results::stored_inlines_purged,
     types::key::BlobKind,
 };
+use weir_state::action_records::stored_inlines_purged;
 
 use super::Eraser;
 use crate::{

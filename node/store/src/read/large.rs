@@ -11,7 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::sync::OwnedSemaphorePermit;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStream, FrameStream},
     disk::{DiskFile, is_process_limit, read_exact_at},

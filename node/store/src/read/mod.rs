@@ -8,7 +8,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStream, Frame, FrameStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
 };

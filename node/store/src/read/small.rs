@@ -1,7 +1,7 @@
 //! Reads of small blobs from segments. Every record is checked against its
 //! checksums; a damaged one is quarantined, so that repair brings the blob again.
 
-use weir_cluster::{Digest, Error};
+use weir_core::{Digest, Error};
 
 use super::Reader;
 use crate::{

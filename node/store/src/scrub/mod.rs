@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
-use weir_cluster::peer::ScrubReport;
+use weir_core::report::ScrubReport;
 
 use self::pass::Pass;
 pub(crate) use self::pass::Replicas;
@@ -186,7 +186,7 @@ impl Scrub {
 mod tests {
     use std::sync::Arc;
 
-    use weir_cluster::{blob::put_bytes, disk::RealDisk, testing::sample};
+    use weir_core::{blob::put_bytes, disk::RealDisk, testing::sample};
 
     use super::*;
     use crate::{LocalStore, StoreConfig};

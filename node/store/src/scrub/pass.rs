@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use weir_cluster::{
-    Digest, Error, blob::STREAM_BUFFER_BYTES, disk::read_exact_at, peer::ScrubReport,
+use weir_core::{
+    Digest, Error, blob::STREAM_BUFFER_BYTES, disk::read_exact_at, report::ScrubReport,
     types::hasher::Hasher,
 };
 

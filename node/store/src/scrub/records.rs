@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use weir_cluster::{Digest, disk::DiskFile};
+use weir_core::{Digest, disk::DiskFile};
 
 use crate::{
     layout::{Extent, record},

@@ -7,7 +7,7 @@
 
 use std::{io, path::Path};
 
-use weir_cluster::disk::{Disk, read_exact_at, replace_file};
+use weir_core::disk::{Disk, read_exact_at, replace_file};
 
 use crate::layout::{u32_at, u64_at};
 

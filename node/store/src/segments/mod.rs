@@ -21,7 +21,7 @@ use std::{
 };
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use weir_cluster::disk::{Disk, DiskFile};
+use weir_core::disk::{Disk, DiskFile};
 
 use self::open_files::{CachedFile, OpenSegments};
 use crate::{

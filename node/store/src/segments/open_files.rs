@@ -14,7 +14,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use weir_cluster::disk::{Disk, DiskFile};
+use weir_core::disk::{Disk, DiskFile};
 
 use super::{Segment, path};
 

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use weir_cluster::disk::{DirEntry, Disk, DiskFile};
+use weir_core::disk::{DirEntry, Disk, DiskFile};
 
 use super::StallDetector;
 

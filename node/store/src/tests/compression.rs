@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Keyspace,
     blob::{
         BlobStore, ByteRange, FRAME_BYTES, Frame, Inventory, Lease, Verified, collect, put_blob,
@@ -372,7 +372,7 @@ async fn compression_runs_beside_reads_evictions_and_checkpoints() {
     let leased: Vec<_> = digests.iter().copied().step_by(2).collect();
     store.find_missing(&leased, Lease::SHORT).await.unwrap();
     let compressing = store.clone();
-    let compressing = weir_cluster::task::spawn(async move { compressing.compress_now().await });
+    let compressing = weir_core::task::spawn(async move { compressing.compress_now().await });
     while !compressing.is_finished() {
         store.evict(1);
         store.write_checkpoint();

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Keyspace,
     blob::{BlobStore, Lease, Verified, put_bytes},
     disk::Disk,

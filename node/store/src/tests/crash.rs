@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, ByteRange, Lease, Verified, collect, put_bytes},
     disk::Disk,

@@ -2,11 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Keyspace,
     blob::{BlobStore, Lease, Put, Verified, put_blob, put_bytes},
     disk::Disk,
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 

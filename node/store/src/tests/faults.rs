@@ -3,11 +3,11 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, Put, Verified, collect, put_bytes},
     disk::Disk,
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 
@@ -300,7 +300,7 @@ async fn another_format_is_refused() {
     let (disk, _) = filled().await;
     let path = segments::path(1);
     let file = disk.open(&path).unwrap();
-    let mut header = weir_cluster::disk::read_exact_at(&*file, 12, 0).unwrap();
+    let mut header = weir_core::disk::read_exact_at(&*file, 12, 0).unwrap();
     header[4] = 9;
     file.write_at(&header, 0).unwrap();
     file.write_at(&crc32c::crc32c(&header).to_le_bytes(), 12)

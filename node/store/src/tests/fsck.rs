@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Slot,
     blob::{Held, Inventory, put_bytes},
     disk::Disk,

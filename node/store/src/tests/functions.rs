@@ -3,7 +3,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, DigestFunction, Keyspace,
     blob::{BlobStore, Lease, Verified, put_blob},
     disk::Disk,

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Slot,
     blob::{BlobStore, Held, Inventory, Lease, Verified, put_bytes, put_verified},
     disk::Disk,

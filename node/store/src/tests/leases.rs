@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, Lease, put_bytes},
     testing::{Keep, SimDisk, sample},

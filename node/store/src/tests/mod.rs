@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use weir_cluster::{
+use weir_core::{
     blob::{BlobStore, Lease, put_bytes},
     disk::{Disk, RealDisk},
     testing::{conformance, sample},
@@ -98,7 +98,7 @@ async fn what_was_stored_is_there_after_a_restart() {
         let missing = store.find_missing(&digests, Lease::SHORT).await.unwrap();
         assert!(missing.is_empty(), "round {round}: {missing:?}");
         for (digest, read) in digests.iter().zip(store.get_batch(&digests).await) {
-            assert_eq!(weir_cluster::Digest::of(&read.unwrap()), *digest);
+            assert_eq!(weir_core::Digest::of(&read.unwrap()), *digest);
         }
         for (seed, len) in [(0, 1), (1, 5_000), (2, 70_000), (3, 1 << 20), (4, 3 << 20)] {
             let bytes = sample(1_000 * round + seed, len);

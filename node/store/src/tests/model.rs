@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, Verified, collect, put_bytes},
     testing::{SimDisk, sample},

@@ -3,11 +3,11 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, put_bytes},
     disk::open_files::OpenFiles,
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
-use weir_cluster::{
+use weir_core::{
     BlobHash, Digest, DigestFunction, Error, Keyspace,
     blob::{BlobStore, ByteRange, Held, Inventory, Put, Verified, collect, put_blob, put_bytes},
     disk::{Disk, read_exact_at},

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES, collect, put_bytes},
     testing::{SimDisk, sample},

@@ -4,14 +4,14 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use weir_cluster::{
+use weir_core::{
     Keyspace,
     blob::{BlobStore, Inventory, Verified},
     disk::Disk,
-    results::ResultEvent,
     testing::SimDisk,
     types::key::ActionKey,
 };
+use weir_state::action_records::ResultEvent;
 
 use super::{LEASE_OVER, small};
 use crate::LocalStore;

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, path::Path, sync::Arc, time::Duration};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Keyspace,
     blob::{
         BlobStore, Held, Inventory, Lease, SMALL_BLOB_BYTES, Verified, collect, put_blob, put_bytes,

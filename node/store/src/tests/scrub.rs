@@ -3,11 +3,11 @@
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use tempfile::TempDir;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, Inventory, Lease, put_bytes},
     disk::Disk,
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     blob::{Lease, put_bytes},
     disk::Disk,
     testing::{SimDisk, sample},

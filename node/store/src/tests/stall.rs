@@ -3,10 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, collect, put_bytes},
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 

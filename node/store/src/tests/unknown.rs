@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, Lease, put_bytes},
     disk::{Disk, read_exact_at},

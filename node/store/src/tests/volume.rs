@@ -2,11 +2,11 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, collect, put_bytes},
     disk::Disk,
-    peer::VolumeState,
+    report::VolumeState,
     testing::{Keep, SimDisk, sample},
 };
 
@@ -30,7 +30,7 @@ async fn a_directory_that_vanished_is_never_created_again() {
     let (root, moved) = (dir.path().join("blobs"), dir.path().join("moved"));
     for large in [false, true] {
         fs::create_dir_all(&root).unwrap();
-        let disk = weir_cluster::disk::RealDisk::new(&root);
+        let disk = weir_core::disk::RealDisk::new(&root);
         let store = LocalStore::open(small(), Arc::new(disk)).unwrap();
         let small_blob = put_bytes(&*store, sample(1, 9_000)).await.unwrap();
         let large_blob = put_bytes(&*store, sample(2, 2 << 20)).await.unwrap();
@@ -69,7 +69,7 @@ async fn maintenance_notices_that_the_directory_has_gone() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("blobs");
     fs::create_dir(&root).unwrap();
-    let disk = weir_cluster::disk::RealDisk::new(&root);
+    let disk = weir_core::disk::RealDisk::new(&root);
     let store = LocalStore::open(small(), Arc::new(disk)).unwrap();
     fs::rename(&root, dir.path().join("moved")).unwrap();
     // Asked for anything, as it asks itself every few seconds.

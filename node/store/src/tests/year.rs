@@ -13,19 +13,23 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
-use weir_cluster::{
+use weir_core::{
     Digest, Error, Keyspace, NodeId, Slot,
     blob::{BlobStore, ClusterBlobs, Held, Inventory, Verified, put_bytes},
+    testing::{SimDisk, sample},
+};
+use weir_replication::{
     chunking::{ChunkList, Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
-    placement::view::{self, View},
-    raft::Consensus,
-    replication::Replicated,
+    gateway::Replicated,
     retention::{RetentionAdmin, RetentionParts, RulesSource, rules::Rules, sweep_now},
-    state::{
-        Command, Member, MemberStatus, Pin, Ref, RefKey, RefKind, RefValue, Settings,
-        refs::manifest::{self, ArtifactParts},
-    },
-    testing::{Faults, FaultyPeers, MemoryConsensus, SimDisk, sample},
+    testing::{Faults, FaultyPeers},
+};
+use weir_state::{
+    Command, Member, MemberStatus, Pin, Ref, RefKey, RefKind, RefValue, Settings,
+    consensus::Consensus,
+    placement::view::{self, View},
+    refs::manifest::{self, ArtifactParts},
+    testing::MemoryConsensus,
 };
 
 use super::compressible;

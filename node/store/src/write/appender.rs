@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     disk::{is_shortage, write_zeros},
 };

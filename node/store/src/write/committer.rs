@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, mpsc},
 };
 
-use weir_cluster::{Digest, Error, disk::DiskFile};
+use weir_core::{Digest, Error, disk::DiskFile};
 
 use crate::{
     clock::Clock,

@@ -4,7 +4,7 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use tokio::sync::OwnedSemaphorePermit;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{Stage, Staged},
     disk::DiskFile,

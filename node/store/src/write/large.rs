@@ -19,7 +19,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::{JoinError, JoinHandle},
 };
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{Gathered, SMALL_BLOB_BYTES, Upload},
     task::spawn_blocking,

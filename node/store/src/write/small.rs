@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use weir_cluster::{
+use weir_core::{
     Digest, Error,
     blob::{BufferedStage, Upload, VerifiedPieces},
 };

@@ -9,17 +9,17 @@ use openraft::{
     storage::{EntryResponder, RaftStateMachine},
     testing::log::{StoreBuilder, Suite},
 };
-
-use crate::{
+use weir_core::{
     disk::{Disk, read_exact_at},
-    raft::{
-        StateCache,
-        log::LogStore,
-        snapshot::{Snapshot, SnapshotData},
-        state_machine::{StateMachine, log_history},
-        types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
-    },
     testing::SimDisk,
+};
+
+use crate::raft::{
+    StateCache,
+    log::LogStore,
+    snapshot::{Snapshot, SnapshotData},
+    state_machine::{StateMachine, log_history},
+    types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
 #[tokio::test]

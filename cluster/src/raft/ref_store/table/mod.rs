@@ -19,10 +19,9 @@ mod writer;
 
 use std::{io, sync::Arc};
 
-use bytes::{Buf, BufMut};
-
-use crate::disk::{DiskFile, read_exact_at};
 use block::Block;
+use bytes::{Buf, BufMut};
+use weir_core::disk::{DiskFile, read_exact_at};
 
 pub(super) use writer::TableWriter;
 

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use proptest::{collection, prelude::*};
+use weir_core::{disk::Disk, testing::SimDisk};
 
 use super::*;
-use crate::{disk::Disk, testing::SimDisk};
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -2,8 +2,10 @@
 
 use std::{io, mem, sync::Arc};
 
+use weir_core::disk::DiskFile;
+
 use super::{Handle, Table, block::BlockBuilder, damaged};
-use crate::{disk::DiskFile, raft::snapshot::SYNC_BYTES};
+use crate::raft::snapshot::SYNC_BYTES;
 
 /// A table that is being written. Every call blocks.
 pub(crate) struct TableWriter {

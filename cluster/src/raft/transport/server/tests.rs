@@ -8,19 +8,20 @@ use tonic::{
     Code,
     transport::{Server, server::TcpIncoming},
 };
+use weir_core::disk::{Disk, RealDisk};
 use weir_proto::cluster::raft_client::RaftClient;
+use weir_replication::peer::dial::plain;
+use weir_state::{
+    Command, Response as Applied, Settings, consensus::Consensus,
+    testing::states::joining_member as member,
+};
 
 use super::*;
-use crate::{
-    disk::{Disk, RealDisk},
-    peer::dial::plain,
-    raft::{
-        Consensus, LogStore, RaftConsensus, Setup, Standing, StateCache,
-        ref_store::tests::{key, value},
-        snapshot::SnapshotHeader,
-        types::{CommittedLeaderId, LogId, SnapshotMeta, Vote},
-    },
-    state::{Command, Response as Applied, Settings, tests::member},
+use crate::raft::{
+    LogStore, RaftConsensus, Setup, Standing, StateCache,
+    ref_store::tests::{key, value},
+    snapshot::SnapshotHeader,
+    types::{CommittedLeaderId, LogId, SnapshotMeta, Vote},
 };
 
 const CLUSTER: ClusterId = ClusterId(1);

@@ -5,20 +5,19 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use futures::TryStreamExt;
 use tonic::Code;
+use weir_admin::status::table;
+use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::pins_client::PinsClient;
 
 use super::previous_release;
-use crate::{
-    cli::{
-        admin_client,
-        refs::{
-            Selection,
-            output::{end_text, or_dash, pin_document},
-        },
-        say,
-        terminal::{note, say_json, warn_once},
+use crate::cli::{
+    admin_client,
+    refs::{
+        Selection,
+        output::{end_text, or_dash, pin_document},
     },
-    status::{bytes_text, table},
+    say,
+    terminal::{note, say_json, warn_once},
 };
 
 pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {

@@ -2,19 +2,20 @@
 //! overwrites without looking, and it ignores the conditions of a filter that it does not know.
 
 use anyhow::{bail, ensure};
-use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use tonic::{Code, Response, Status, Streaming};
-use weir_cluster::types::printable::printable;
+use weir_core::types::printable::printable;
 use weir_proto::cluster::{
     AddPinRequest, Pin, PinOutcome, PinRefsRequest, RefFilter, RemovePinsRequest,
     admin_client::AdminClient,
 };
+use weir_state::refs::rows::pins_of_row;
 
 use super::{Outcomes, pin_text};
-use crate::{
-    admin::pins_of_row,
-    cli::{admin_client, connection::Connection},
-};
+use crate::cli::{admin_client, connection::Connection};
 
 pub(super) const UNSUPPORTED: &str = "this node runs an older weir, which has no named pins and \
                                       accepts pins only on its admin address; upgrade it, or use \

@@ -1,0 +1,27 @@
+//! What all of Weir's crates use: [`types`], the interfaces of [`blob`] stores, files ([`disk`],
+//! [`journal`]), and the only sources of time, randomness, threads and tasks.
+//!
+//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
+//! is internal to Weir.
+
+pub mod blob;
+pub mod blocking;
+pub mod clock;
+pub mod disk;
+pub mod entropy;
+pub mod journal;
+pub mod report;
+pub mod task;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod text_file;
+pub mod types;
+
+pub use types::{
+    blob_hash::BlobHash,
+    digest::{Digest, DigestFunction},
+    error::Error,
+    ids::{ClusterId, Epoch, NodeId, Slot},
+    key::Keyspace,
+    slot_set::SlotSet,
+};

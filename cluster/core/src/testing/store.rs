@@ -1,0 +1,382 @@
+//! Store in memory, for tests of everything above a store.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use futures::stream;
+use parking_lot::Mutex;
+
+use crate::{
+    BlobHash, Digest, Error, Keyspace, Slot,
+    blob::{
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Put,
+        STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
+        plain_frames_batch,
+    },
+    types::key::ActionKey,
+};
+
+/// A store that keeps every blob for ever and knows no leases. Clones share their
+/// content.
+#[derive(Clone, Default)]
+pub struct MemoryStore {
+    // A blocking mutex: held for map operations only, never across an await.
+    content: Arc<Mutex<Content>>,
+}
+
+#[derive(Default)]
+struct Content {
+    blobs: BTreeMap<Digest, Bytes>,
+    /// See [`MemoryStore::set_frames`].
+    frames: BTreeMap<Digest, Vec<Frame>>,
+    changes: u64,
+    bytes: u64,
+    /// Beyond it uploads are refused, see [`MemoryStore::set_limit`].
+    limit_bytes: Option<u64>,
+    /// Blobs idle for longer are declined, see [`MemoryStore::set_horizon`].
+    horizon_seconds: Option<u32>,
+    /// Idle time that all blobs here report.
+    idle_seconds: u32,
+    /// Retention pass that keeps each blob, if any.
+    passes: BTreeMap<Digest, u32>,
+    /// See [`MemoryStore::hang_batch_reads`].
+    batch_reads_hang: bool,
+}
+
+impl Content {
+    fn insert(&mut self, digest: Digest, bytes: Bytes) -> Result<(), Error> {
+        if self.blobs.contains_key(&digest) {
+            return Ok(());
+        }
+        self.check_room(digest)?;
+        self.blobs.insert(digest, bytes);
+        self.bytes += digest.size;
+        self.changes += 1;
+        Ok(())
+    }
+
+    fn check_room(&self, digest: Digest) -> Result<(), Error> {
+        let sum = self.bytes + digest.size;
+        match self.limit_bytes.is_some_and(|limit| sum > limit) {
+            true => Err(Error::Exhausted("the store in memory is full".into())),
+            false => Ok(()),
+        }
+    }
+
+    fn remove(&mut self, digest: Digest) -> bool {
+        let removed = self.blobs.remove(&digest).is_some();
+        if removed {
+            self.changes += 1;
+            self.bytes -= digest.size;
+        }
+        removed
+    }
+}
+
+impl MemoryStore {
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Makes [`BlobStore::get_batch`] never return, like a disk that hangs.
+    pub fn hang_batch_reads(&self) {
+        self.content.lock().batch_reads_hang = true;
+    }
+
+    /// Returns these frames for a blob that is here, as if it were stored so. They are not checked.
+    pub fn set_frames(&self, digest: Digest, frames: Vec<Frame>) {
+        self.content.lock().frames.insert(digest, frames);
+    }
+
+    /// Digests of all blobs, ascending.
+    #[must_use]
+    pub fn digests(&self) -> Vec<Digest> {
+        self.content.lock().blobs.keys().copied().collect()
+    }
+
+    #[must_use]
+    pub fn contains(&self, digest: Digest) -> bool {
+        self.content.lock().blobs.contains_key(&digest)
+    }
+
+    /// Forgets a blob; `true` if it was there.
+    pub fn remove(&self, digest: Digest) -> bool {
+        self.content.lock().remove(digest)
+    }
+
+    /// Forgets everything, as a volume that was lost.
+    pub fn clear(&self) {
+        let mut content = self.content.lock();
+        content.blobs.clear();
+        content.bytes = 0;
+        content.changes += 1;
+    }
+
+    /// Pretends to hold these blobs, without their bytes: for tests of the cost of
+    /// large inventories.
+    #[doc(hidden)]
+    pub fn claim(&self, digests: impl IntoIterator<Item = Digest>) {
+        let mut content = self.content.lock();
+        let claimed = digests.into_iter().map(|digest| (digest, Bytes::new()));
+        content.blobs.extend(claimed);
+        content.changes += 1;
+    }
+
+    /// Retention pass that keeps a blob; 0 for none.
+    #[must_use]
+    pub fn pass_of(&self, digest: Digest) -> u32 {
+        self.content
+            .lock()
+            .passes
+            .get(&digest)
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Refuses blobs beyond so many bytes, as a store full of leased blobs does.
+    pub fn set_limit(&self, bytes: Option<u64>) {
+        self.content.lock().limit_bytes = bytes;
+    }
+
+    /// Declines blobs that were idle for longer than this, as a full store
+    /// would.
+    pub fn set_horizon(&self, seconds: u32) {
+        self.content.lock().horizon_seconds = Some(seconds);
+    }
+
+    /// Sets the idle time that all blobs report.
+    pub fn set_idle(&self, seconds: u32) {
+        self.content.lock().idle_seconds = seconds;
+    }
+
+    fn frames(&self, digest: Digest) -> Option<Vec<Frame>> {
+        self.content.lock().frames.get(&digest).cloned()
+    }
+
+    fn bytes(&self, digest: Digest) -> Result<Bytes, Error> {
+        if digest.is_empty_blob() {
+            return Ok(Bytes::new());
+        }
+        self.content
+            .lock()
+            .blobs
+            .get(&digest)
+            .cloned()
+            .ok_or(Error::NotFound(digest))
+    }
+}
+
+#[async_trait]
+impl BlobStore for MemoryStore {
+    async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
+        let mut content = self.content.lock();
+        if lease.pass > 0 {
+            let kept = digests.iter().map(|digest| (*digest, lease.pass));
+            content.passes.extend(kept);
+        }
+        let blobs = &content.blobs;
+        Ok((0..)
+            .zip(digests)
+            .filter(|(_, digest)| !digest.is_empty_blob() && !blobs.contains_key(digest))
+            .map(|(index, _)| index)
+            .collect())
+    }
+
+    async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
+        if blob.is_of_empty_blob() {
+            return Ok(Some(0));
+        }
+        let content = self.content.lock();
+        let found = content.blobs.keys().find(|it| BlobHash::from(**it) == blob);
+        Ok(found.map(|digest| digest.size))
+    }
+
+    async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
+        let bytes = self.bytes(digest)?;
+        let range = range.bytes_of(digest)?;
+        let mut rest = bytes.slice(range.start as usize..range.end as usize);
+        Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(STREAM_BUFFER_BYTES))))
+        }))))
+    }
+
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        if self.content.lock().batch_reads_hang {
+            return std::future::pending().await;
+        }
+        digests.iter().map(|digest| self.bytes(*digest)).collect()
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let plain = self.get(digest, ByteRange::ALL).await?;
+        Ok(match self.frames(digest) {
+            Some(frames) => Box::pin(stream::iter(frames.into_iter().map(Ok))),
+            None => plain_frames(plain),
+        })
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let plain = plain_frames_batch(self.get_batch(digests).await);
+        let blobs = plain.into_iter().zip(digests);
+        let blobs = blobs.map(|(blob, digest)| blob.map(|it| self.frames(*digest).unwrap_or(it)));
+        blobs.collect()
+    }
+
+    async fn put(&self, digest: Digest) -> Result<Put, Error> {
+        if digest.is_empty_blob() || self.content.lock().blobs.contains_key(&digest) {
+            return Ok(Put::Present);
+        }
+        self.content.lock().check_room(digest)?;
+        Ok(Put::Upload(Box::new(MemoryUpload {
+            store: self.clone(),
+            stage: Stage::new(digest),
+            bytes: BytesMut::new(),
+        })))
+    }
+
+    async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        let mut stored = self.content.lock();
+        blobs
+            .into_iter()
+            .map(|blob| {
+                if blob.digest().is_empty_blob() {
+                    return Ok(());
+                }
+                stored.insert(blob.digest(), blob.into_bytes())
+            })
+            .collect()
+    }
+}
+
+#[async_trait]
+impl Inventory for MemoryStore {
+    fn version(&self) -> Version {
+        Version {
+            opened: 1,
+            changes: self.content.lock().changes,
+        }
+    }
+
+    fn summaries(&self) -> Summaries {
+        let mut summaries = Summaries::empty(self.version());
+        for digest in self.content.lock().blobs.keys() {
+            summaries.slots[digest.slot().index()].add(digest);
+        }
+        summaries
+    }
+
+    async fn list(&self, slots: &[Slot]) -> Result<Vec<Held>, Error> {
+        let content = self.content.lock();
+        let digests = content.blobs.keys();
+        Ok(digests
+            .filter(|digest| slots.contains(&digest.slot()))
+            .map(|digest| Held {
+                digest: *digest,
+                idle_seconds: content.idle_seconds,
+                lease_seconds: 0,
+                pass: content.passes.get(digest).copied().unwrap_or(0),
+            })
+            .collect())
+    }
+
+    async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
+        let content = self.content.lock();
+        let is_here =
+            |digest: &Digest| digest.is_empty_blob() || content.blobs.contains_key(digest);
+        let idle = digests.iter();
+        let idle = idle.map(|digest| is_here(digest).then_some(content.idle_seconds));
+        Ok(idle.collect())
+    }
+
+    async fn hold(&self, blobs: &[Held]) -> Vec<bool> {
+        let content = self.content.lock();
+        blobs
+            .iter()
+            .map(|blob| blob.digest.is_empty_blob() || content.blobs.contains_key(&blob.digest))
+            .collect()
+    }
+
+    fn declines(&self, blob: &Held) -> bool {
+        let horizon = self.content.lock().horizon_seconds;
+        blob.lease_seconds == 0 && horizon.is_some_and(|seconds| blob.idle_seconds > seconds)
+    }
+
+    async fn read(&self, digest: Digest) -> Result<BlobStream, Error> {
+        self.get(digest, ByteRange::ALL).await
+    }
+
+    async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        self.get_batch(digests).await
+    }
+
+    async fn read_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        self.get_frames(digest).await
+    }
+
+    async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        self.get_frames_batch(digests).await
+    }
+
+    async fn adopt(&self, blob: Held) -> Result<Put, Error> {
+        self.put(blob.digest).await
+    }
+
+    async fn adopt_batch(&self, blobs: Vec<(Verified, Held)>) -> Vec<Result<(), Error>> {
+        let blobs = blobs.into_iter().map(|(blob, _)| blob).collect();
+        self.put_batch(blobs).await
+    }
+
+    async fn newest_result(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+    ) -> Result<Option<Verified>, Error> {
+        let content = self.content.lock();
+        let is_of = |digest: &Digest| digest.space == space && digest.hash.starts_with(&action.0);
+        let records = content.blobs.iter().filter(|(digest, _)| is_of(digest));
+        let newest = records.max_by_key(|(digest, _)| digest.hash);
+        Ok(newest.map(|(_, bytes)| Verified::of_within(bytes.clone(), space)))
+    }
+
+    async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
+        let mut content = self.content.lock();
+        let dropped = blobs.iter().filter(|blob| content.remove(blob.digest));
+        Ok(dropped.count() as u64)
+    }
+}
+
+struct MemoryUpload {
+    store: MemoryStore,
+    stage: Stage,
+    bytes: BytesMut,
+}
+
+#[async_trait]
+impl Upload for MemoryUpload {
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        self.stage.update(&buffer)?;
+        self.bytes.extend_from_slice(&buffer);
+        Ok(())
+    }
+
+    async fn commit(self: Box<Self>) -> Result<(), Error> {
+        let staged = self.stage.finish()?;
+        self.store
+            .content
+            .lock()
+            .insert(staged.digest(), self.bytes.freeze())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn keeps_what_every_store_keeps() {
+        crate::testing::conformance::check(&MemoryStore::new()).await;
+        crate::testing::conformance::check_inventory(&MemoryStore::new()).await;
+    }
+}

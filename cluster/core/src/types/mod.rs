@@ -1,0 +1,16 @@
+//! Basic types that everything else uses: digests, keys, identifiers, sets of slots,
+//! errors, patterns, units and printable text.
+
+pub mod blob_hash;
+pub mod census;
+pub mod cluster_version;
+pub mod digest;
+pub mod error;
+pub mod glob;
+pub mod hasher;
+pub mod ids;
+pub mod key;
+pub mod printable;
+pub mod slot_set;
+pub mod toml_error;
+pub mod units;

@@ -1,0 +1,101 @@
+//! The server's end of a connection.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    task::{Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use h2::server::{Builder, SendResponse};
+use http::{Request, Response, header::CONTENT_LENGTH};
+use http_body::Body as _;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::timeout,
+};
+use tonic::{body::Body, codegen::StdError};
+use weir_core::task::spawn;
+
+use super::{
+    FRAME_BYTES, HEADER_BYTES, Http2Settings, TLS_BUFFER_BYTES, batched_writes::BatchedWrites,
+    incoming, keepalive::Keepalive, outgoing, receiving::Receiving, tuner::Tuner,
+};
+
+/// Deadline for the client's preface.
+const PREFACE_LIMIT: Duration = Duration::from_secs(10);
+
+/// Longest frame of a response: one write to the socket. Nothing can overtake a frame, and gRPC's C
+/// library allows them to have megabytes, but closes a connection whose ping waits for a minute.
+pub(super) const RESPONSE_FRAME_BYTES: usize = TLS_BUFFER_BYTES;
+
+/// Serves a connection until it is closed. Each request gets a task, which is cancelled when the
+/// client resets its stream. After `stop`, the requests in progress are finished (GOAWAY).
+pub async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    settings: &Http2Settings,
+    mut respond: impl FnMut(Request<Body>) -> BoxFuture<'static, Response<Body>>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), StdError> {
+    let handshake = Builder::new()
+        .initial_window_size(settings.stream_window)
+        .initial_connection_window_size(settings.connection_window())
+        .max_concurrent_streams(settings.streams)
+        // A client may give up all its calls at once, as Pants does when a local run is
+        // quicker. By default 20 of them that have not begun end the connection.
+        .max_pending_accept_reset_streams(settings.streams as usize)
+        .max_frame_size(FRAME_BYTES)
+        .max_header_list_size(HEADER_BYTES)
+        .handshake(BatchedWrites::new(stream));
+    let mut connection = timeout(PREFACE_LIMIT, handshake).await??;
+    let receiving = Receiving::new(settings.stream_window).into();
+    let mut keepalive = Keepalive::new(settings, connection.ping_pong());
+    let mut tuner = Tuner::new(settings);
+    let mut stop = pin!(stop.fuse());
+    poll_fn(|context| {
+        if stop.as_mut().poll(context).is_ready() {
+            connection.graceful_shutdown();
+        }
+        loop {
+            while let Poll::Ready(accepted) = connection.poll_accept(context) {
+                let Some((request, reply)) = accepted.transpose()? else {
+                    return Poll::Ready(Ok(()));
+                };
+                let (head, stream) = request.into_parts();
+                let body = incoming::body(&head.headers, stream, &receiving);
+                let response = respond(Request::from_parts(head, body));
+                spawn(send_response(response, reply).map(drop));
+            }
+            keepalive.poll(context, &receiving)?;
+            let tuner = tuner.as_mut();
+            if !tuner.is_some_and(|tuner| tuner.poll(context, &receiving, &mut connection)) {
+                return Poll::Pending;
+            }
+        }
+    })
+    .await
+}
+
+/// An error means that the client has gone.
+async fn send_response(
+    mut response: BoxFuture<'static, Response<Body>>,
+    mut reply: SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    let responded = poll_fn(|context| match response.poll_unpin(context) {
+        Poll::Ready(response) => Poll::Ready(Ok(response)),
+        Poll::Pending => Poll::Ready(Err(h2::Error::from(ready!(reply.poll_reset(context))?))),
+    });
+    let (mut head, body) = responded.await?.into_parts();
+    drop(response);
+    let is_empty = body.is_end_stream();
+    if !is_empty && let Some(length) = body.size_hint().exact() {
+        head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
+    }
+    let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
+    match is_empty {
+        true => Ok(()),
+        false => outgoing::send(body, stream, RESPONSE_FRAME_BYTES).await,
+    }
+}

@@ -1,0 +1,136 @@
+//! The TCP socket below TLS and HTTP/2: its options, and buffered reads.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+use tokio_util::io::poll_read_buf;
+
+/// Bytes that one system call may read ahead.
+const READ_BYTES: usize = 64 << 10;
+
+/// Most bytes that wait unsent in the kernel, where a small response cannot overtake them. Bytes
+/// in flight do not count, so this does not limit a long link.
+const UNSENT_BYTES: u32 = 512 << 10;
+
+/// Bytes that TLS should encrypt for one write to the socket (`set_buffer_limit` of rustls).
+pub const TLS_BUFFER_BYTES: usize = 256 << 10;
+
+/// Sets the options of a new connection.
+pub fn prepare(stream: TcpStream) -> io::Result<ReadAhead<TcpStream>> {
+    // Otherwise a response would wait for the other end's delayed acknowledgement.
+    stream.set_nodelay(true)?;
+    // Only an optimisation, which sandboxed kernels may not have.
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+    Ok(ReadAhead::new(stream))
+}
+
+/// A connection that turns small reads into large ones: rustls reads 4 KiB at a time, and `h2` a
+/// frame. Unlike a `BufReader`, it has no buffer while it waits, as most connections are idle.
+pub struct ReadAhead<T> {
+    inner: T,
+    buffer: Vec<u8>,
+    consumed: usize,
+}
+
+impl<T> ReadAhead<T> {
+    fn new(inner: T) -> Self {
+        Self {
+            inner,
+            buffer: Vec::new(),
+            consumed: 0,
+        }
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for ReadAhead<T> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        target: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.consumed == this.buffer.len() {
+            let mut buffer = std::mem::take(&mut this.buffer);
+            this.consumed = 0;
+            let inner = Pin::new(&mut this.inner);
+            if target.remaining() >= READ_BYTES / 2 {
+                return inner.poll_read(context, target);
+            }
+            buffer.clear();
+            buffer.reserve_exact(READ_BYTES);
+            ready!(poll_read_buf(inner, context, &mut buffer))?;
+            this.buffer = buffer;
+        }
+        let unread = &this.buffer[this.consumed..];
+        let len = unread.len().min(target.remaining());
+        target.put_slice(&unread[..len]);
+        this.consumed += len;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for ReadAhead<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write_vectored(context, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use weir_core::testing::sample;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reads_of_any_size_return_all_bytes_in_order() {
+        let sent = sample(1, 1 << 20);
+        let (mut sender, receiver) = duplex(sent.len());
+        sender.write_all(&sent).await.unwrap();
+        let (mut receiver, mut received) = (ReadAhead::new(receiver), Vec::new());
+        for size in [1, 4_096, READ_BYTES, 2 * READ_BYTES].into_iter().cycle() {
+            let mut piece = vec![0; size.min(sent.len() - received.len())];
+            if piece.is_empty() {
+                break;
+            }
+            receiver.read_exact(&mut piece).await.unwrap();
+            received.extend(piece);
+        }
+        assert!(received == sent);
+        assert!(receiver.read_u8().now_or_never().is_none());
+        assert_eq!(receiver.buffer.capacity(), 0, "it waits with a buffer");
+    }
+}

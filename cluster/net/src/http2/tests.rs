@@ -1,0 +1,237 @@
+//! A client and a server on a link with a delay, in simulated time.
+
+use std::{future::pending, time::Duration};
+
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, future::join_all, stream};
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
+    sync::mpsc,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tonic::{Code, Status, body::Body};
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+/// The two ends of a link with [`ROUND_TRIP`] and unlimited bandwidth.
+fn link() -> (DuplexStream, DuplexStream) {
+    fn forward(
+        mut from: impl AsyncRead + Unpin + Send + 'static,
+        mut to: impl AsyncWrite + Unpin + Send + 'static,
+    ) {
+        let (queue, mut due) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let mut bytes = Vec::with_capacity(64 << 10);
+            while let Ok(1..) = from.read_buf(&mut bytes).await {
+                let _ = queue.send((Instant::now() + ROUND_TRIP / 2, bytes.clone()));
+                bytes.clear();
+            }
+        });
+        tokio::spawn(async move {
+            while let Some((time, bytes)) = due.recv().await {
+                sleep_until(time).await;
+                let _ = to.write_all(&bytes).await;
+            }
+            let _ = to.shutdown().await;
+        });
+    }
+    let ((client, near), (far, server)) = (duplex(MIB), duplex(MIB));
+    let (near, far) = (split(near), split(far));
+    forward(near.0, far.1);
+    forward(far.0, near.1);
+    (client, server)
+}
+
+fn settings(budget: Option<&WindowBudget>) -> Http2Settings {
+    Http2Settings {
+        streams: 256,
+        stream_window: 256 << 10,
+        budget: budget.cloned(),
+        ..BETWEEN_NODES
+    }
+}
+
+fn mebibytes(count: usize) -> Body {
+    static ZEROS: [u8; MIB] = [0; MIB];
+    let frame = || Ok::<_, Status>(Frame::data(Bytes::from_static(&ZEROS)));
+    Body::new(StreamBody::new(stream::repeat_with(frame).take(count)))
+}
+
+/// Reads so many bytes of a body, or all of them.
+async fn read(body: &mut Body, limit: usize) -> usize {
+    let mut bytes = 0;
+    while bytes < limit
+        && let Some(frame) = body.frame().await
+    {
+        bytes += frame.unwrap().into_data().map_or(0, |data| data.len());
+    }
+    bytes
+}
+
+/// Reads a request and returns its length. `/stall` stops after 8 MiB, `/wait` reads nothing for a
+/// minute, and `/download` sends 64 MiB.
+async fn respond(mut request: Request<Body>) -> Response<Body> {
+    match request.uri().path() {
+        "/download" => return Response::new(mebibytes(64)),
+        "/wait" => sleep(Duration::from_secs(60)).await,
+        "/stall" => {
+            read(request.body_mut(), 8 * MIB).await;
+            pending().await
+        }
+        _ => {}
+    }
+    let bytes = read(request.body_mut(), usize::MAX).await;
+    let response = Response::builder().header("bytes", bytes);
+    response.body(Body::empty()).unwrap()
+}
+
+async fn connect(budget: Option<&WindowBudget>) -> Client {
+    let ((client, server), settings) = (link(), settings(budget));
+    let client = Client::start(client, &settings).await.unwrap();
+    tokio::spawn(
+        async move { serve(server, &settings, |it| respond(it).boxed(), pending()).await },
+    );
+    client
+}
+
+async fn call(client: &Client, path: &str, mib: usize) -> Result<Response<Body>, Status> {
+    let request = Request::post(format!("http://node{path}"));
+    let client = client.clone().ready().await.unwrap();
+    client.send(request.body(mebibytes(mib)).unwrap()).await
+}
+
+/// Returns the round trips that an upload took.
+async fn upload(client: &Client, path: &str, mib: usize) -> u32 {
+    let start = Instant::now();
+    let uploaded = timeout(Duration::from_secs(600), call(client, path, mib)).await;
+    let response = uploaded.expect("it is blocked").unwrap();
+    assert_eq!(response.headers()["bytes"], (mib * MIB).to_string());
+    start.elapsed().div_duration_f64(ROUND_TRIP) as u32
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_grows_with_the_distance_and_is_returned_when_idle() {
+    let fixed = upload(&connect(None).await, "/", 16).await;
+    assert!(fixed >= 64, "{fixed} round trips");
+    let budget = WindowBudget::new(256 << 20);
+    let client = connect(Some(&budget)).await;
+    let adaptive = upload(&client, "/", 64).await;
+    assert!(adaptive <= 12, "{adaptive} round trips");
+    assert!(budget.used_bytes() >= 8 << 20);
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(budget.used_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_of_responses_grows_too() {
+    let (budget, start) = (WindowBudget::new(256 << 20), Instant::now());
+    let client = connect(Some(&budget)).await;
+    let mut body = call(&client, "/download", 0).await.unwrap().into_body();
+    assert_eq!(read(&mut body, usize::MAX).await, 64 * MIB);
+    assert!(start.elapsed() <= 12 * ROUND_TRIP, "{:?}", start.elapsed());
+    drop((client, body));
+    sleep(2 * ROUND_TRIP).await;
+    assert_eq!(budget.used_bytes(), 0, "the connection is still open");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_request_pays_for_its_bytes_and_blocks_no_other() {
+    let budget = WindowBudget::new(64 << 20);
+    let client = connect(Some(&budget)).await;
+    let mut stalled = call(&client, "/stall", 64).boxed();
+    assert!(
+        timeout(Duration::from_secs(20), &mut stalled)
+            .await
+            .is_err()
+    );
+    assert!(budget.used_bytes() >= 4 << 20, "its unread bytes are free");
+    assert!(upload(&client, "/", 32).await <= 20);
+    drop(stalled);
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(budget.used_bytes(), 0);
+}
+
+/// The window is narrowed under streams that are read, and under streams that wait.
+#[tokio::test(start_paused = true)]
+async fn all_uploads_finish_when_more_of_them_narrow_the_window() {
+    let budget = WindowBudget::new(32 << 20);
+    let client = &connect(Some(&budget)).await;
+    let later = |number: u32| async move {
+        sleep(5 * ROUND_TRIP + ROUND_TRIP * number / 7).await;
+        upload(client, ["/", "/wait"][number as usize % 2], 2).await
+    };
+    tokio::join!(upload(client, "/", 96), join_all((0..60).map(later)));
+}
+
+/// `h2` announces consumed bytes late, and a narrower window takes them away first.
+#[tokio::test(start_paused = true)]
+async fn an_upload_goes_on_after_a_pause_in_which_the_window_was_narrowed() {
+    let budget = WindowBudget::new(256 << 20);
+    let client = connect(Some(&budget)).await;
+    upload(&client, "/", 64).await;
+    let pause = stream::once(sleep(Duration::from_secs(15))).flat_map(|()| stream::empty());
+    let [before, after] = [2, 2].map(|mib| http_body_util::BodyStream::new(mebibytes(mib)));
+    let body = Body::new(StreamBody::new(before.chain(pause).chain(after)));
+    let request = Request::post("http://node/").body(body).unwrap();
+    let response = timeout(Duration::from_secs(60), client.send(request)).await;
+    assert_eq!(response.unwrap().unwrap().headers()["bytes"], "4194304");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_server_fails_its_requests_after_the_ping_timeout() {
+    let ((client, _silent), start) = (link(), Instant::now());
+    let client = Client::start(client, &BETWEEN_NODES).await.unwrap();
+    let status = call(&client, "/", 1).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+    assert_eq!(start.elapsed().as_secs(), 10);
+    assert!(client.ready().await.is_none());
+}
+
+/// The requests are in one segment with their resets, so that none has begun when it ends.
+#[tokio::test(start_paused = true)]
+async fn requests_that_are_given_up_do_not_end_the_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const ACK: u8 = 1;
+    let frame = |kind, flags, stream: u32, payload: &[u8]| {
+        let head = [0, 0, payload.len() as u8, kind, flags];
+        [&head[..], &stream.to_be_bytes(), payload].concat()
+    };
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    bytes.extend(frame(SETTINGS, 0, 0, &[]));
+    for request in 0..500 {
+        // POST http /
+        bytes.extend(frame(HEADERS, 4, 2 * request + 1, &[0x83, 0x86, 0x84]));
+        bytes.extend(frame(RESET, 0, 2 * request + 1, &8_u32.to_be_bytes()));
+    }
+    bytes.extend(frame(PING, 0, 0, &[7; 8]));
+    let (mut client, server) = duplex(MIB);
+    client.write_all(&bytes).await.unwrap();
+    tokio::spawn(async { serve(server, &BETWEEN_NODES, |_| pending().boxed(), pending()).await });
+    let mut head = [0; 9];
+    while head[3..5] != [PING, ACK] {
+        client.read_exact(&mut head).await.expect("it is open");
+        let mut payload = vec![0; head[2].into()];
+        client.read_exact(&mut payload).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
+    let ((client, server), settings) = (link(), BETWEEN_NODES);
+    let client = Client::start(client, &settings).await.unwrap();
+    tokio::spawn(
+        async move { serve(server, &settings, |it| respond(it).boxed(), pending()).await },
+    );
+    let mut body = call(&client, "/download", 0).await.unwrap().into_body();
+    let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(first.len(), server::RESPONSE_FRAME_BYTES);
+}

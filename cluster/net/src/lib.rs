@@ -1,0 +1,13 @@
+//! Connections: [`dial`] opens all of them, [`http2`] carries gRPC between nodes and from clients, and
+//! [`outbound`] reaches servers outside the cluster.
+//!
+//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
+//! is internal to Weir.
+
+pub mod dial;
+pub mod http2;
+pub mod outbound;
+pub mod pem;
+pub mod resolver;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;

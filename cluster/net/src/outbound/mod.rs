@@ -1,0 +1,218 @@
+//! Connections to servers outside the cluster: upstreams, buckets, download origins and OIDC issuers,
+//! and for commands, the nodes.
+//!
+//! ```text
+//!   connect ─┬─ direct: resolve, race the addresses ─┬─ TLS
+//!            └─ proxy:  CONNECT ─────────────────────┘
+//! ```
+//!
+//! The proxy and the additional CAs belong to the process, like the variables that they replace. Other
+//! nodes are called through `weir_replication::peer`, which never uses a proxy.
+
+mod config;
+mod proxy;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::{
+    env, io,
+    net::SocketAddr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use anyhow::Context;
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Empty;
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::CertificateDer;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+use weir_core::task::{AbortOnDrop, spawn};
+
+pub use self::config::OutboundConfig;
+pub use self::proxy::Proxy;
+use self::proxy::ProxyRules;
+pub use self::tls::TlsClient;
+pub use self::tls::parse_cas;
+use crate::dial;
+use crate::pem::read_certificates;
+
+pub const USER_AGENT: &str = concat!("weir/", env!("CARGO_PKG_VERSION"));
+
+/// The counterparts of `outbound.proxy` and `outbound.no_proxy` for commands. Those keys do not
+/// apply, since in a node's container they would send its calls to other nodes through the proxy.
+pub const PROXY_VARIABLE: &str = "WEIR_PROXY";
+pub const NO_PROXY_VARIABLE: &str = "WEIR_NO_PROXY";
+
+/// For the name lookup, the proxy, TCP and TLS together. A silent name server takes half of it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+static CURRENT: LazyLock<ArcSwap<Outbound>> = LazyLock::new(ArcSwap::default);
+
+/// A connection, with or without TLS.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+/// The server of a connection.
+#[derive(Clone, Copy)]
+pub struct Destination<'a> {
+    /// A name or an IP address, IPv6 with or without brackets.
+    pub host: &'a str,
+    pub port: u16,
+    pub tls: Option<&'a TlsClient>,
+}
+
+/// How this process calls out. The default is directly, with the CAs of the system.
+#[derive(Default)]
+pub struct Outbound {
+    proxies: ProxyRules,
+    proxy_resolves_downloads: bool,
+    /// Trusted beside those of the system.
+    cas: Vec<CertificateDer<'static>>,
+}
+
+impl Outbound {
+    /// For a node. Blocks to read the files.
+    pub fn of_node(config: &OutboundConfig) -> anyhow::Result<Self> {
+        let choice = config.proxy.as_deref().unwrap_or_default();
+        let proxies = ProxyRules::new(choice, &config.no_proxy, variable);
+        let mut proxies = proxies.context("outbound.proxy")?;
+        if let Some(file) = &config.proxy_credentials {
+            let read = proxies.read_credentials(file);
+            read.with_context(|| format!("outbound.proxy_credentials: {}", file.display()))?;
+        }
+        let cas = config.ca.as_deref().map(read_certificates).transpose();
+        Ok(Self {
+            proxies,
+            proxy_resolves_downloads: config.proxy_resolves_downloads,
+            cas: cas.context("outbound.ca")?.unwrap_or_default(),
+        })
+    }
+
+    /// For any other command.
+    pub fn of_command() -> anyhow::Result<Self> {
+        let choice = variable(PROXY_VARIABLE).unwrap_or_default();
+        let exceptions = Vec::from_iter(variable(NO_PROXY_VARIABLE));
+        let proxies = ProxyRules::new(&choice, &exceptions, variable);
+        Ok(Self {
+            proxies: proxies.context(PROXY_VARIABLE)?,
+            ..Self::default()
+        })
+    }
+
+    /// Makes these the settings of the process.
+    pub fn install(self) {
+        CURRENT.store(Arc::new(self));
+    }
+
+    pub fn current() -> Arc<Self> {
+        CURRENT.load_full()
+    }
+
+    /// The proxy that leads to a server; none if it is reached directly.
+    pub fn proxy_for(&self, host: &str, port: u16, is_tls: bool) -> Option<&Proxy> {
+        self.proxies.select(host, port, is_tls)
+    }
+
+    /// `true` if a download from this server leaves the name lookup to a proxy.
+    pub fn proxy_resolves_download(&self, to: Destination<'_>) -> bool {
+        self.proxy_resolves_downloads && self.proxy_to(to).is_some()
+    }
+
+    /// Connects to any address of a server. A proxy resolves the name itself.
+    pub async fn connect(&self, to: Destination<'_>) -> io::Result<Box<dyn Socket>> {
+        within_timeout(async {
+            match self.proxy_to(to) {
+                Some(proxy) => {
+                    to.secure(proxy.tunnel(to.bare_host(), to.port).await?)
+                        .await
+                }
+                None => {
+                    let addresses = dial::resolve((to.bare_host(), to.port)).await?;
+                    self.race(to, &addresses).await
+                }
+            }
+        })
+        .await
+    }
+
+    /// Connects to one of these addresses of a server, of which there must be one, and to no other,
+    /// not even through a proxy.
+    pub async fn connect_at(
+        &self,
+        to: Destination<'_>,
+        addresses: &[SocketAddr],
+    ) -> io::Result<Box<dyn Socket>> {
+        within_timeout(self.race(to, addresses)).await
+    }
+
+    async fn race(
+        &self,
+        to: Destination<'_>,
+        addresses: &[SocketAddr],
+    ) -> io::Result<Box<dyn Socket>> {
+        let attempt = |address: SocketAddr| async move {
+            let (host, port) = (&address.ip().to_string(), address.port());
+            // An exception may name the server or its address.
+            let proxy = self
+                .proxy_to(to)
+                .and(self.proxy_to(Destination { host, ..to }));
+            let stream = match proxy {
+                Some(proxy) => proxy.tunnel(host, port).await?,
+                None => dial::tcp(&[address]).await?,
+            };
+            to.secure(stream).await
+        };
+        dial::race(addresses, attempt).await
+    }
+
+    fn proxy_to(&self, to: Destination<'_>) -> Option<&Proxy> {
+        self.proxy_for(to.host, to.port, to.tls.is_some())
+    }
+}
+
+impl<'a> Destination<'a> {
+    fn bare_host(self) -> &'a str {
+        self.host.trim_matches(['[', ']'])
+    }
+
+    async fn secure(self, stream: TcpStream) -> io::Result<Box<dyn Socket>> {
+        Ok(match self.tls {
+            Some(tls) => Box::new(tls.handshake(self.bare_host(), stream).await?),
+            None => Box::new(stream),
+        })
+    }
+}
+
+/// An environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.trim().is_empty())
+}
+
+async fn within_timeout<T>(connecting: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connecting timed out");
+    timeout(CONNECT_TIMEOUT, connecting)
+        .await
+        .map_err(timed_out)?
+}
+
+/// Sends the only request of an HTTP/1.1 connection. Dropping the handle closes the connection.
+pub async fn send(
+    socket: Box<dyn Socket>,
+    request: Request<()>,
+) -> hyper::Result<(Response<Incoming>, AbortOnDrop<()>)> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
+    // Its errors reach the response or its body.
+    let connection = AbortOnDrop(spawn(async move { drop(connection.await) }));
+    let request = request.map(|()| Empty::<Bytes>::new());
+    Ok((sender.send_request(request).await?, connection))
+}

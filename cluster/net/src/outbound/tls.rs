@@ -1,0 +1,101 @@
+//! The TLS client of all outbound connections.
+
+use std::{io, sync::Arc};
+
+use anyhow::{Context, ensure};
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use super::Outbound;
+
+/// A client certificate with its issuers, and its key.
+type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+/// Verifies servers against given CAs. If none is given, it trusts those of the system and of
+/// `outbound.ca`, and its constructors block to read them.
+#[derive(Clone)]
+pub struct TlsClient {
+    config: Arc<ClientConfig>,
+    has_roots: bool,
+}
+
+impl TlsClient {
+    pub fn http1(cas: Vec<CertificateDer<'static>>) -> anyhow::Result<Self> {
+        Self::new(cas, None, Vec::new())
+    }
+
+    pub fn http2(
+        cas: Vec<CertificateDer<'static>>,
+        identity: Option<Identity>,
+    ) -> anyhow::Result<Self> {
+        Self::new(cas, identity, vec![b"h2".to_vec()])
+    }
+
+    fn new(
+        mut cas: Vec<CertificateDer<'static>>,
+        identity: Option<Identity>,
+        protocols: Vec<Vec<u8>>,
+    ) -> anyhow::Result<Self> {
+        if cas.is_empty() {
+            cas = rustls_native_certs::load_native_certs().certs;
+            cas.extend_from_slice(&Outbound::current().cas);
+        }
+        let mut roots = RootCertStore::empty();
+        let (usable, _) = roots.add_parsable_certificates(cas);
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
+        let mut config = match identity {
+            Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = protocols;
+        Ok(Self {
+            config: Arc::new(config),
+            has_roots: usable > 0,
+        })
+    }
+
+    /// For callers that explain a failed handshake themselves.
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.config)
+    }
+
+    pub(super) async fn handshake(
+        &self,
+        host: &str,
+        stream: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        if !self.has_roots {
+            return Err(io::Error::other(
+                "this machine trusts no CA; install ca-certificates, or name a bundle in SSL_CERT_FILE",
+            ));
+        }
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        TlsConnector::from(self.config())
+            .connect(name, stream)
+            .await
+    }
+}
+
+/// The CA certificates in PEM text, at least one; none without a text.
+pub fn parse_cas(pem: Option<&str>) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let Some(pem) = pem else {
+        return Ok(Vec::new());
+    };
+    let cas = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let cas = cas.context("the CA certificates are not valid PEM")?;
+    ensure!(
+        !cas.is_empty(),
+        "there is no CA certificate in the PEM text"
+    );
+    for ca in &cas {
+        RootCertStore::empty().add(ca.clone())?;
+    }
+    Ok(cas)
+}

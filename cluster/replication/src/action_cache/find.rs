@@ -1,0 +1,88 @@
+//! Search of the cluster for action results, for operators.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use weir_core::{NodeId, types::key::ActionKey};
+use weir_state::{
+    ResultFilter,
+    action_records::{self, FoundResult, ResultEvent, ResultPage},
+};
+
+use super::ActionCache;
+
+/// A part of the results in the cluster that fit a filter.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct ClusterPage {
+    pub page: ResultPage,
+    /// Members that did not answer. What they alone hold is not found.
+    pub silent: Vec<NodeId>,
+}
+
+impl ActionCache {
+    /// Finds results on all members, behind the key `after`. A node that has not heard of a
+    /// newer result may give the one before it.
+    pub async fn find(&self, filter: &ResultFilter, after: Option<ActionKey>) -> ClusterPage {
+        let parts = &self.parts;
+        let asked = self.members().into_iter().map(async |node| {
+            let page = match node == parts.me {
+                true => action_records::find(&*parts.local, filter, after).await,
+                false => parts.peers.find_results(node, filter, after).await,
+            };
+            (node, page)
+        });
+        let (mut pages, mut silent) = (Vec::new(), Vec::new());
+        for (node, page) in join_all(asked).await {
+            match page {
+                Ok(page) => pages.push(page),
+                Err(error) => {
+                    tracing::debug!(%node, %error, "a node did not list its results");
+                    silent.push(node);
+                }
+            }
+        }
+        ClusterPage {
+            page: merge(pages),
+            silent,
+        }
+    }
+
+    /// Remembers on this node what became of a result.
+    pub fn note(&self, action: ActionKey, event: ResultEvent) {
+        self.parts.events.add(action, event);
+    }
+
+    /// Events of an action's result on the members that answer, oldest first.
+    pub async fn events(&self, action: ActionKey) -> Vec<ResultEvent> {
+        let parts = &self.parts;
+        let asked = self.members().into_iter().map(async |node| {
+            if node == parts.me {
+                return parts.events.of(action);
+            }
+            let events = parts.peers.result_events(node, action).await;
+            events.unwrap_or_default()
+        });
+        let mut events = join_all(asked).await.concat();
+        events.sort_by_key(|event| event.at);
+        events
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        let view = self.parts.view.borrow();
+        view.state().members.keys().copied().collect()
+    }
+}
+
+/// Joins the pages of several nodes, as far as all of them reach.
+fn merge(pages: Vec<ResultPage>) -> ResultPage {
+    let next = pages.iter().filter_map(|page| page.next).min();
+    let mut found: BTreeMap<ActionKey, FoundResult> = BTreeMap::new();
+    for (key, result) in pages.into_iter().flat_map(|page| page.found) {
+        let is_in = next.is_none_or(|next| key <= next);
+        let is_newer = |known: &FoundResult| known.version < result.version;
+        if is_in && found.get(&key).is_none_or(is_newer) {
+            found.insert(key, result);
+        }
+    }
+    ResultPage { found, next }
+}

@@ -1,0 +1,301 @@
+//! Replication of the action cache: small records that are replaced by newer versions.
+//!
+//! A record is a blob of a keyspace of its own, and is never changed: each version is another
+//! blob, whose hash begins with the key of the action and the number of the version
+//! ([`Keyspace::results`](weir_core::Keyspace::results)). So records are stored, repaired, moved and
+//! evicted as all blobs are, and the newest that anybody has wins.
+//!
+//! ```text
+//!   get:  ask W owners ────► the newest of a read quorum ──► copy it to W owners, if they take it ──► answer
+//!   put:  ask the owners ──► its version + 1 ──► write to W owners ──► answer
+//! ```
+//!
+//! A read asks the other owners only if those fail or are slow. Otherwise it renews their lease of
+//! the record later, together with those of other reads.
+//!
+//! Promised, without any clock:
+//!
+//! - an update that was acknowledged is not followed by the answer of before it: readers and
+//!   writers meet in each live epoch (`quorum`);
+//! - a read needs R−W+1 owners that respond, and none that can write;
+//! - once an answer was given, no reader gets an older one, if W owners could store it. If they
+//!   could not, the record of an update that was never acknowledged may be seen and vanish again;
+//! - of two updates at the same time one wins, the same everywhere.
+//!
+//! Not promised: that a version outlives the eviction of its copies. Older versions were used
+//! before it, so they go first.
+
+mod find;
+mod lookup;
+mod quorum;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::timeout};
+
+pub use self::find::ClusterPage;
+use weir_core::{
+    Epoch, Error, Keyspace, NodeId,
+    blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
+    types::key::{ActionKey, RECORD_HEAD_BYTES},
+};
+use weir_state::{
+    action_records::{ResultEvents, version_of},
+    placement::view::{self, View},
+};
+
+use self::{lookup::NewestRecord, quorum::JointQuorum};
+use crate::{
+    gateway::{Calls, EpochRetry, Spares, VIEW_TIMEOUT, indeterminate_error, quorum_error},
+    peer::{EpochFenced, Peers},
+};
+
+/// Largest record, without what names it.
+pub const MAX_RECORD_BYTES: usize = SMALL_BLOB_BYTES as usize - RECORD_HEAD_BYTES;
+
+/// Wait of a read for owners that did not respond to their last call. They may be back.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Wait of a read for the copies that it makes. They go on in the background after that.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The action cache of a cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct ActionCache {
+    parts: Arc<Parts>,
+}
+
+struct Parts {
+    me: NodeId,
+    local: Arc<dyn Inventory>,
+    peers: Arc<dyn Peers>,
+    view: watch::Receiver<Arc<View>>,
+    events: ResultEvents,
+    /// Peers whose last call got no response. A blocking mutex: held for set operations only.
+    unreachable: Mutex<HashSet<NodeId>>,
+    spares: Arc<Spares>,
+}
+
+impl Parts {
+    /// `true` if the quorum cannot be met without peers that did not respond last time.
+    fn needs_unreachable(&self, quorum: &JointQuorum) -> bool {
+        let unreachable = self.unreachable.lock();
+        if unreachable.is_empty() {
+            return false;
+        }
+        let mut nodes = quorum.nodes();
+        nodes.retain(|node| !unreachable.contains(node));
+        !quorum.is_met_by(&nodes)
+    }
+}
+
+impl ActionCache {
+    #[must_use]
+    pub fn new(
+        me: NodeId,
+        local: Arc<dyn Inventory>,
+        peers: Arc<dyn Peers>,
+        view: watch::Receiver<Arc<View>>,
+        events: ResultEvents,
+    ) -> Self {
+        let parts = Parts {
+            me,
+            local,
+            peers,
+            view,
+            events,
+            unreachable: Mutex::default(),
+            spares: Arc::default(),
+        };
+        Self {
+            parts: Arc::new(parts),
+        }
+    }
+
+    /// The newest record of an action beside the blobs of `space`.
+    ///
+    /// Fails if too few owners answer to be sure of it: that is a miss as well.
+    pub async fn get(&self, space: Keyspace, action: ActionKey) -> Result<Option<Bytes>, Error> {
+        let newest = self.exchange(space.results(), action, None).await?;
+        Ok(newest.map(|record| record.into_bytes().slice(RECORD_HEAD_BYTES..)))
+    }
+
+    /// Stores a record of at most [`MAX_RECORD_BYTES`], in the place of all before it.
+    pub async fn put(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+        record: Bytes,
+    ) -> Result<(), Error> {
+        if record.len() > MAX_RECORD_BYTES {
+            return Err(Error::Invalid(format!(
+                "a record of {} bytes: expected at most {MAX_RECORD_BYTES}",
+                record.len()
+            )));
+        }
+        let stored = self.exchange(space.results(), action, Some(record));
+        stored.await.map(drop)
+    }
+
+    /// Finds the newest record or makes a newer one, and sees that W owners have it.
+    async fn exchange(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+        new: Option<Bytes>,
+    ) -> Result<Option<Verified>, Error> {
+        let mut views = self.parts.view.clone();
+        // A node that has just started has no placement yet.
+        if !view::at_least(&mut views, Epoch(1), VIEW_TIMEOUT).await {
+            return Err(quorum_error("query the action cache", 1, 0, Vec::new()));
+        }
+        let mut view = views.borrow().clone();
+        let mut retry = EpochRetry::default();
+        loop {
+            match self.exchange_under(&view, space, action, &new).await {
+                Err(stale @ Error::StaleEpoch { ours, .. }) => {
+                    view = retry.next_view(&views, ours).await.ok_or(stale)?;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// One attempt of [`Self::exchange`], under one view.
+    async fn exchange_under(
+        &self,
+        view: &View,
+        space: Keyspace,
+        action: ActionKey,
+        new: &Option<Bytes>,
+    ) -> Result<Option<Verified>, Error> {
+        let quorum = JointQuorum::of(view, action.slot());
+        let asking = self.ask(view, &quorum, space, action, new.is_some());
+        let found = if new.is_none() && self.parts.needs_unreachable(&quorum) {
+            let silence = |_| Err(quorum_error("read action result", 1, 0, Vec::new()));
+            let found = timeout(UNREACHABLE_TIMEOUT, asking).await;
+            found.unwrap_or_else(silence)?
+        } else {
+            asking.await?
+        };
+        let stored = self.settle(view, &quorum, space, action, found, new);
+        let stored = stored.await?;
+        if quorum.write() < view.state().settings.write_quorum as usize {
+            self.check_growth(view, &quorum, space, action).await?;
+        }
+        Ok(stored)
+    }
+
+    /// Refuses what was done in a cluster of fewer nodes than W, if it has grown meanwhile: by
+    /// then it counts on more copies.
+    async fn check_growth(
+        &self,
+        view: &View,
+        quorum: &JointQuorum,
+        space: Keyspace,
+        action: ActionKey,
+    ) -> Result<(), Error> {
+        let (theirs, ours) = (view.epoch(), self.parts.view.borrow().epoch());
+        if ours > theirs {
+            return Err(Error::StaleEpoch { theirs, ours });
+        }
+        if !view.is_alone() {
+            // Others may have heard of it before this node did.
+            self.ask(view, quorum, space, action, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Has W owners hold a newer record with these bytes; without any, copies the newest one to
+    /// as many as take it.
+    async fn settle(
+        &self,
+        view: &View,
+        quorum: &JointQuorum,
+        space: Keyspace,
+        action: ActionKey,
+        found: NewestRecord,
+        new: &Option<Bytes>,
+    ) -> Result<Option<Verified>, Error> {
+        let NewestRecord { newest, holders } = found;
+        if let Some(bytes) = new {
+            let version = newest.map_or(0, |newest| version_of(&newest.digest()));
+            let record = record(space, action, version.saturating_add(1), bytes);
+            self.write(view, quorum, &record, Vec::new(), true).await?;
+            return Ok(Some(record));
+        }
+        if let Some(record) = &newest {
+            let copying = self.write(view, quorum, record, holders, false);
+            match timeout(WRITE_BACK_TIMEOUT, copying).await {
+                Ok(Ok(())) => {}
+                Ok(Err(stale @ Error::StaleEpoch { .. })) => return Err(stale),
+                outcome => tracing::debug!(?outcome, "a record did not reach its write quorum"),
+            }
+        }
+        Ok(newest)
+    }
+
+    /// Writes a record to the owners beside those that hold it, until W have it.
+    async fn write(
+        &self,
+        view: &View,
+        quorum: &JointQuorum,
+        record: &Verified,
+        mut holders: Vec<NodeId>,
+        is_update: bool,
+    ) -> Result<(), Error> {
+        if quorum.is_written_by(&holders) {
+            return Ok(());
+        }
+        let epoch = view.epoch();
+        let owners = quorum.nodes().into_iter();
+        let mut writing = Calls::new();
+        for node in owners.filter(|node| !holders.contains(node)) {
+            let (parts, record) = (Arc::clone(&self.parts), record.clone());
+            writing.push(async move {
+                let stored = match node == parts.me {
+                    true => {
+                        let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
+                        own.put_batch(vec![record]).await
+                    }
+                    false => parts.peers.store(node, epoch).put_batch(vec![record]).await,
+                };
+                let none = || Err(Error::Internal("a record got no response".into()));
+                (node, stored.into_iter().next().unwrap_or_else(none))
+            });
+        }
+        let mut causes = Vec::new();
+        while let Some((node, answer)) = writing.next().await {
+            match answer {
+                Ok(()) => {
+                    holders.push(node);
+                    if quorum.is_written_by(&holders) {
+                        return Ok(());
+                    }
+                }
+                Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
+                Err(error) => causes.push((node, error)),
+            }
+        }
+        let (needed, got) = (quorum.write(), holders.len());
+        // One owner with room is enough for a later read to find the update (promise P12).
+        let error = if is_update && got > 0 {
+            indeterminate_error
+        } else {
+            quorum_error
+        };
+        Err(error("write action result", needed, got, causes))
+    }
+}
+
+/// Makes a record. Its hash begins with the action's key and its version.
+fn record(space: Keyspace, action: ActionKey, version: u32, bytes: &[u8]) -> Verified {
+    let mut whole = BytesMut::with_capacity(RECORD_HEAD_BYTES + bytes.len());
+    whole.put_slice(&action.0);
+    whole.put_u32(version);
+    whole.put_slice(bytes);
+    Verified::of_within(whole.freeze(), space)
+}

@@ -1,0 +1,105 @@
+//! Joint quorum of the owners of a slot in all live epochs.
+//!
+//! Pure. A record is written to W owners of each live epoch, and looked for on so many owners of
+//! each that every W of them are met. So a reader meets each write that was acknowledged, though
+//! one of both has not heard of the newest epoch yet. Fallback replicas do not count: nobody
+//! could ask all of them.
+
+use weir_core::{NodeId, Slot};
+use weir_state::placement::view::View;
+
+/// See the [module](self).
+pub(super) struct JointQuorum {
+    epochs: Vec<Owners>,
+}
+
+/// The owners in one epoch.
+struct Owners {
+    nodes: Vec<NodeId>,
+    /// W, or as many as there are owners.
+    write: usize,
+}
+
+impl JointQuorum {
+    pub(super) fn of(view: &View, slot: Slot) -> Self {
+        let wanted = view.state().settings.write_quorum as usize;
+        let epochs = view.placements().iter().map(|placement| {
+            let nodes: Vec<_> = placement.owners(slot).collect();
+            let write = wanted.clamp(1, nodes.len().max(1));
+            Owners { nodes, write }
+        });
+        Self {
+            epochs: epochs.collect(),
+        }
+    }
+
+    /// All owners, each once, those of the newest epoch first.
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for node in self.epochs.iter().flat_map(|epoch| &epoch.nodes) {
+            if !nodes.contains(node) {
+                nodes.push(*node);
+            }
+        }
+        nodes
+    }
+
+    /// `true` if no acknowledged write can have missed all of these nodes.
+    pub(super) fn is_met_by(&self, answered: &[NodeId]) -> bool {
+        self.all(answered, |epoch| epoch.nodes.len() + 1 - epoch.write)
+    }
+
+    /// `true` if a record that these nodes hold may be acknowledged.
+    pub(super) fn is_written_by(&self, holders: &[NodeId]) -> bool {
+        self.all(holders, |epoch| epoch.write)
+    }
+
+    fn all(&self, nodes: &[NodeId], needed: impl Fn(&Owners) -> usize) -> bool {
+        let enough = |epoch: &Owners| {
+            let count = epoch.nodes.iter().filter(|owner| nodes.contains(owner));
+            !epoch.nodes.is_empty() && count.count() >= needed(epoch)
+        };
+        !self.epochs.is_empty() && self.epochs.iter().all(enough)
+    }
+
+    /// Fewest owners of the newest epoch that hold a record which is acknowledged.
+    pub(super) fn write(&self) -> usize {
+        self.epochs.first().map_or(1, |epoch| epoch.write)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_state::testing::states::{epoch_of, node, state_of};
+
+    use super::*;
+
+    /// Any quorum that reads meets any that writes, also across a change of epoch.
+    #[test]
+    fn readers_meet_writers_in_any_epochs() {
+        let old = state_of(&["a", "b", "c", "d", "e"], 3, 2);
+        let both = epoch_of(&old, &[1, 2, 3]);
+        let view = |state| View::from_state(node(1), state, None);
+        let (old, both) = (view(&old), view(&both));
+        let sets = || {
+            (0..32_u64).map(|set| {
+                let nodes = (1..=5).filter(move |id| set & (1 << (id - 1)) != 0);
+                nodes.map(node).collect::<Vec<_>>()
+            })
+        };
+        for slot in Slot::all().step_by(997) {
+            for writer in [&old, &both] {
+                for reader in [&old, &both] {
+                    let writer = JointQuorum::of(writer, slot);
+                    let reader = JointQuorum::of(reader, slot);
+                    for wrote in sets().filter(|set| writer.is_written_by(set)) {
+                        for read in sets().filter(|set| reader.is_met_by(set)) {
+                            let met = wrote.iter().any(|node| read.contains(node));
+                            assert!(met, "{slot:?}: {wrote:?} and {read:?}");
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! The action cache under random faults and changes of epochs.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use prost::Message;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use weir_core::{BlobHash, Digest};
+use weir_proto::cluster::ActionRecord;
+use weir_state::{
+    ResultFilter,
+    testing::states::{epoch_of, node},
+};
+
+use super::*;
+use crate::{
+    gateway::tests::network::Network,
+    testing::{Faults, Verb},
+};
+
+const ACTION: ActionKey = ActionKey([7; 16]);
+
+fn cache(network: &Network, id: u64) -> ActionCache {
+    let store = Arc::new(network.stores[&node(id)].clone());
+    let peers = Arc::new(network.peers.clone());
+    ActionCache::new(
+        node(id),
+        store,
+        peers,
+        network.views(id),
+        ResultEvents::default(),
+    )
+}
+
+#[tokio::test]
+async fn the_last_record_is_returned_by_every_node() {
+    let network = Network::new(&["a", "b", "c", "a"]);
+    let space = Keyspace::SHARED;
+    for id in 1..=4 {
+        assert_eq!(cache(&network, id).get(space, ACTION).await.unwrap(), None);
+    }
+    for id in 1..=4 {
+        let record = Bytes::from(format!("result {id}"));
+        let writer = cache(&network, id);
+        writer.put(space, ACTION, record.clone()).await.unwrap();
+        for reader in 1..=4 {
+            let cache = cache(&network, reader);
+            let newest = cache.get(space, ACTION).await.unwrap();
+            assert_eq!(newest.as_ref(), Some(&record));
+            let elsewhere = cache.get(Keyspace::of_namespace(1), ACTION);
+            assert_eq!(elsewhere.await.unwrap(), None);
+            let other = cache.get(space, ActionKey([8; 16])).await.unwrap();
+            assert_eq!(other, None);
+        }
+    }
+    let large = Bytes::from(vec![0; MAX_RECORD_BYTES + 1]);
+    let refused = cache(&network, 1).put(space, ACTION, large).await;
+    assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_ask_one_peer_and_share_a_renewal_on_the_other() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (writer, space) = (cache(&network, 2), Keyspace::SHARED);
+    writer.put(space, ACTION, "result".into()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    network.peers.reset_calls();
+    let cache = cache(&network, 1);
+    for record in join_all((0..10).map(|_| cache.get(space, ACTION))).await {
+        assert_eq!(record.unwrap().unwrap(), "result");
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let calls = |verb| [2, 3].map(|id| network.peers.calls(node(id), verb));
+    assert_eq!(calls(Verb::NewestResult), [10, 0]);
+    assert_eq!(calls(Verb::FindMissing), [0, 1]);
+    assert_eq!(calls(Verb::PutBatch), [0, 0]);
+
+    let silent = Faults {
+        silent: true,
+        ..Faults::default()
+    };
+    network.fault(node(2), silent);
+    for expected in [[11, 1], [11, 2]] {
+        let record = timeout(Duration::from_millis(50), cache.get(space, ACTION)).await;
+        assert_eq!(record.unwrap().unwrap().unwrap(), "result");
+        assert_eq!(calls(Verb::NewestResult), expected);
+    }
+}
+
+/// One owner may be away; without two of three nothing is said.
+#[tokio::test(start_paused = true)]
+async fn a_minority_of_owners_answers_nothing() {
+    let network = Network::new(&["a", "b", "c"]);
+    let cache = cache(&network, 1);
+    network.down(node(3));
+    let record = Bytes::from_static(b"result");
+    let space = Keyspace::SHARED;
+    cache.put(space, ACTION, record.clone()).await.unwrap();
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(record));
+    network.down(node(2));
+    for outcome in [
+        cache.get(space, ACTION).await.map(drop),
+        cache.put(space, ACTION, Bytes::new()).await,
+    ] {
+        assert!(matches!(outcome, Err(Error::NoQuorum(_))), "{outcome:?}");
+    }
+}
+
+/// One of its two holders is down, and the third owner is full.
+#[tokio::test(start_paused = true)]
+async fn a_read_needs_no_owner_that_can_write() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    cache.put(space, ACTION, "old".into()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    network.stores[&node(3)].set_limit(Some(0));
+    cache.put(space, ACTION, "new".into()).await.unwrap();
+    network.down(node(2));
+    assert_eq!(cache.get(space, ACTION).await.unwrap().unwrap(), "new");
+}
+
+/// Once W owners have taken a record that was read, nobody reads the one before it.
+#[tokio::test(start_paused = true)]
+async fn a_read_copies_the_record_of_an_unfinished_update() {
+    let network = Network::new(&["a", "b", "c"]);
+    let space = Keyspace::SHARED;
+    let unfinished = record(space.results(), ACTION, 1, b"new");
+    network.stores[&node(1)].put_batch(vec![unfinished]).await;
+    let first = cache(&network, 1).get(space, ACTION).await.unwrap();
+    network.down(node(1));
+    let second = cache(&network, 2).get(space, ACTION).await.unwrap();
+    assert_eq!([first.unwrap(), second.unwrap()], ["new", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_owners_delay_only_the_first_miss() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let silent = Faults {
+        silent: true,
+        ..Faults::default()
+    };
+    (2..=3).for_each(|id| network.fault(node(id), silent));
+    cache.get(space, ACTION).await.unwrap_err();
+    let second = timeout(2 * UNREACHABLE_TIMEOUT, cache.get(space, ACTION)).await;
+    assert!(matches!(second, Ok(Err(Error::NoQuorum(_)))), "{second:?}");
+    network.peers.heal();
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
+}
+
+/// A refusal says that nothing has happened, so no later read may find the record.
+#[tokio::test(start_paused = true)]
+async fn an_update_is_refused_only_if_no_owner_had_room() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
+    (1..=3).for_each(|id| limit(id, Some(0)));
+    let refused = cache.put(space, ACTION, "a".into()).await;
+    assert!(matches!(refused, Err(Error::Exhausted(_))), "{refused:?}");
+    limit(1, None);
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
+    let indeterminate = cache.put(space, ACTION, "b".into()).await;
+    assert!(
+        matches!(indeterminate, Err(Error::NoQuorum(_))),
+        "{indeterminate:?}"
+    );
+}
+
+fn faults(rng: &mut StdRng) -> Faults {
+    let healthy = Faults::default();
+    match rng.random_range(0..6) {
+        0 => Faults {
+            down: true,
+            ..healthy
+        },
+        1 => Faults {
+            loses_answers: true,
+            ..healthy
+        },
+        2 | 3 => Faults {
+            delay: Duration::from_millis(rng.random_range(1..3_000)),
+            ..healthy
+        },
+        _ => healthy,
+    }
+}
+
+/// Whatever fails: who begins after an acknowledged update gets its record or a newer one.
+async fn run(seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let network = Network::with(&["a", "b", "c", "a", "b"], 4, 3, 2);
+    let newer = epoch_of(&network.state, &[1, 2, 3, 5]);
+    let space = Keyspace::SHARED.results();
+    let (mut newest, mut answered) = ([0; 32], 0);
+    for step in 0..60 {
+        let victim = node(rng.random_range(1..=5));
+        network.fault(victim, faults(&mut rng));
+        if step > 20 {
+            // News of the epoch comes to nodes one by one.
+            network.show(rng.random_range(1..=5), &newer);
+        }
+        let calls = (0..rng.random_range(1..=3)).map(|call| {
+            let cache = cache(&network, rng.random_range(1..=5));
+            let record = Bytes::from(format!("{step} {call}"));
+            let new = rng.random_bool(0.5).then_some(record);
+            async move { (new.is_some(), cache.exchange(space, ACTION, new).await) }
+        });
+        let mut seen = Vec::new();
+        for (is_update, outcome) in join_all(calls.collect::<Vec<_>>()).await {
+            match outcome {
+                Ok(record) => seen.push((is_update, record.map_or([0; 32], |it| it.digest().hash))),
+                Err(Error::NoQuorum(_) | Error::StaleEpoch { .. }) => {}
+                Err(error) => panic!("seed {seed} step {step}: {error}"),
+            }
+        }
+        for (_, hash) in &seen {
+            assert!(*hash >= newest, "seed {seed} step {step}: it went back");
+        }
+        answered += seen.len();
+        let updates = seen.into_iter().filter(|(is_update, _)| *is_update);
+        newest = updates.map(|(_, hash)| hash).fold(newest, Ord::max);
+    }
+    assert!(answered > 10, "seed {seed}: {answered} answers say nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_answer_goes_back_in_time() {
+    for seed in 0..100 {
+        run(seed).await;
+    }
+}
+
+/// Pages of nodes that end at different places are joined without a gap.
+#[tokio::test]
+async fn all_results_are_found_once() {
+    let network = Network::new(&["a", "b", "c", "a"]);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
+    let count = 9_000_u32;
+    for number in 0..count {
+        let action = BlobHash::from(Digest::of(&number.to_be_bytes()));
+        let record = ActionRecord {
+            action: action.pack().to_vec().into(),
+            written_at: u64::from(number),
+            ..ActionRecord::default()
+        };
+        let key = ActionKey::of("", action);
+        let record = super::record(space.results(), key, 1, &record.encode_to_vec());
+        for holder in [1, 2 + number % 3] {
+            let store = &network.stores[&node(holder.into())];
+            store.put_batch(vec![record.clone()]).await;
+        }
+    }
+    let filter = ResultFilter {
+        since: Some(1_000),
+        ..ResultFilter::default()
+    };
+    let (mut after, mut found, mut pages) = (None, Vec::new(), 0);
+    loop {
+        pages += 1;
+        let page = cache.find(&filter, after).await.page;
+        found.extend(
+            page.found
+                .into_values()
+                .map(|found| found.record.written_at),
+        );
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    found.sort_unstable();
+    assert_eq!(found, (1_000..u64::from(count)).collect::<Vec<_>>());
+    assert_eq!(pages, 2);
+}
+
+/// Each owner evicts at its own time.
+#[tokio::test(start_paused = true)]
+async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
+    let network = Network::new(&["a", "b", "c"]);
+    let space = Keyspace::SHARED;
+    let old = record(space.results(), ACTION, 2, b"old");
+    network.stores[&node(3)].put_batch(vec![old]).await;
+    let last = Faults {
+        delay: Duration::from_millis(20),
+        ..Faults::default()
+    };
+    network.fault(node(3), last);
+    let (cache, new) = (cache(&network, 1), Bytes::from_static(b"new"));
+    cache.put(space, ACTION, new.clone()).await.unwrap();
+    network.down(node(2));
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
+}
+
+/// A page has thousands of results, and each record up to a megabyte.
+#[tokio::test]
+async fn a_page_does_not_keep_its_records_in_memory() {
+    let network = Network::new(&["a"]);
+    let action = BlobHash::from(Digest::of(b"action"));
+    let written = ActionRecord {
+        action: action.pack().to_vec().into(),
+        result: vec![1; 1_000].into(),
+        result_blob: vec![2; 46].into(),
+        manifest: vec![3; 46].into(),
+        ..ActionRecord::default()
+    };
+    let space = Keyspace::SHARED.results();
+    let stored = record(space, ACTION, 1, &written.encode_to_vec());
+    let store = &network.stores[&node(1)];
+    store.put_batch(vec![stored.clone()]).await;
+    let found = cache(&network, 1)
+        .find(&ResultFilter::default(), None)
+        .await;
+    store.clear();
+    assert!(stored.into_bytes().is_unique(), "the page holds the record");
+    assert_eq!(found.page.found[&ACTION].record.action, written.action);
+}

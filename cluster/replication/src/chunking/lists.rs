@@ -1,0 +1,152 @@
+//! Loads chunk lists, and caches them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use weir_core::{
+    BlobHash, Digest, Error,
+    blob::{ByteRange, SMALL_BLOB_BYTES, batches_by_size, collect},
+    blocking,
+};
+
+use super::{ChunkList, Chunked, ListRecord};
+
+/// Chunks in all cached lists: 12 MB, for about 70 GiB of blobs. The newest list may exceed it.
+const CACHED_CHUNKS: usize = 250_000;
+/// What an entry costs beside its chunks, in chunks.
+const ENTRY_CHUNKS: usize = 8;
+
+/// Total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
+const GROUP_BYTES: u64 = 16 << 30;
+/// Lists that one request loads concurrently.
+const CONCURRENT_LOADS: usize = 16;
+
+/// Whether a read counts as a use of the blob.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Use,
+    Peek,
+}
+
+/// Lists never change, so an entry is never wrong. It does not show that the blob is still stored.
+pub(super) struct ListCache(
+    // A blocking mutex: held for map operations only.
+    Mutex<Entries>,
+);
+
+struct Entries {
+    lists: LruCache<Digest, Entry>,
+    chunks: usize,
+}
+
+struct Entry {
+    list: Arc<ChunkList>,
+    /// When a read last found all parts, and renewed their leases.
+    checked: Option<Instant>,
+}
+
+impl Default for ListCache {
+    fn default() -> Self {
+        let lists = LruCache::unbounded();
+        Self(Mutex::new(Entries { lists, chunks: 0 }))
+    }
+}
+
+impl ListCache {
+    pub(super) fn get(&self, blob: Digest) -> Option<Arc<ChunkList>> {
+        Some(Arc::clone(&self.0.lock().lists.get(&blob)?.list))
+    }
+
+    pub(super) fn checked(&self, blob: Digest) -> Option<Instant> {
+        self.0.lock().lists.peek(&blob)?.checked
+    }
+
+    pub(super) fn insert(&self, list: Arc<ChunkList>, checked: Option<Instant>) {
+        let cost = |list: &ChunkList| list.chunks().len() + ENTRY_CHUNKS;
+        let mut entries = self.0.lock();
+        entries.chunks += cost(&list);
+        if let Some(replaced) = entries.lists.put(list.blob(), Entry { list, checked }) {
+            entries.chunks -= cost(&replaced.list);
+        }
+        while entries.chunks > CACHED_CHUNKS
+            && entries.lists.len() > 1
+            && let Some((_, oldest)) = entries.lists.pop_lru()
+        {
+            entries.chunks -= cost(&oldest.list);
+        }
+    }
+}
+
+/// Splits blobs into groups whose lists may be in memory together.
+pub(super) fn groups(blobs: &[Digest]) -> Vec<&[Digest]> {
+    batches_by_size(blobs, GROUP_BYTES)
+}
+
+impl Chunked {
+    /// The list of a blob. [`Error::NotFound`] names the part that is absent.
+    pub(super) async fn list(&self, blob: Digest, access: Access) -> Result<Arc<ChunkList>, Error> {
+        if let Some(list) = self.shared.lists.get(blob) {
+            return Ok(list);
+        }
+        let record = self.record(blob.into(), access).await?;
+        if record.is_partial || record.blob != blob {
+            return Err(Error::NotFound(blob));
+        }
+        let list = Arc::new(self.table(record, access).await?);
+        self.shared.lists.insert(Arc::clone(&list), None);
+        Ok(list)
+    }
+
+    /// The lists of one of the [`groups`], each with its blob.
+    pub(super) async fn lists(
+        &self,
+        blobs: &[Digest],
+        access: Access,
+    ) -> Vec<(Digest, Result<Arc<ChunkList>, Error>)> {
+        let load = |blob| async move { (blob, self.list(blob, access).await) };
+        let loads = stream::iter(blobs.to_vec()).map(load);
+        loads.buffered(CONCURRENT_LOADS).collect().await
+    }
+
+    pub(super) async fn record(&self, blob: BlobHash, access: Access) -> Result<ListRecord, Error> {
+        let key = ListRecord::key(blob);
+        ListRecord::decode(key, &self.read_part(key, access).await?)
+    }
+
+    pub(super) async fn table(
+        &self,
+        record: ListRecord,
+        access: Access,
+    ) -> Result<ChunkList, Error> {
+        let table = self.read_part(record.table, access).await?;
+        compute(move || ChunkList::decode(record, &table)).await?
+    }
+
+    async fn read_part(&self, part: Digest, access: Access) -> Result<Bytes, Error> {
+        match access {
+            Access::Peek => self.inner.peek_whole(part).await,
+            Access::Use if part.size > SMALL_BLOB_BYTES => {
+                collect(self.inner.get(part, ByteRange::ALL).await?).await
+            }
+            Access::Use => {
+                let read = self.inner.get_batch(&[part]).await.pop();
+                read.unwrap_or_else(|| Err(Error::Internal("a batch has no result".into())))
+            }
+        }
+    }
+}
+
+/// Runs hashing or cutting off the async threads.
+pub(super) async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    blocking::compute(work).await.map_err(task_failed)
+}
+
+pub(super) fn task_failed(error: tokio::task::JoinError) -> Error {
+    Error::Internal(format!("a chunking task failed: {error}"))
+}

@@ -1,0 +1,286 @@
+//! Progress of uploads, kept in the cluster so that any gateway can resume one.
+//!
+//! ```text
+//!   blob   ├─ section 0 ─┼─ section 1 ─┼─ tail 0 of section 2 ─┤
+//!                                      ├─ tail 1 of section 2 ──────┤ ◄─ resumes here
+//! ```
+//!
+//! Each is a partial list, stored under a hash of the upload's name and its numbers. A section is
+//! stored when it is complete, so it survives the gateway. A tail is stored when the upload is
+//! interrupted. Lists cannot be replaced, so each interruption that got further adds a tail.
+//!
+//! To resume, a gateway reads the chunks back and writes them to a new upload. That restores the hash
+//! state without trusting a stored one, and sends no chunk again.
+//!
+//! Nothing removes these lists. They are small, and are evicted like any unused blob.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use tokio::{task::JoinHandle, time::timeout};
+use weir_core::{BlobHash, Digest, Error, blob::BlobStream, task::spawn, types::key::BlobKind};
+
+use super::{
+    ChunkList, Chunked, ListRecord, MAX_CHUNK_BYTES, MAX_CHUNKED_BYTES, lists::Access,
+    lookup::select,
+};
+
+/// Smallest section. If the gateway dies, this much is sent again, beside the windows in its memory.
+const SECTION_BYTES: u64 = 8 << 20;
+/// Most sections of an upload; those of larger blobs are longer.
+const SECTIONS: u64 = 256;
+/// Sections that are loaded concurrently.
+const CONCURRENT_LOADS: usize = 16;
+/// Most tails of a section, and how many of them are looked for at once.
+const TAILS: u64 = 1_024;
+const TAILS_PER_LOOKUP: u64 = 16;
+/// Most tails that a gateway stores at once; further interruptions leave none.
+const CONCURRENT_TAILS: usize = 256;
+/// Longest wait for a tail that this gateway is storing. Clients ask right after an interruption.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn section_bytes(blob: Digest) -> u64 {
+    SECTION_BYTES.max(blob.size.div_ceil(SECTIONS))
+}
+
+fn section_hash(blob: Digest, name: &str, number: u64) -> BlobHash {
+    let key = format!("weir upload\0{blob}\0{number}\0{name}");
+    BlobHash::from(Digest::of(key.as_bytes())).within(blob.space)
+}
+
+fn tail_hash(blob: Digest, name: &str, section: u64, number: u64) -> BlobHash {
+    let key = format!("weir upload tail\0{blob}\0{section}\0{number}\0{name}");
+    BlobHash::from(Digest::of(key.as_bytes())).within(blob.space)
+}
+
+fn total_bytes(chunks: &[Digest]) -> u64 {
+    chunks.iter().map(|chunk| chunk.size).sum()
+}
+
+/// The bytes that an interrupted upload received after its last chunk. While they exist, requests for
+/// its progress wait.
+pub(super) struct Interruption {
+    layer: Chunked,
+    upload: BlobHash,
+    rest: Bytes,
+}
+
+impl Interruption {
+    /// None if this gateway stores too many tails, or one of this upload.
+    pub(super) fn new(layer: &Chunked, blob: Digest, name: &str, rest: Bytes) -> Option<Self> {
+        let upload = section_hash(blob, name, 0);
+        let add = |all: &mut BTreeSet<_>| all.len() < CONCURRENT_TAILS && all.insert(upload);
+        let is_added = layer.shared.interrupted.send_if_modified(add);
+        is_added.then(|| Self {
+            layer: layer.clone(),
+            upload,
+            rest,
+        })
+    }
+}
+
+impl Drop for Interruption {
+    fn drop(&mut self) {
+        let interrupted = &self.layer.shared.interrupted;
+        interrupted.send_if_modified(|all| all.remove(&self.upload));
+    }
+}
+
+/// Records the progress of one upload, once it has a name.
+pub(super) struct ProgressRecorder {
+    layer: Chunked,
+    blob: Digest,
+    name: Arc<OnceLock<String>>,
+    /// The open section.
+    number: u64,
+    chunks: Vec<Digest>,
+    /// Bytes of the blob in all sections.
+    offset: u64,
+    /// Stores the last complete section.
+    storing: Option<JoinHandle<()>>,
+}
+
+impl ProgressRecorder {
+    pub(super) fn new(layer: Chunked, blob: Digest, name: Arc<OnceLock<String>>) -> Self {
+        Self {
+            layer,
+            blob,
+            name,
+            number: 0,
+            chunks: Vec::new(),
+            offset: 0,
+            storing: None,
+        }
+    }
+
+    /// Adds the next chunk, which is stored. The upload never waits for its progress.
+    pub(super) fn add(&mut self, chunk: Digest) {
+        let Some(name) = self.name.get() else { return };
+        self.chunks.push(chunk);
+        self.offset += chunk.size;
+        let end = (self.number + 1) * section_bytes(self.blob);
+        if self.offset < end || self.offset == self.blob.size {
+            return;
+        }
+        let hash = section_hash(self.blob, name, self.number);
+        let (_, parts) = ChunkList::encode(hash, mem::take(&mut self.chunks), true);
+        self.number += 1;
+        let layer = self.layer.clone();
+        self.storing = Some(spawn(async move {
+            log_failure(layer.store_parts(parts.into()).await);
+        }));
+    }
+
+    /// Records the open section as a tail, unless an earlier attempt got as far.
+    pub(super) async fn interrupt(mut self, interruption: Interruption) {
+        if let Some(storing) = self.storing.take() {
+            let _ = storing.await;
+        }
+        log_failure(self.store_tail(interruption.rest.clone()).await);
+    }
+
+    async fn store_tail(mut self, rest: Bytes) -> Result<(), Error> {
+        let (layer, blob) = (&self.layer, self.blob);
+        let Some(name) = self.name.get() else {
+            return Ok(());
+        };
+        let (count, last) = layer.last_tail(blob, name, self.number).await?;
+        if count == TAILS || total_bytes(&last) >= total_bytes(&self.chunks) + rest.len() as u64 {
+            return Ok(());
+        }
+        if !rest.is_empty() {
+            let piece = MAX_CHUNK_BYTES as usize;
+            let pieces = rest.chunks(piece).map(|it| rest.slice_ref(it)).collect();
+            let pieces = layer.clone().store_window(pieces, blob.space).await?;
+            self.chunks.extend(pieces);
+        }
+        let hash = tail_hash(blob, name, self.number, count);
+        let (_, parts) = ChunkList::encode(hash, self.chunks, true);
+        layer.store_parts(parts.into()).await
+    }
+}
+
+fn log_failure(outcome: Result<(), Error>) {
+    if let Err(error) = outcome {
+        tracing::debug!(%error, "the progress of an upload was not recorded");
+    }
+}
+
+impl Chunked {
+    /// `true` if this gateway records the progress of interrupted uploads of the blob.
+    #[must_use]
+    pub fn records_progress(&self, blob: Digest) -> bool {
+        self.config.above_bytes.is_some() && self.is_available() && self.may_have_progress(blob)
+    }
+
+    fn may_have_progress(&self, blob: Digest) -> bool {
+        blob.size <= MAX_CHUNKED_BYTES
+            && blob.space.kind == BlobKind::Cas
+            && self.may_have_records()
+    }
+
+    /// Records the first bytes of an interrupted upload that was not chunked, in the background.
+    pub fn record_prefix(&self, blob: Digest, name: &str, prefix: Bytes) {
+        if let Some(interruption) = Interruption::new(self, blob, name, prefix) {
+            let name = Arc::new(OnceLock::from(name.to_owned()));
+            spawn(ProgressRecorder::new(self.clone(), blob, name).interrupt(interruption));
+        }
+    }
+
+    /// The offset up to which any gateway can resume the upload of this name.
+    pub async fn progress(&self, blob: Digest, name: &str) -> Result<u64, Error> {
+        Ok(total_bytes(&self.stored_prefix(blob, name).await?))
+    }
+
+    /// The first `offset` bytes of an interrupted upload; `None` if fewer were stored.
+    pub async fn read_prefix(
+        &self,
+        blob: Digest,
+        name: &str,
+        offset: u64,
+    ) -> Result<Option<BlobStream>, Error> {
+        let chunks = self.stored_prefix(blob, name).await?;
+        let stored = total_bytes(&chunks);
+        Ok((offset <= stored).then(|| self.read_range(blob, &chunks, 0..offset, Access::Use)))
+    }
+
+    /// The chunks of an upload up to the first gap, now with renewed leases.
+    async fn stored_prefix(&self, blob: Digest, name: &str) -> Result<Vec<Digest>, Error> {
+        if !self.may_have_progress(blob) {
+            return Ok(Vec::new());
+        }
+        let (upload, mut interrupted) = (
+            section_hash(blob, name, 0),
+            self.shared.interrupted.subscribe(),
+        );
+        drop(
+            timeout(
+                TAIL_TIMEOUT,
+                interrupted.wait_for(|all| !all.contains(&upload)),
+            )
+            .await,
+        );
+
+        let numbers = 0..blob.size / section_bytes(blob);
+        let mut sections: Vec<_> = numbers.map(|it| section_hash(blob, name, it)).collect();
+        sections.truncate(self.count_stored(&sections).await?);
+        let load = |section| self.partial_list(section);
+        let mut lists = stream::iter(sections).map(load).buffered(CONCURRENT_LOADS);
+        let (mut chunks, mut open_section) = (Vec::new(), 0);
+        while let Some(Ok(list)) = lists.next().await {
+            chunks.extend(list);
+            open_section += 1;
+        }
+        chunks.extend(self.last_tail(blob, name, open_section).await?.1);
+
+        let missing = self.inner.find_missing(&chunks, self.lease()).await?;
+        let missing = select(&chunks, &missing);
+        let gap = chunks.iter().position(|chunk| missing.contains(chunk));
+        chunks.truncate(gap.unwrap_or(chunks.len()));
+        Ok(chunks)
+    }
+
+    /// The number of tails of a section, and the chunks of the last one if it is readable.
+    async fn last_tail(
+        &self,
+        blob: Digest,
+        name: &str,
+        section: u64,
+    ) -> Result<(u64, Vec<Digest>), Error> {
+        let hash = |number| tail_hash(blob, name, section, number);
+        let mut count = 0;
+        while count < TAILS {
+            let next: Vec<_> = (count..count + TAILS_PER_LOOKUP).map(hash).collect();
+            let stored = self.count_stored(&next).await?;
+            count += stored as u64;
+            if stored < next.len() {
+                break;
+            }
+        }
+        Ok(match count.checked_sub(1) {
+            Some(last) => (
+                count,
+                self.partial_list(hash(last)).await.unwrap_or_default(),
+            ),
+            None => (0, Vec::new()),
+        })
+    }
+
+    /// The number of these lists before the first one that is absent.
+    async fn count_stored(&self, lists: &[BlobHash]) -> Result<usize, Error> {
+        let records: Vec<_> = lists.iter().copied().map(ListRecord::key).collect();
+        let missing = self.inner.find_missing(&records, self.lease()).await?;
+        Ok(missing.first().map_or(lists.len(), |at| *at as usize))
+    }
+
+    async fn partial_list(&self, hash: BlobHash) -> Result<Vec<Digest>, Error> {
+        let record = self.record(hash, Access::Use).await?;
+        Ok(self.table(record, Access::Use).await?.chunks().to_vec())
+    }
+}

@@ -1,0 +1,182 @@
+//! Purges of chunked blobs: finds the chunks that no other blob uses.
+//!
+//! Nothing counts references, so this reads every chunk list of the cluster. The result stays true
+//! only while chunking is suspended ([`BlobPurges::suspends_chunking`]).
+//!
+//! Stores erase by hash, so a chunk is shared if a list in any namespace has its hash. Partial lists
+//! do not count: an upload that has lost a chunk resumes before it.
+
+pub mod erasure_list;
+mod guards;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashSet},
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_core::{Digest, Error, blob::ClusterBlobs, types::key::BlobKind};
+use weir_state::{BlobPurges, ContentHash};
+
+use super::{ChunkList, ListRecord, lists::compute};
+use crate::gateway::Replicated;
+
+/// Records that are requested together.
+const RECORD_BATCH: usize = 4_096;
+/// Tables that are in memory together.
+const CONCURRENT_TABLES: usize = 4;
+
+/// The effect of a purge on chunked blobs.
+#[derive(Default, Debug)]
+pub struct ChunkSurvey {
+    /// The hashes to erase: those of `all` that no other chunked blob uses.
+    pub erased: BTreeSet<[u8; 32]>,
+    /// The tables and chunks of these and all earlier purged blobs, shared ones included.
+    pub all: BTreeSet<[u8; 32]>,
+    /// Number of the chunks of these blobs in `erased`.
+    pub exclusive_chunks: u64,
+    /// Number of the chunks that stay for other blobs.
+    pub shared_chunks: u64,
+    /// Those blobs, each with the number of chunks that it shares; highest first.
+    pub sharing: Vec<(Digest, u64)>,
+    /// The blobs that have purged blobs as chunks, each with their number.
+    pub incomplete: Vec<(Digest, u64)>,
+}
+
+/// The two steps of a purge that work below the chunking layer, on blobs as they are stored.
+#[derive(Clone)]
+pub struct ChunkPurger(Replicated);
+
+impl ChunkPurger {
+    #[must_use]
+    pub fn new(blobs: Replicated) -> Self {
+        Self(blobs)
+    }
+
+    /// Determines the effect of purging `hashes` in addition to `purges`. Counts as no use of any
+    /// blob. Fails if a durable list may be out of reach.
+    pub async fn survey(
+        &self,
+        hashes: &BTreeSet<ContentHash>,
+        purges: &BlobPurges,
+    ) -> Result<ChunkSurvey, Error> {
+        let earlier = self.read_hashes(purges.purged_chunks()).await?;
+        survey(&self.0, hashes, purges, earlier).await
+    }
+
+    /// The hashes of a list; none if it is lost.
+    async fn read_hashes(&self, list: Option<Digest>) -> Result<BTreeSet<[u8; 32]>, Error> {
+        let Some(list) = list else {
+            return Ok(BTreeSet::new());
+        };
+        let bytes = read_part(&self.0, list).await?;
+        Ok(erasure_list::decode(&bytes.unwrap_or_default()))
+    }
+
+    /// Stores a list of the hashes to erase, together with those of an earlier list.
+    pub async fn store_list(
+        &self,
+        hashes: &BTreeSet<[u8; 32]>,
+        earlier: Option<Digest>,
+    ) -> Result<Digest, Error> {
+        erasure_list::store(&self.0, hashes, earlier).await
+    }
+}
+
+async fn survey(
+    blobs: &Replicated,
+    hashes: &BTreeSet<ContentHash>,
+    purges: &BlobPurges,
+    mut earlier: BTreeSet<[u8; 32]>,
+) -> Result<ChunkSurvey, Error> {
+    let is_named = |hash: &[u8; 32]| hashes.contains(&ContentHash(*hash));
+    let records = complete_records(blobs).await?.into_iter();
+    let (named, mut others): (Vec<_>, Vec<_>) = records.partition(|it| is_named(&it.blob.hash));
+    // A node that lags behind still has the records of earlier purges.
+    others.retain(|record| !purges.contains(&record.blob.hash));
+
+    let (mut chunks, mut tables) = (BTreeSet::new(), BTreeSet::new());
+    for record in named {
+        tables.insert(record.table.hash);
+        if let Some(list) = read_list(blobs, record).await? {
+            chunks.extend(list.chunks().iter().map(|chunk| chunk.hash));
+        }
+    }
+
+    let (mut survey, mut shared) = (ChunkSurvey::default(), HashSet::new());
+    survey.all = chunks
+        .iter()
+        .chain(&tables)
+        .chain(&earlier)
+        .copied()
+        .collect();
+    let lists = stream::iter(others).map(|record| read_list(blobs, record));
+    let mut lists = lists.buffered(CONCURRENT_TABLES);
+    while let Some(list) = lists.try_next().await? {
+        let Some(list) = list else { continue };
+        if !earlier.is_empty() {
+            list.parts().for_each(|part| _ = earlier.remove(&part.hash));
+        }
+        let used = list.chunks().iter().map(|chunk| chunk.hash);
+        let used = used.filter(|hash| is_named(hash) || chunks.contains(hash));
+        let (purged, kept): (HashSet<_>, HashSet<_>) = used.partition(is_named);
+        if !purged.is_empty() {
+            survey.incomplete.push((list.blob(), purged.len() as u64));
+        }
+        if !kept.is_empty() {
+            survey.sharing.push((list.blob(), kept.len() as u64));
+        }
+        shared.extend(kept);
+    }
+    chunks.retain(|hash| !shared.contains(hash));
+    survey.sharing.sort_by_key(|(_, count)| Reverse(*count));
+    survey.shared_chunks = shared.len() as u64;
+    survey.exclusive_chunks = chunks.len() as u64;
+    survey.erased = chunks;
+    survey.erased.append(&mut tables);
+    survey.erased.append(&mut earlier);
+    Ok(survey)
+}
+
+/// The records of all chunked blobs.
+async fn complete_records(blobs: &Replicated) -> Result<Vec<ListRecord>, Error> {
+    let keys = Vec::from_iter(blobs.blobs_of_kind(BlobKind::ChunkList).await?);
+    let mut records = Vec::new();
+    for batch in keys.chunks(RECORD_BATCH) {
+        let mut read = blobs.peek_batch(batch).await;
+        for key in batch {
+            let bytes = match read.remove(key) {
+                None => read_part(blobs, *key).await?,
+                bytes => bytes,
+            };
+            let record = bytes.map(|bytes| ListRecord::decode(*key, &bytes));
+            records.extend(record.transpose()?.filter(|record| !record.is_partial));
+        }
+    }
+    Ok(records)
+}
+
+/// The list of a record; `None` if its table was evicted.
+async fn read_list(blobs: &Replicated, record: ListRecord) -> Result<Option<ChunkList>, Error> {
+    let Some(table) = read_part(blobs, record.table).await? else {
+        return Ok(None);
+    };
+    let list = compute(move || ChunkList::decode(record, &table)).await?;
+    list.map(Some)
+}
+
+/// Reads a record or table; `None` if it has no write quorum of copies and none is within reach.
+async fn read_part(blobs: &Replicated, part: Digest) -> Result<Option<Bytes>, Error> {
+    if let Ok(bytes) = blobs.peek_whole(part).await {
+        return Ok(Some(bytes));
+    }
+    // A read cannot prove absence while a node is down, and can miss a copy that is moving.
+    let presence = blobs.presence([part].into()).await;
+    if presence.idle.is_empty() && !presence.may_hide_blobs {
+        return Ok(None);
+    }
+    blobs.peek_whole(part).await.map(Some)
+}

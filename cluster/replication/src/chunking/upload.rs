@@ -1,0 +1,311 @@
+//! Uploads that are cut into chunks as they arrive.
+//!
+//! ```text
+//!   write ─► window ─┬─► hash of the blob
+//!                    └─► cut ─► task: hash the chunks, store the missing ones ─► collector
+//! ```
+//!
+//! Windows are stored concurrently, and the collector lists their chunks in order.
+
+use std::{
+    mem,
+    sync::{Arc, OnceLock, atomic::Ordering},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::try_join;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    task::JoinHandle,
+};
+use tracing::Instrument;
+use weir_core::{
+    Digest, Error, Keyspace,
+    blob::{BlobStore, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, put_blob},
+    task::spawn,
+    types::error::{Mismatch, QuorumError},
+};
+
+use super::{
+    ChunkList, Chunked, MAX_CHUNK_BYTES,
+    cut::chunk_lengths,
+    lists::{compute, task_failed},
+    lookup::{distinct, select},
+    progress::{Interruption, ProgressRecorder},
+};
+
+/// Bytes that are cut and stored together. The end of a window, up to one chunk, begins the next.
+const WINDOW_BYTES: usize = 2 * MAX_CHUNK_BYTES as usize;
+
+/// Memory that every upload has: one window is filled while another is stored.
+pub(super) const MEMORY_BYTES: u64 = 2 * WINDOW_BYTES as u64;
+
+/// Most windows that wait for the collector. All but one need spare memory.
+const WINDOWS_AHEAD: usize = 8;
+
+/// A task that stores a window, and returns its chunks.
+type WindowTask = JoinHandle<Result<Vec<Digest>, Error>>;
+
+impl Chunked {
+    /// As [`BlobStore::put`], but chunks the blob whatever this gateway's threshold is, and waits
+    /// for the memory to do so. A blob that cannot be chunked is stored whole.
+    pub async fn put_chunked(&self, blob: Digest) -> Result<Put, Error> {
+        if self.is_purged(blob) {
+            return Ok(Put::Present);
+        }
+        if !self.may_be_chunked(blob) || !self.is_available() || self.is_suspended() {
+            return self.inner.put(blob).await;
+        }
+        if self.split(blob, self.lease()).await?.is_some() {
+            return Ok(Put::Present);
+        }
+        let memory = acquire(&self.shared.uploads).await?;
+        Ok(self.begin(blob, memory))
+    }
+
+    /// Begins the upload of a blob that this gateway chunks.
+    pub(super) async fn put_large(&self, blob: Digest) -> Result<Put, Error> {
+        if self.find_missing(&[blob], self.lease()).await?.is_empty() {
+            return Ok(Put::Present);
+        }
+        if self.is_suspended() {
+            return self.inner.put(blob).await;
+        }
+        match Arc::clone(&self.shared.uploads).try_acquire_owned() {
+            Ok(memory) => Ok(self.begin(blob, memory)),
+            // Waiting would let a few slow clients block all large uploads.
+            Err(_) => self.inner.put(blob).await,
+        }
+    }
+
+    fn begin(&self, blob: Digest, memory: OwnedSemaphorePermit) -> Put {
+        let (windows, queue) = mpsc::channel(WINDOWS_AHEAD);
+        let name = Arc::<OnceLock<String>>::default();
+        let progress = ProgressRecorder::new(self.clone(), blob, Arc::clone(&name));
+        let (interrupt, interruption) = oneshot::channel();
+        let collector = collect_chunks(queue, progress, interruption, memory);
+        let collector = spawn(collector.in_current_span());
+        Put::Upload(Box::new(ChunkedUpload {
+            layer: self.clone(),
+            blob,
+            name,
+            stage: Some(Stage::new(blob)),
+            received: 0,
+            window: Vec::new(),
+            hashed: 0,
+            own_memory: Arc::new(Semaphore::new(1)),
+            windows: Some(windows),
+            interrupt: Some(interrupt),
+            collector: Some(collector),
+        }))
+    }
+
+    /// Stores those chunks of a window that no write quorum has, and renews the leases of the others.
+    pub(super) async fn store_window(
+        self,
+        chunks: Vec<Bytes>,
+        space: Keyspace,
+    ) -> Result<Vec<Digest>, Error> {
+        let hash = move |chunk| Verified::of_within(chunk, space);
+        let mut chunks: Vec<_> = compute(move || chunks.into_iter().map(hash).collect()).await?;
+        let digests: Vec<_> = chunks.iter().map(Verified::digest).collect();
+        let missing = self.inner.find_missing(&digests, self.lease()).await?;
+        let mut missing = select(&digests, &missing);
+        chunks.retain(|chunk| missing.remove(&chunk.digest()) && !self.is_purged(chunk.digest()));
+        let new_bytes = chunks.iter().map(|chunk| chunk.digest().size).sum();
+        self.store_parts(chunks).await?;
+        let bytes = digests.iter().map(|chunk| chunk.size).sum();
+        let counters = &self.shared;
+        counters.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        counters.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
+        Ok(digests)
+    }
+
+    /// Stores parts whole, whatever their size.
+    pub(super) async fn store_parts(&self, mut parts: Vec<Verified>) -> Result<(), Error> {
+        let is_large = |part: &mut Verified| part.digest().size > SMALL_BLOB_BYTES;
+        for table in parts.extract_if(.., is_large).collect::<Vec<_>>() {
+            put_blob(&*self.inner, table).await?;
+        }
+        match parts.is_empty() {
+            true => Ok(()),
+            false => self.inner.put_batch(parts).await.into_iter().collect(),
+        }
+    }
+}
+
+async fn acquire(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Error> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    permit.map_err(|closed| Error::Internal(closed.to_string()))
+}
+
+/// Lists the chunks of all windows in order, until one fails. It outlives a dropped upload, so that
+/// what was received can be resumed.
+async fn collect_chunks(
+    mut windows: mpsc::Receiver<WindowTask>,
+    mut progress: ProgressRecorder,
+    interruption: oneshot::Receiver<Interruption>,
+    _memory: OwnedSemaphorePermit,
+) -> Result<Vec<Digest>, Error> {
+    let mut chunks = Vec::new();
+    while let Some(window) = windows.recv().await {
+        for chunk in window.await.map_err(task_failed)?? {
+            chunks.push(chunk);
+            progress.add(chunk);
+        }
+    }
+    if let Ok(interruption) = interruption.await {
+        progress.interrupt(interruption).await;
+    }
+    Ok(chunks)
+}
+
+struct ChunkedUpload {
+    layer: Chunked,
+    blob: Digest,
+    /// The name under which progress is recorded.
+    name: Arc<OnceLock<String>>,
+    /// Absent while another thread hashes, and after an error.
+    stage: Option<Stage>,
+    received: u64,
+    /// The bytes since the last cut point.
+    window: Vec<u8>,
+    /// How many of those the stage has seen.
+    hashed: usize,
+    /// One permit, for the window that needs no spare memory.
+    own_memory: Arc<Semaphore>,
+    /// These two are absent from the commit on.
+    windows: Option<mpsc::Sender<WindowTask>>,
+    interrupt: Option<oneshot::Sender<Interruption>>,
+    collector: Option<JoinHandle<Result<Vec<Digest>, Error>>>,
+}
+
+impl ChunkedUpload {
+    /// Allocates a window that begins with these bytes.
+    fn start_window(&mut self, rest: &[u8]) {
+        let coming = (self.blob.size - self.received).min(WINDOW_BYTES as u64) as usize;
+        self.window = Vec::with_capacity(WINDOW_BYTES.min(rest.len() + coming));
+        self.window.extend_from_slice(rest);
+        self.hashed = rest.len();
+    }
+
+    /// Cuts the window, and starts to store its chunks.
+    async fn flush(&mut self) -> Result<(), Error> {
+        let mut window = Bytes::from(mem::take(&mut self.window));
+        let (to_cut, to_hash) = (window.clone(), window.slice(self.hashed..));
+        let is_end = self.received == self.blob.size;
+        let mut stage = self.stage.take().ok_or_else(ended)?;
+        let cutting = compute(move || chunk_lengths(&to_cut, is_end));
+        let hashing = compute(move || stage.update(&to_hash).map(|()| stage));
+        let (lengths, stage) = try_join(cutting, hashing).await?;
+
+        let chunks = lengths.into_iter().map(|len| window.split_to(len));
+        let storing = (self.layer.clone()).store_window(chunks.collect(), self.blob.space);
+        let memory = self.memory_for_window().await?;
+        let task = async move {
+            let _memory = memory;
+            storing.await
+        };
+        let task = spawn(task.in_current_span());
+        let windows = self.windows.as_ref().ok_or_else(ended)?;
+        if windows.send(task).await.is_err() {
+            let collector = self.collector.take().ok_or_else(ended)?;
+            return collector.await.map_err(task_failed)?.and(Err(ended()));
+        }
+        self.start_window(&window);
+        self.stage = Some(stage?);
+        Ok(())
+    }
+
+    async fn memory_for_window(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let (own, spare) = (&self.own_memory, &self.layer.shared.spare_mib);
+        let free = Arc::clone(own).try_acquire_owned();
+        match free.or_else(|_| Arc::clone(spare).try_acquire_many_owned(WINDOW_BYTES as u32 >> 20))
+        {
+            Ok(memory) => Ok(memory),
+            Err(_) => acquire(own).await,
+        }
+    }
+
+    fn mismatch(&self, mismatch: Mismatch) -> Error {
+        let digest = self.blob;
+        Error::Mismatch { digest, mismatch }
+    }
+}
+
+impl Drop for ChunkedUpload {
+    fn drop(&mut self) {
+        let Some((interrupt, name)) = self.interrupt.take().zip(self.name.get()) else {
+            return;
+        };
+        let rest = mem::take(&mut self.window).into();
+        if let Some(interruption) = Interruption::new(&self.layer, self.blob, name, rest) {
+            // It fails if the collector has.
+            let _ = interrupt.send(interruption);
+        }
+    }
+}
+
+fn ended() -> Error {
+    Error::Internal("an upload went on after its end".into())
+}
+
+#[async_trait]
+impl Upload for ChunkedUpload {
+    async fn write(&mut self, mut buffer: Bytes) -> Result<(), Error> {
+        if buffer.len() as u64 > self.blob.size - self.received {
+            return Err(self.mismatch(Mismatch::TooLong));
+        }
+        if self.received == 0 {
+            self.start_window(&[]);
+        }
+        while !buffer.is_empty() {
+            let piece = buffer.split_to(buffer.len().min(WINDOW_BYTES - self.window.len()));
+            self.window.extend_from_slice(&piece);
+            self.received += piece.len() as u64;
+            if self.window.len() == WINDOW_BYTES || self.received == self.blob.size {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+        if self.received < self.blob.size {
+            return Err(self.mismatch(Mismatch::TooShort { got: self.received }));
+        }
+        (self.windows, self.interrupt) = (None, None);
+        self.stage.take().ok_or_else(ended)?.finish()?;
+        let collector = self.collector.take().ok_or_else(ended)?;
+        let chunks = collector.await.map_err(task_failed)??;
+        let (layer, blob) = (&self.layer, self.blob);
+        let purge = layer.check_no_purge(None)?;
+        // The lease of the blob begins now, and that of its first chunks may even have ended.
+        // A purged chunk is absent: the upload succeeds, and the blob is a miss.
+        let renewed = distinct(chunks.iter().copied().filter(|it| !layer.is_purged(*it)));
+        match layer.check_readable(&renewed, layer.lease()).await {
+            Err(Error::NotFound(_)) => return Err(chunk_vanished()),
+            checked => checked?,
+        }
+        let (list, parts) = compute(move || ChunkList::encode(blob.into(), chunks, false)).await?;
+        layer.store_parts(parts.into()).await?;
+        layer.check_no_purge(Some(purge))?;
+        layer.shared.lists.insert(Arc::new(list), None);
+        Ok(())
+    }
+
+    fn record_progress(&mut self, name: &str) -> bool {
+        self.name.set(name.to_owned()).is_ok()
+    }
+}
+
+/// An error that clients retry.
+fn chunk_vanished() -> Error {
+    Error::NoQuorum(QuorumError {
+        doing: "find a chunk that was stored earlier in this upload",
+        needed: 1,
+        got: 0,
+        causes: Vec::new(),
+    })
+}

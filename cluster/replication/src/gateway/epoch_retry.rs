@@ -1,0 +1,72 @@
+//! Retries of a request that a node rejected with [`Error::StaleEpoch`](weir_core::Error::StaleEpoch).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+use weir_core::Epoch;
+use weir_state::placement::view::{self, View};
+
+/// Retries of one request. Each needs a further membership change while the request runs. Nodes
+/// that join together begin an epoch each, so a few in a row are normal; beyond that, the caller
+/// is better served by an error than by a request that never ends.
+const MAX_RETRIES: usize = 3;
+
+/// Wait for a newer view. Views follow Raft, which lags by milliseconds while it is healthy.
+pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The retry budget of one request.
+#[derive(Default)]
+pub(crate) struct EpochRetry {
+    retries: usize,
+}
+
+impl EpochRetry {
+    /// Spends one retry, and returns a view of at least `epoch`, the one that the rejecting node
+    /// named. `None` if the budget is exhausted, or if no such view arrives in time.
+    pub(crate) async fn next_view(
+        &mut self,
+        views: &watch::Receiver<Arc<View>>,
+        epoch: Epoch,
+    ) -> Option<Arc<View>> {
+        if self.is_exhausted() {
+            return None;
+        }
+        self.retries += 1;
+        let mut views = views.clone();
+        view::at_least(&mut views, epoch, VIEW_TIMEOUT)
+            .await
+            .then(|| views.borrow().clone())
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.retries >= MAX_RETRIES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_state::testing::states::{epoch_of, node, state_of};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_waits_for_the_named_epoch_until_the_budget_is_spent() {
+        let state = state_of(&["a", "b", "c"], 3, 2);
+        let view = |state| Arc::new(View::from_state(node(1), &state, None));
+        let (sender, views) = watch::channel(view(Arc::clone(&state)));
+        let mut retry = EpochRetry::default();
+        assert!(retry.next_view(&views, Epoch(2)).await.is_none());
+
+        let publish = async {
+            tokio::time::sleep(VIEW_TIMEOUT / 2).await;
+            sender.send_replace(view(epoch_of(&state, &[1, 2])));
+        };
+        let (newer, ()) = tokio::join!(retry.next_view(&views, Epoch(2)), publish);
+        assert_eq!(newer.unwrap().epoch(), Epoch(2));
+
+        for _ in 2..MAX_RETRIES {
+            assert!(retry.next_view(&views, Epoch(2)).await.is_some());
+        }
+        assert!(retry.next_view(&views, Epoch(2)).await.is_none());
+    }
+}

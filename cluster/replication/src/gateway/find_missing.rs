@@ -1,0 +1,396 @@
+//! `find_missing` over the cluster: the blobs that no write quorum of their owners
+//! has.
+//!
+//! Each owner gets one message, however many digests there are. The nearest
+//! owners that make up a write quorum get theirs at once. The others are
+//! [spares](super::spares): if the search is decided without them, their messages
+//! only renew leases, and are sent later. The answer goes out as soon as
+//! each digest is decided. Present is said only on the word of a write quorum
+//! (promise P6); a blob that is said to be missing may exist on fewer nodes, and
+//! uploading it again makes it whole.
+//!
+//! - stragglers: finish behind the answer, for the leases.
+//! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
+//!   asked for what is undecided, in one further round. Where an owner is known
+//!   to be dead that is done at once.
+//! - after [`STRAGGLER_TIMEOUT`]: a blob that a quorum of owners has responded
+//!   for, and one of them lacks, is missing. An owner whose disk hangs is not
+//!   worth waiting for, since "missing" only costs an upload.
+//! - on cancel: messages under way finish.
+//!
+//! [`copies`] runs the same search for readers, to whom one copy is enough.
+
+pub(super) mod copies;
+mod dispatch;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep_until};
+use weir_core::{Digest, Error, NodeId, blob::Lease};
+use weir_state::placement::view::View;
+
+use super::{
+    Calls, EpochRetry, GatewayState, SPARE_DELAY,
+    candidates::next_writer,
+    quorum::{Quorum, QuorumStatus},
+    quorum_error,
+};
+
+/// Digests in one message: 5 MiB of what a peer accepts. A longer list is asked in
+/// slices.
+const MESSAGE_DIGESTS: usize = 128 << 10;
+
+/// Silence after which the next node is asked as well.
+const HEDGE: Duration = Duration::from_millis(500);
+
+/// Wait for a silent owner whose copy would complete the quorum of a blob.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn find_missing(
+    gateway: &Arc<GatewayState>,
+    digests: &[Digest],
+    lease: Lease,
+) -> Result<Vec<u32>, Error> {
+    if gateway.ready_view().await.is_alone() {
+        return gateway.local.find_missing(digests, lease).await;
+    }
+    let mut missing = Vec::new();
+    for (slice, first) in digests
+        .chunks(MESSAGE_DIGESTS)
+        .zip((0_u32..).step_by(MESSAGE_DIGESTS))
+    {
+        let conclude = |search: Search<'_>| search.conclude();
+        let found = find_slice(gateway, slice, lease, Goal::Quorum, conclude).await?;
+        missing.extend(found.into_iter().map(|index| first + index));
+    }
+    Ok(missing)
+}
+
+async fn find_slice<T>(
+    gateway: &Arc<GatewayState>,
+    digests: &[Digest],
+    lease: Lease,
+    goal: Goal,
+    conclude: fn(Search<'_>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut view = gateway.view();
+    let mut retry = EpochRetry::default();
+    loop {
+        let search = Search::new(gateway, &view, digests, lease, goal);
+        match search.run().await.and_then(conclude) {
+            Err(stale @ Error::StaleEpoch { ours, .. }) => {
+                view = retry.next_view(&gateway.view, ours).await.ok_or(stale)?;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// What a search waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// A write quorum of copies.
+    Quorum,
+    /// The same while nodes respond promptly; after that one copy is enough.
+    AnyCopy,
+}
+
+/// A question to one node.
+struct Message {
+    node: NodeId,
+    digests: Vec<u32>,
+    /// `true` once the next nodes were asked in its place.
+    replaced: bool,
+    /// `true` if the node counted as dead: it may be back.
+    to_dead: bool,
+    /// `false` if the node is asked in place of an owner.
+    to_owner: bool,
+    open: bool,
+}
+
+/// Answers for one digest so far.
+struct Tally {
+    quorum: Quorum,
+    /// Nodes whose answer is awaited, and how many of them are dead.
+    open: u16,
+    dead: u16,
+    answers: u16,
+    /// Those of the answers that came from owners. A fallback replica's "missing" says little.
+    owner_answers: u16,
+    decided: Option<bool>,
+}
+
+impl Tally {
+    /// The result if no further answers come.
+    fn is_present(&self) -> bool {
+        self.quorum.status(std::iter::empty()) == QuorumStatus::Reached
+    }
+
+    /// `true` if enough owners have responded for a quorum, and too few of them have a copy.
+    fn is_likely_missing(&self) -> bool {
+        let need = self.quorum.size().acks();
+        usize::from(self.owner_answers) >= need && self.quorum.acks() < need
+    }
+}
+
+type NodeResponse = (usize, Result<Vec<u32>, Error>);
+
+/// A search for missing blobs among all their owners.
+struct Search<'a> {
+    gateway: &'a Arc<GatewayState>,
+    view: &'a View,
+    digests: &'a [Digest],
+    lease: Lease,
+    goal: Goal,
+    tallies: Vec<Tally>,
+    undecided: usize,
+    messages: Vec<Message>,
+    /// Nodes asked for a digest besides its owners.
+    further: HashMap<u32, Vec<NodeId>>,
+    causes: Vec<(NodeId, Error)>,
+    calls: Calls<NodeResponse>,
+    /// Messages to spares that are not sent yet. They count as open.
+    deferred: Vec<usize>,
+}
+
+impl<'a> Search<'a> {
+    fn new(
+        gateway: &'a Arc<GatewayState>,
+        view: &'a View,
+        digests: &'a [Digest],
+        lease: Lease,
+        goal: Goal,
+    ) -> Self {
+        let tally = |digest: &Digest| Tally {
+            quorum: Quorum::new(view.quorum_size(*digest)),
+            open: 0,
+            dead: 0,
+            answers: 0,
+            owner_answers: 0,
+            decided: digest.is_empty_blob().then_some(true),
+        };
+        let tallies: Vec<_> = digests.iter().map(tally).collect();
+        Self {
+            gateway,
+            view,
+            digests,
+            lease,
+            goal,
+            undecided: tallies.iter().filter(|t| t.decided.is_none()).count(),
+            tallies,
+            messages: Vec::new(),
+            further: HashMap::new(),
+            causes: Vec::new(),
+            calls: Calls::new(),
+            deferred: Vec::new(),
+        }
+    }
+
+    async fn run(mut self) -> Result<Self, Error> {
+        let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        for (index, digest) in (0..).zip(self.digests) {
+            if self.tallies[index as usize].decided.is_none() {
+                for owner in self.view.owners(*digest) {
+                    plan.entry(owner).or_default().push(index);
+                }
+            }
+        }
+        self.plan(plan);
+        self.send_first();
+        for message in 0..self.messages.len() {
+            if self.messages[message].to_dead {
+                self.ask_others(message);
+            }
+        }
+        let started = Instant::now();
+        let (mut hedged, mut is_late) = (false, false);
+        while self.undecided > 0 && self.messages.iter().any(|message| message.open) {
+            let can_stop = match self.goal {
+                Goal::Quorum => is_late && self.undecided().all(Tally::is_likely_missing),
+                Goal::AnyCopy => self.has_enough_for_a_read(hedged, is_late),
+            };
+            if can_stop {
+                break;
+            }
+            if self.calls.is_empty() {
+                self.send_deferred();
+            }
+            let wait = match (self.deferred.is_empty(), hedged) {
+                (false, _) => SPARE_DELAY,
+                (true, false) => HEDGE,
+                (true, true) => STRAGGLER_TIMEOUT,
+            };
+            tokio::select! {
+                biased;
+                Some(answer) = self.calls.next() => self.take(answer)?,
+                () = sleep_until(started + wait), if !is_late => {
+                    if !self.deferred.is_empty() {
+                        self.note_late_nodes();
+                        self.send_deferred();
+                        continue;
+                    }
+                    is_late = hedged;
+                    hedged = true;
+                    let silent = |index: &usize| self.messages[*index].open;
+                    for message in (0..self.messages.len()).filter(silent).collect::<Vec<_>>() {
+                        self.ask_others(message);
+                    }
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    fn undecided(&self) -> impl Iterator<Item = &Tally> {
+        self.tallies.iter().filter(|tally| tally.decided.is_none())
+    }
+
+    /// Adds one message for each node, to be sent by the caller.
+    fn plan(&mut self, plan: BTreeMap<NodeId, Vec<u32>>) {
+        for (node, digests) in plan {
+            let to_dead = self.gateway.liveness.is_dead(node);
+            for index in &digests {
+                let tally = &mut self.tallies[*index as usize];
+                tally.open += 1;
+                tally.dead += u16::from(to_dead);
+            }
+            self.messages.push(Message {
+                node,
+                digests,
+                replaced: false,
+                to_dead,
+                to_owner: true,
+                open: true,
+            });
+        }
+    }
+
+    fn take(&mut self, (number, answer): NodeResponse) -> Result<(), Error> {
+        let message = &mut self.messages[number];
+        message.open = false;
+        let (node, dead) = (message.node, u16::from(message.to_dead));
+        let (zone, owner) = (self.view.zone_number(node), u16::from(message.to_owner));
+        let digests = std::mem::take(&mut message.digests);
+        let failed = answer.is_err();
+        match answer {
+            Ok(missing) => {
+                let mut missing = missing.into_iter().peekable();
+                for (position, index) in (0..).zip(&digests) {
+                    let tally = &mut self.tallies[*index as usize];
+                    tally.open -= 1;
+                    tally.dead -= dead;
+                    tally.answers += 1;
+                    tally.owner_answers += owner;
+                    match missing.next_if_eq(&position) {
+                        None => tally.quorum.ack(zone),
+                        Some(_) => tally.quorum.lacks(zone),
+                    }
+                }
+            }
+            Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
+            Err(error) => {
+                tracing::debug!(%node, %error, "presence unknown");
+                self.gateway.latencies.failed(node);
+                self.causes.push((node, error));
+                for index in &digests {
+                    let tally = &mut self.tallies[*index as usize];
+                    tally.open -= 1;
+                    tally.dead -= dead;
+                }
+            }
+        }
+        self.messages[number].digests = digests;
+        if failed {
+            self.send_deferred();
+            self.ask_others(number);
+        }
+        self.decide(number);
+        Ok(())
+    }
+
+    /// Asks the next node of each undecided digest of a message, once.
+    fn ask_others(&mut self, number: usize) {
+        let message = &mut self.messages[number];
+        // The nodes asked in place of owners have nobody in their own place:
+        // one more round at most.
+        if message.replaced {
+            return;
+        }
+        message.replaced = true;
+        let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        for index in &message.digests {
+            if self.tallies[*index as usize].decided.is_some() {
+                continue;
+            }
+            let digest = self.digests[*index as usize];
+            let further = self.further.entry(*index).or_default();
+            let mut asked: Vec<_> = self.view.owners(digest).collect();
+            asked.extend_from_slice(further);
+            let others: Vec<_> = asked
+                .iter()
+                .copied()
+                .filter(|n| *n != message.node)
+                .collect();
+            let is_dead = |node| self.gateway.liveness.is_dead(node);
+            if let Some(next) = next_writer(self.view, digest, &asked, &others, is_dead) {
+                further.push(next);
+                plan.entry(next).or_default().push(*index);
+            }
+        }
+        let first = self.messages.len();
+        self.plan(plan);
+        for number in first..self.messages.len() {
+            let message = &mut self.messages[number];
+            (message.replaced, message.to_owner) = (true, false);
+            self.send(number);
+        }
+    }
+
+    /// Decides the digests of this message for which enough answers have come.
+    fn decide(&mut self, number: usize) {
+        for index in &self.messages[number].digests {
+            let tally = &mut self.tallies[*index as usize];
+            if tally.decided.is_some() {
+                continue;
+            }
+            let spread = tally.quorum.is_spread();
+            let (acks, need) = (tally.quorum.acks(), tally.quorum.size().acks());
+            // Whoever is dead is waited for if its copy counts, not for its zone.
+            // Zones of the others do not matter: waiting for them changes
+            // nothing but the time.
+            let answered = tally.open == 0 || tally.open == tally.dead && acks >= need;
+            let is_lost = acks + usize::from(tally.open) < need;
+            // A reader still wants to hear of the first copy.
+            if spread || answered || is_lost && (self.goal == Goal::Quorum || acks > 0) {
+                tally.decided = Some(spread || tally.is_present());
+                self.undecided -= 1;
+            }
+        }
+    }
+
+    fn conclude(mut self) -> Result<Vec<u32>, Error> {
+        let mut missing = Vec::new();
+        for (index, tally) in (0..).zip(&self.tallies) {
+            let present = tally.decided.unwrap_or_else(|| tally.is_present());
+            if present {
+                continue;
+            }
+            if tally.answers == 0 {
+                let needed = tally.quorum.size().acks();
+                return Err(quorum_error(
+                    "find blobs",
+                    needed,
+                    0,
+                    mem::take(&mut self.causes),
+                ));
+            }
+            missing.push(index);
+        }
+        Ok(missing)
+    }
+}

@@ -1,0 +1,69 @@
+//! Presence of blobs for readers: one copy is enough.
+//!
+//! Owners are asked as for FindMissingBlobs, so all their leases are renewed. But a
+//! node that is dead or silent is not waited for once every blob has been seen.
+
+use std::sync::Arc;
+
+use weir_core::{
+    Digest,
+    blob::{Copies, Lease},
+};
+
+use super::{GatewayState, Goal, MESSAGE_DIGESTS, Search, find_slice};
+
+/// The result if nobody could be asked. Reads may still work: unlike leases, they need
+/// neither a current epoch nor a writable disk.
+fn unknown(digests: &[Digest]) -> Copies {
+    Copies::lacking((0..).take(digests.len()).collect())
+}
+
+pub(in crate::gateway) async fn find_copies(
+    gateway: &Arc<GatewayState>,
+    digests: &[Digest],
+    lease: Lease,
+) -> Copies {
+    if gateway.ready_view().await.is_alone() {
+        let missing = gateway.local.find_missing(digests, lease).await;
+        return missing.map_or_else(|_| unknown(digests), Copies::lacking);
+    }
+    let mut all = Copies::default();
+    let firsts = (0_u32..).step_by(MESSAGE_DIGESTS);
+    for (slice, first) in digests.chunks(MESSAGE_DIGESTS).zip(firsts) {
+        let found = find_slice(gateway, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
+        let found = found.unwrap_or_else(|_| unknown(slice));
+        let shift = |index: &u32| first + index;
+        all.unseen.extend(found.unseen.iter().map(shift));
+        all.repairable.extend(found.repairable.iter().map(shift));
+        all.has_scarce |= found.has_scarce;
+    }
+    all
+}
+
+impl Search<'_> {
+    /// `true` if only dead nodes are left to respond, or if every blob has been seen and
+    /// the other nodes have had their time. Later any owner's response will do, since the blob can still
+    /// be looked for by a read; but not silence, or a busy cluster would read whole closures.
+    pub(super) fn has_enough_for_a_read(&self, hedged: bool, is_late: bool) -> bool {
+        let mut open = self.messages.iter().filter(|message| message.open);
+        open.all(|message| message.to_dead)
+            || hedged && self.undecided().all(|tally| tally.quorum.acks() > 0)
+            || is_late && self.undecided().all(|tally| tally.owner_answers > 0)
+    }
+
+    fn copies(&self) -> Copies {
+        let mut copies = Copies::default();
+        for (index, tally) in (0..).zip(&self.tallies) {
+            if tally.decided.unwrap_or_else(|| tally.is_present()) {
+                continue;
+            }
+            copies.has_scarce |= tally.quorum.acks() > 0;
+            match tally.quorum.acks() {
+                0 => copies.unseen.push(index),
+                acks if acks < usize::from(tally.answers) => copies.repairable.push(index),
+                _ => {}
+            }
+        }
+        copies
+    }
+}

@@ -1,0 +1,366 @@
+//! `get_batch` and `get_frames_batch` over the cluster: whole small blobs, each from the
+//! nearest node that has it.
+//!
+//! This node's own store is asked first for all of them. The rest is grouped
+//! by the nearest owner of each, one message for each of those nodes; what a
+//! node lacks or fails to give goes on, again in groups, to the next owner, and
+//! after the last owner to everybody else that may have it at once. So a blob
+//! that does not exist costs as many round trips as it has owners and one more,
+//! however many nodes there are.
+//!
+//! - stragglers: dropped when every digest is answered.
+//! - on failure, or after [`HEDGE`] of silence: the next candidates.
+//! - on cancel: all messages are dropped.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use futures::future::OptionFuture;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+use tracing::Instrument;
+use weir_core::{Digest, Error, NodeId, blob::batch_outcome};
+use weir_state::placement::view::{Holders, View};
+
+use super::{GatewayState, MESSAGE_BYTES, candidates::absence, read_form::WholeBlob};
+
+/// Digests in one message; bounds what a peer answers beside the blobs.
+const MESSAGE_DIGESTS: usize = 10_000;
+
+/// Silence after which the next candidates are asked as well.
+const HEDGE: Duration = Duration::from_millis(500);
+/// The same for the own store. Longer, or a disk that is only busy would double the reads.
+const OWN_HEDGE: Duration = Duration::from_secs(2);
+/// The same while the own store has just lost such a race: its disk may hang.
+const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
+
+/// Delay before the blobs that some nodes lack are asked for elsewhere, so that
+/// they go in one message to each of the next nodes. Without it each answer would
+/// begin as many messages as there are nodes.
+const GATHER: Duration = Duration::from_millis(5);
+
+pub(super) async fn get_batch<B: WholeBlob>(
+    gateway: &Arc<GatewayState>,
+    digests: &[Digest],
+) -> Vec<Result<B, Error>> {
+    let view = gateway.ready_view().await;
+    if view.is_alone() {
+        return B::get_batch(&*gateway.local, digests).await;
+    }
+    let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
+    let own = tokio::select! {
+        biased;
+        own = gateway.ask(gateway.me, own) => own,
+        Some(answers) = without_own(gateway, &view, digests) => return answers,
+    };
+    let mut answers = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
+    elsewhere(gateway, &view, digests, &mut answers).await;
+    answers
+}
+
+/// Reads all blobs from other nodes if the own store is silent; none unless they have all.
+async fn without_own<B: WholeBlob>(
+    gateway: &Arc<GatewayState>,
+    view: &View,
+    digests: &[Digest],
+) -> Option<Vec<Result<B, Error>>> {
+    sleep(SLOW_OWN_HEDGE).await;
+    if !gateway.latencies.distance(view, gateway.me).recently_failed {
+        sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
+    }
+    let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
+    let mut answers = vec![Err(Error::Unreachable { node, cause }); digests.len()];
+    elsewhere(gateway, view, digests, &mut answers).await;
+    if !answers.iter().all(Result::is_ok) {
+        return None;
+    }
+    gateway.latencies.failed(gateway.me);
+    Some(answers)
+}
+
+/// Asks other nodes for the blobs that this node could not read.
+async fn elsewhere<B: WholeBlob>(
+    gateway: &Arc<GatewayState>,
+    view: &View,
+    digests: &[Digest],
+    answers: &mut [Result<B, Error>],
+) {
+    let mut batch = Batch {
+        gateway,
+        view,
+        digests,
+        reads: Vec::with_capacity(digests.len()),
+        undecided: 0,
+        messages: BTreeMap::new(),
+        going_on: Vec::new(),
+        go_on_at: None,
+        sent: 0,
+        tasks: JoinSet::new(),
+    };
+    let mut wanted = Vec::new();
+    for (index, answer) in (0..).zip(answers.iter()) {
+        let mut read = Read::new();
+        match answer {
+            Ok(bytes) => read.decided = Some(Ok(bytes.clone())),
+            Err(error) => {
+                read.asked.push(gateway.me);
+                read.note(gateway.me, error.clone());
+                batch.undecided += 1;
+                wanted.push(index);
+            }
+        }
+        batch.reads.push(read);
+    }
+    if wanted.is_empty() {
+        return;
+    }
+    batch.ask_next(wanted);
+    batch.run().await;
+    for (answer, read) in answers.iter_mut().zip(batch.reads) {
+        let left = || Err(Error::Internal("a read was left undecided".into()));
+        *answer = read.decided.unwrap_or_else(left);
+    }
+}
+
+/// State of the read of one blob.
+struct Read<B> {
+    asked: Vec<NodeId>,
+    /// Messages under way that may still bring it.
+    open: usize,
+    lacking: Vec<NodeId>,
+    failed: Vec<(NodeId, Error)>,
+    /// All nodes that may hold the blob, once they were needed.
+    holders: Option<Holders>,
+    decided: Option<Result<B, Error>>,
+}
+
+impl<B> Read<B> {
+    fn new() -> Self {
+        Self {
+            asked: Vec::new(),
+            open: 0,
+            lacking: Vec::new(),
+            failed: Vec::new(),
+            holders: None,
+            decided: None,
+        }
+    }
+
+    fn note(&mut self, node: NodeId, error: Error) {
+        if matches!(error, Error::NotFound(_) | Error::Corrupt(_)) {
+            self.lacking.push(node);
+        }
+        if !matches!(error, Error::NotFound(_)) {
+            self.failed.push((node, error));
+        }
+    }
+}
+
+/// A question to one node.
+struct Message {
+    digests: Vec<u32>,
+    /// Time to ask the next candidates as well; none if that was done.
+    hedge_at: Option<Instant>,
+}
+
+struct NodeResponse<B> {
+    message: usize,
+    node: NodeId,
+    outcome: Result<Vec<Result<B, Error>>, Error>,
+}
+
+struct Batch<'a, B> {
+    gateway: &'a Arc<GatewayState>,
+    view: &'a View,
+    digests: &'a [Digest],
+    reads: Vec<Read<B>>,
+    undecided: usize,
+    /// Messages under way.
+    messages: BTreeMap<usize, Message>,
+    /// Digests to ask the next candidates for, and the time for it.
+    going_on: Vec<u32>,
+    go_on_at: Option<Instant>,
+    sent: usize,
+    /// Aborted when dropped.
+    tasks: JoinSet<NodeResponse<B>>,
+}
+
+impl<B: WholeBlob> Batch<'_, B> {
+    async fn run(&mut self) {
+        while self.undecided > 0 {
+            let hedge_at = self.messages.values().filter_map(|m| m.hedge_at).min();
+            let silence: OptionFuture<_> = hedge_at.map(sleep_until).into();
+            let gathered: OptionFuture<_> = self.go_on_at.map(sleep_until).into();
+            tokio::select! {
+                Some(()) = gathered => self.go_on(),
+                answer = self.tasks.join_next() => match answer {
+                    Some(Ok(answer)) => self.take(answer),
+                    // A task panicked, or none is left: what is open stays so.
+                    Some(Err(_)) => {}
+                    None => return,
+                },
+                Some(()) = silence => self.hedge(Instant::now()),
+            }
+        }
+    }
+
+    fn hedge(&mut self, now: Instant) {
+        let mut silent = Vec::new();
+        for message in self.messages.values_mut() {
+            if message.hedge_at.is_some_and(|at| at <= now) {
+                message.hedge_at = None;
+                silent.extend_from_slice(&message.digests);
+            }
+        }
+        self.ask_next(silent);
+    }
+
+    fn take(&mut self, answer: NodeResponse<B>) {
+        let node = answer.node;
+        let Some(Message { digests, .. }) = self.messages.remove(&answer.message) else {
+            return;
+        };
+        let results = answer.outcome.unwrap_or_else(|error| {
+            tracing::debug!(%node, digests = digests.len(), %error, "batch read failed");
+            self.gateway.latencies.failed(node);
+            vec![Err(error); digests.len()]
+        });
+        for (index, result) in digests.into_iter().zip(results) {
+            let digest = self.digests[index as usize];
+            let read = &mut self.reads[index as usize];
+            read.open -= 1;
+            if read.decided.is_some() {
+                continue;
+            }
+            match result {
+                Ok(bytes) if bytes.checked_len() == Some(digest.size) => {
+                    for lacking in mem::take(&mut read.lacking) {
+                        self.gateway.note_lacking(lacking, digest);
+                    }
+                    read.decided = Some(Ok(bytes));
+                    self.undecided -= 1;
+                    continue;
+                }
+                Ok(bytes) => {
+                    let error = bytes.checked_len().map_or(Error::Corrupt(digest), |len| {
+                        Error::Internal(format!("node {node} returned {len} bytes for {digest}"))
+                    });
+                    read.note(node, error);
+                }
+                Err(error) => read.note(node, error),
+            }
+            // While others may still bring it, only an owner has a successor.
+            if read.open == 0 || read.holders.is_none() {
+                self.going_on.push(index);
+            }
+        }
+        if self.messages.is_empty() {
+            self.go_on();
+        } else if !self.going_on.is_empty() {
+            self.go_on_at.get_or_insert(Instant::now() + GATHER);
+        }
+    }
+
+    fn go_on(&mut self) {
+        self.go_on_at = None;
+        let mut indices = mem::take(&mut self.going_on);
+        // Two nodes may have answered for the same blob.
+        indices.sort_unstable();
+        indices.dedup();
+        self.ask_next(indices);
+    }
+
+    /// Asks the next candidates for each of these blobs; one without any, and with
+    /// nothing under way, is decided.
+    fn ask_next(&mut self, indices: Vec<u32>) {
+        let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        for index in indices {
+            let digest = self.digests[index as usize];
+            let read = &mut self.reads[index as usize];
+            if read.decided.is_some() {
+                continue;
+            }
+            let next = next_readers(self.gateway, self.view, digest, read);
+            read.open += next.len();
+            for node in next {
+                read.asked.push(node);
+                plan.entry(node).or_default().push(index);
+            }
+            if read.open == 0 {
+                let holders = read.holders.take().unwrap_or_default();
+                let quorum = self.view.write_quorum();
+                let failed = mem::take(&mut read.failed);
+                read.decided = Some(Err(absence(digest, &holders, quorum, failed)));
+                self.undecided -= 1;
+            }
+        }
+        for (node, indices) in plan {
+            self.send(node, indices);
+        }
+    }
+
+    /// Asks one node, in messages of bounded size.
+    fn send(&mut self, node: NodeId, indices: Vec<u32>) {
+        let mut message = Vec::new();
+        let mut bytes = 0;
+        for index in indices {
+            let size = self.digests[index as usize].size;
+            let full = bytes + size > MESSAGE_BYTES || message.len() >= MESSAGE_DIGESTS;
+            if full && !message.is_empty() {
+                self.send_message(node, mem::take(&mut message));
+                bytes = 0;
+            }
+            bytes += size;
+            message.push(index);
+        }
+        self.send_message(node, message);
+    }
+
+    fn send_message(&mut self, node: NodeId, digests: Vec<u32>) {
+        let message = self.sent;
+        self.sent += 1;
+        let wanted: Vec<_> = digests.iter().map(|i| self.digests[*i as usize]).collect();
+        let hedge_at = Some(Instant::now() + HEDGE);
+        self.messages.insert(message, Message { digests, hedge_at });
+        let gateway = Arc::clone(self.gateway);
+        let store = gateway.store(node, self.view.epoch());
+        let ask = async move {
+            let read = async { batch_outcome(B::get_batch(&*store, &wanted).await) };
+            let outcome = gateway.ask_reader(node, read).await;
+            NodeResponse {
+                message,
+                node,
+                outcome,
+            }
+        };
+        self.tasks.spawn(ask.in_current_span());
+    }
+}
+
+/// Chooses the nodes to ask next: the nearest owner not asked yet, and when all
+/// were, everybody else, of whom there are at most [`REACH`] for each live epoch.
+///
+/// Of those hardly anybody has the blob. The tempting way, to go on one by one,
+/// made each reference that was never uploaded cost 32 round trips.
+///
+/// [`REACH`]: weir_state::placement::REACH
+fn next_readers<B>(
+    gateway: &GatewayState,
+    view: &View,
+    digest: Digest,
+    read: &mut Read<B>,
+) -> Vec<NodeId> {
+    if read.holders.is_some() {
+        return Vec::new();
+    }
+    let distance = |node: &NodeId| gateway.latencies.distance(view, *node);
+    let is_new = |node: &NodeId| !read.asked.contains(node);
+    let nearest = view.live_owners(digest).filter(is_new).min_by_key(distance);
+    if let Some(nearest) = nearest {
+        return vec![nearest];
+    }
+    let holders = read.holders.insert(view.holders(digest));
+    let others = holders.former.iter().chain(&holders.fallbacks);
+    others.copied().filter(is_new).collect()
+}

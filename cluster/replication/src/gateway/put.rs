@@ -1,0 +1,345 @@
+//! `put` over the cluster: one blob as a stream, teed to its owners.
+//!
+//! Nothing is spooled: the tee hands each buffer to one writer for each owner
+//! ([`super::replica_writer`]). It waits while fewer owners than a quorum keep up,
+//! and drops one that falls [`BEHIND_LIMIT`] behind while a quorum does.
+//!
+//! - stragglers: finish behind the answer, while all of them hold no more than
+//!   [`FINISHING_BYTES`], and [`FINISHING_DEADLINE`] long; the rest is left to
+//!   repair.
+//! - on failure: an owner that cannot begin, or fails while everything sent is at
+//!   hand, is replaced by a fallback replica; otherwise its copy is lost, and the upload
+//!   with it when a quorum is out of reach.
+//! - on cancel: dropping the upload aborts every writer; owners drop what they have
+//!   staged.
+//!
+//! [`FINISHING_BYTES`]: super::FINISHING_BYTES
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::{
+    sync::mpsc,
+    task::AbortHandle,
+    time::{Instant, timeout},
+};
+use tracing::Instrument;
+use weir_core::{
+    Digest, Error,
+    blob::{Gathered, Put, REPLAY_BYTES, Upload},
+    task::spawn,
+    types::error::Mismatch,
+};
+use weir_state::placement::quorum_size::QuorumSize;
+
+use super::{
+    GatewayState,
+    quorum::QuorumStatus,
+    quorum_error::write_error,
+    replica_writer::{
+        Ack, Buffer, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
+    },
+    zone_compression::{self, LazyFrames},
+};
+
+/// Bytes that may wait for an owner that still counts as keeping up.
+const KEEPING_UP: usize = 2 << 20;
+/// Bytes that may wait for an owner while a quorum keeps up: the most that an
+/// upload holds in memory, as writers share the bytes.
+const BEHIND_LIMIT: usize = 4 << 20;
+/// Total wait of an upload for owners that are that far behind. Without it three
+/// equal disks would lose a copy to each other's fsyncs.
+const BEHIND_TIMEOUT: Duration = Duration::from_millis(250);
+/// Wait for owners that may have the blob already, before bytes are asked for.
+const PRESENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Deadline for owners that finish behind the answer.
+const FINISHING_DEADLINE: Duration = Duration::from_secs(60);
+
+pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<Put, Error> {
+    let view = gateway.ready_view().await;
+    if digest.is_empty_blob() || view.is_alone() {
+        return gateway.local.put(digest).await;
+    }
+    let quorum_size = view.quorum_size(digest);
+    let replicas = Replicas::new(Arc::clone(gateway), Arc::clone(&view), digest);
+    let tee = Tee::start(gateway, Arc::new(replicas), digest, quorum_size);
+    // Decided when a quorum has it, or when those that have not answered yet
+    // cannot make one. On time-out: uploading what is present harms nobody.
+    let decided = tee
+        .replicas
+        .wait_for(|replicas| match tee.status(replicas) {
+            QuorumStatus::Reached => Some(Ok(true)),
+            QuorumStatus::Lost => Some(Err(tee.failure(replicas))),
+            QuorumStatus::Open => {
+                let present = tee.status_by(replicas, |replica| match replica.phase {
+                    Phase::Durable => Ack::Yes,
+                    Phase::Open => Ack::No,
+                    Phase::Starting | Phase::Lost => Ack::Pending,
+                });
+                (present == QuorumStatus::Lost).then_some(Ok(false))
+            }
+        });
+    match timeout(PRESENT_TIMEOUT, decided).await {
+        Ok(Ok(true)) => {
+            let lacks = |replica: &&Replica| replica.phase == Phase::Open;
+            for replica in tee.replicas.lock().copies.iter().filter(lacks) {
+                gateway.note_lacking(replica.node, digest);
+            }
+            Ok(Put::Present)
+        }
+        Ok(Err(error)) => Err(error),
+        Ok(Ok(false)) | Err(_) => Ok(Put::Upload(Box::new(tee))),
+    }
+}
+
+/// An upload that sends each buffer to all owners.
+struct Tee {
+    gateway: Arc<GatewayState>,
+    replicas: Arc<Replicas>,
+    digest: Digest,
+    quorum_size: QuorumSize,
+    received: u64,
+    gathered: Gathered,
+    /// Queue of each writer; none once its copy is lost or durable without more
+    /// bytes.
+    queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
+    tasks: Vec<tokio::task::JoinHandle<()>>,
+    behind_timeout: Duration,
+}
+
+impl Tee {
+    fn start(
+        gateway: &Arc<GatewayState>,
+        replicas: Arc<Replicas>,
+        digest: Digest,
+        quorum_size: QuorumSize,
+    ) -> Self {
+        let (nodes, epoch) = {
+            let state = replicas.lock();
+            let nodes: Vec<_> = state.copies.iter().map(|replica| replica.node).collect();
+            (nodes, state.view.epoch())
+        };
+        let mut queues = Vec::with_capacity(nodes.len());
+        let mut tasks = Vec::with_capacity(nodes.len());
+        for (index, node) in nodes.into_iter().enumerate() {
+            let (sender, queue) = mpsc::unbounded_channel();
+            let writer = ReplicaWriter {
+                gateway: Arc::clone(gateway),
+                replicas: Arc::clone(&replicas),
+                index,
+                digest,
+                node,
+                epoch,
+                queue,
+                replay: ReplayBuffer::default(),
+            };
+            queues.push(Some(sender));
+            let span = tracing::debug_span!("write_copy", owner = %node);
+            tasks.push(spawn(writer.run().instrument(span)));
+        }
+        Self {
+            gateway: Arc::clone(gateway),
+            replicas,
+            digest,
+            quorum_size,
+            received: 0,
+            gathered: Gathered::new(digest.size),
+            queues,
+            tasks,
+            behind_timeout: BEHIND_TIMEOUT,
+        }
+    }
+
+    /// Status of the write: durable, still possible, or lost.
+    fn status(&self, replicas: &ReplicasState) -> QuorumStatus {
+        self.status_by(replicas, |replica| match replica.phase {
+            Phase::Durable => Ack::Yes,
+            _ => Ack::Pending,
+        })
+    }
+
+    /// Status of the quorum if replicas count as `ack` says.
+    fn status_by(&self, replicas: &ReplicasState, ack: impl Fn(&Replica) -> Ack) -> QuorumStatus {
+        let is_dead = |node| self.gateway.liveness.is_dead(node);
+        replicas.status(self.quorum_size, is_dead, ack)
+    }
+
+    fn failure(&self, replicas: &ReplicasState) -> Error {
+        if let Some(refusal) = &replicas.refusal {
+            return refusal.clone();
+        }
+        let (need, got) = (self.quorum_size.acks(), replicas.durable());
+        // Nobody stores a blob of which bytes are lacking.
+        let is_sent = self.received == self.digest.size;
+        let awaited = replicas
+            .copies
+            .iter()
+            .filter(|copy| is_sent && copy.is_under_way());
+        write_error(need, got, awaited.count(), replicas.causes.clone())
+    }
+
+    /// Waits until a quorum of owners keeps up.
+    async fn wait_for_room(&self) -> Result<(), Error> {
+        self.replicas
+            .wait_for(|replicas| {
+                let status = self.status_by(replicas, |replica| match replica.phase {
+                    Phase::Durable => Ack::Yes,
+                    _ if replica.queued <= KEEPING_UP => Ack::Yes,
+                    _ => Ack::Pending,
+                });
+                match status {
+                    QuorumStatus::Reached => Some(Ok(())),
+                    QuorumStatus::Lost => Some(Err(self.failure(replicas))),
+                    QuorumStatus::Open => None,
+                }
+            })
+            .await
+    }
+
+    /// Drops owners that are too far behind, after a last chance.
+    async fn drop_stragglers(&mut self) -> Result<(), Error> {
+        let behind = |replicas: &ReplicasState| -> Vec<usize> {
+            (0..)
+                .zip(&replicas.copies)
+                .filter(|(_, replica)| replica.is_under_way() && replica.queued > BEHIND_LIMIT)
+                .map(|(index, _)| index)
+                .collect()
+        };
+        if behind(&self.replicas.lock()).is_empty() {
+            return Ok(());
+        }
+        let since = Instant::now();
+        let caught_up = self
+            .replicas
+            .wait_for(|replicas| behind(replicas).is_empty().then_some(()));
+        let in_time = timeout(self.behind_timeout, caught_up).await.is_ok();
+        self.behind_timeout = self.behind_timeout.saturating_sub(since.elapsed());
+        if in_time {
+            return Ok(());
+        }
+        // If another owner has failed meanwhile, the quorum needs a straggler.
+        self.wait_for_room().await?;
+        let stragglers = behind(&self.replicas.lock());
+        for index in stragglers {
+            self.queues[index] = None;
+            self.tasks[index].abort();
+            let node = self.replicas.lock().copies[index].node;
+            let cause = format!("fell more than {BEHIND_LIMIT} bytes behind");
+            tracing::debug!(%node, digest = ?self.digest, "straggler dropped");
+            self.gateway.latencies.failed(node);
+            self.gateway.note_lacking(node, self.digest);
+            self.replicas
+                .fail_over(index, Error::Unreachable { node, cause }, true);
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, buffer: &Bytes) {
+        let mut replicas = self.replicas.lock();
+        let is_on = zone_compression::is_on(&replicas.view);
+        let shared = Buffer {
+            plain: buffer.clone(),
+            frames: is_on.then(|| LazyFrames::new(vec![buffer.clone()])),
+        };
+        for (index, queue) in self.queues.iter_mut().enumerate() {
+            let Some(sender) = queue else { continue };
+            // Counted first: the writer may take it before we come back.
+            replicas.copies[index].queued += buffer.len();
+            if sender.send(Item::Buffer(shared.clone())).is_err() {
+                replicas.copies[index].queued = 0;
+                *queue = None;
+            }
+        }
+    }
+
+    fn mismatch(&self, mismatch: Mismatch) -> Error {
+        Error::Mismatch {
+            digest: self.digest,
+            mismatch,
+        }
+    }
+
+    /// Lets the owners that are not done finish in the background, if there is room
+    /// for that. Repair is told of the copies that are given up.
+    fn finish_behind(&mut self) {
+        let tasks: Vec<_> = self
+            .tasks
+            .drain(..)
+            .filter(|task| !task.is_finished())
+            .collect();
+        if tasks.is_empty() {
+            return;
+        }
+        let aborts: Vec<AbortHandle> = tasks.iter().map(|task| task.abort_handle()).collect();
+        let replicas = Arc::clone(&self.replicas);
+        let leave_to_repair = move || {
+            aborts.iter().for_each(AbortHandle::abort);
+            replicas.note_unfinished();
+        };
+        let held = self.digest.size.min((BEHIND_LIMIT + REPLAY_BYTES) as u64) as u32;
+        let Ok(permit) = Arc::clone(&self.gateway.finishing).try_acquire_many_owned(held) else {
+            tracing::debug!(digest = ?self.digest, "too many uploads are finishing: left to repair");
+            leave_to_repair();
+            return;
+        };
+        spawn(async move {
+            let _permit = permit;
+            if timeout(FINISHING_DEADLINE, join_all(tasks)).await.is_err() {
+                leave_to_repair();
+            }
+        });
+    }
+}
+
+#[async_trait]
+impl Upload for Tee {
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        let received = self.received + buffer.len() as u64;
+        if received > self.digest.size {
+            return Err(self.mismatch(Mismatch::TooLong));
+        }
+        if buffer.is_empty() {
+            return Ok(());
+        }
+        self.gateway.foreground.bump();
+        for piece in self.gathered.add(buffer) {
+            self.wait_for_room().await?;
+            self.drop_stragglers().await?;
+            self.send(&piece);
+        }
+        self.received = received;
+        Ok(())
+    }
+
+    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+        let got = self.received;
+        if got < self.digest.size {
+            return Err(self.mismatch(Mismatch::TooShort { got }));
+        }
+        for queue in self.queues.iter_mut().filter_map(Option::take) {
+            // A writer that is gone has recorded why.
+            let _ = queue.send(Item::Commit);
+        }
+        let outcome = self
+            .replicas
+            .wait_for(|replicas| match self.status(replicas) {
+                QuorumStatus::Reached => Some(Ok(())),
+                QuorumStatus::Lost => Some(Err(self.failure(replicas))),
+                QuorumStatus::Open => None,
+            })
+            .await;
+        if outcome.is_ok() {
+            self.finish_behind();
+        }
+        outcome
+    }
+}
+
+impl Drop for Tee {
+    /// Aborts what [`Tee::finish_behind`] has not taken.
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    }
+}

@@ -1,0 +1,333 @@
+//! `put_batch` over the cluster: small blobs in one message for each owner, with
+//! one answer for each blob.
+//!
+//! - stragglers: finish behind the answer, fallback replicas for them included.
+//! - on failure: what a node did not store goes to the next node of each blob,
+//!   again one message for each of those.
+//! - on cancel: the batch goes on; what it stores stays.
+//!
+//! The bytes that wait for one node are bounded ([`IN_FLIGHT_BYTES`]), so that a
+//! slow one costs copies, which repair makes up for, and never memory or time.
+//! Beyond that, messages wait as long as their caller does, who holds the bytes anyway.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, oneshot, watch},
+    time::{sleep, timeout},
+};
+use tracing::Instrument;
+use weir_core::{
+    Digest, Error, NodeId,
+    blob::{Verified, batch_outcome},
+    task::spawn,
+};
+use weir_state::placement::view::View;
+
+use super::{
+    Calls, EpochRetry, GatewayState, MESSAGE_BYTES,
+    candidates::{first_writers, next_writer},
+    liveness::Liveness,
+    quorum::{Awaited, Quorum, QuorumStatus},
+    quorum_error::{is_cluster_full, is_refused, write_error},
+    zone_compression::{self, LazyFrames, crosses_zones},
+};
+use crate::peer::deadline::STEP_DEADLINE;
+
+/// Bytes counted for a blob beside its own: digest, framing, bookkeeping.
+const BLOB_OVERHEAD: u64 = 64;
+
+/// Bytes of batches under way to one node, over all batches: half a second of
+/// a gigabit link.
+pub(super) const IN_FLIGHT_BYTES: usize = 64 << 20;
+/// Wait of a message for room among those, if no caller waits for it.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(200);
+
+pub(super) async fn put_batch(
+    gateway: &Arc<GatewayState>,
+    blobs: Vec<Verified>,
+) -> Vec<Result<(), Error>> {
+    let view = gateway.ready_view().await;
+    if view.is_alone() {
+        return gateway.local.put_batch(blobs).await;
+    }
+    let (decided, answer) = oneshot::channel();
+    let (_waiting, caller) = watch::channel(());
+    let count = blobs.len();
+    let write = |blob| Write::new(&view, blob, &gateway.liveness);
+    let writes = blobs.iter().map(write).collect();
+    let plain = || blobs.iter().map(|blob| blob.bytes().clone()).collect();
+    let frames = zone_compression::is_on(&view).then(|| LazyFrames::new(plain()));
+    let batch = Batch {
+        gateway: Arc::clone(gateway),
+        view,
+        blobs,
+        frames,
+        writes,
+        undecided: 0,
+        calls: Calls::new(),
+        caller,
+    };
+    spawn(batch.run(decided).in_current_span());
+    let lost = |_| vec![Err(Error::Internal("a batch has failed".into())); count];
+    answer.await.unwrap_or_else(lost)
+}
+
+/// Blobs to send to each node, by index.
+type Plan = BTreeMap<NodeId, Vec<u32>>;
+
+/// A node's answer to one message.
+struct NodeResponse {
+    node: NodeId,
+    blobs: Vec<u32>,
+    outcome: Result<Vec<Result<(), Error>>, Error>,
+}
+
+/// State of the write of one blob.
+struct Write {
+    quorum: Quorum,
+    tried: Vec<NodeId>,
+    /// Nodes that were tried and either have the blob or may still answer.
+    alive: Vec<NodeId>,
+    open: Vec<NodeId>,
+    causes: Vec<(NodeId, Error)>,
+    refusal: Option<Error>,
+    decided: Option<Result<(), Error>>,
+}
+
+/// A batch under way.
+struct Batch {
+    gateway: Arc<GatewayState>,
+    view: Arc<View>,
+    blobs: Vec<Verified>,
+    /// The same blobs for other zones, if writes to those are compressed.
+    frames: Option<Arc<LazyFrames>>,
+    writes: Vec<Write>,
+    undecided: usize,
+    calls: Calls<NodeResponse>,
+    /// Closed when the caller has its answer, or has gone.
+    caller: watch::Receiver<()>,
+}
+
+impl Write {
+    fn new(view: &View, blob: &Verified, liveness: &Liveness) -> Self {
+        let writers = first_writers(view, blob.digest(), |node| liveness.is_dead(node));
+        Self {
+            quorum: Quorum::new(view.quorum_size(blob.digest())),
+            tried: writers.clone(),
+            alive: writers.clone(),
+            open: writers,
+            causes: Vec::new(),
+            refusal: None,
+            decided: blob.digest().is_empty_blob().then_some(Ok(())),
+        }
+    }
+
+    /// Decides the write if nothing is left to wait for; `true` if it did so now.
+    fn decide(&mut self, view: &View, liveness: &Liveness) -> bool {
+        if self.decided.is_some() {
+            return false;
+        }
+        let awaited = self.open.iter().map(|node| Awaited {
+            zone: view.zone_number(*node),
+            dead: liveness.is_dead(*node),
+        });
+        let (need, got, open) = (
+            self.quorum.size().acks(),
+            self.quorum.acks(),
+            self.open.len(),
+        );
+        let refused = |holders| is_refused(need, holders, &self.causes);
+        self.decided = match self.quorum.status(awaited) {
+            QuorumStatus::Open => None,
+            QuorumStatus::Reached => Some(Ok(())),
+            // The remaining responses decide between rejected and indeterminate.
+            QuorumStatus::Lost if refused(got) && !refused(got + open) => None,
+            QuorumStatus::Lost => Some(Err(self
+                .refusal
+                .take()
+                .unwrap_or_else(|| write_error(need, got, open, self.causes.clone())))),
+        };
+        self.decided.is_some()
+    }
+}
+
+impl Batch {
+    /// Sends the batch, answers as soon as every blob is decided, and ends when no
+    /// message is under way.
+    async fn run(mut self, decided: oneshot::Sender<Vec<Result<(), Error>>>) {
+        let mut plan = Plan::new();
+        for (index, write) in (0..).zip(&mut self.writes) {
+            // A blob without owners is lost at once.
+            if write.decided.is_none() && !write.decide(&self.view, &self.gateway.liveness) {
+                self.undecided += 1;
+                for node in &write.open {
+                    plan.entry(*node).or_default().push(index);
+                }
+            }
+        }
+        self.send(plan);
+        let mut decided = Some(decided);
+        let mut retry = EpochRetry::default();
+        loop {
+            if self.undecided == 0
+                && let Some(decided) = decided.take()
+            {
+                let verdicts = self.writes.iter_mut().map(|write| {
+                    let open = || Err(Error::Internal("a write was left undecided".into()));
+                    write.decided.replace(Ok(())).unwrap_or_else(open)
+                });
+                // The caller may have gone.
+                let _ = decided.send(verdicts.collect());
+            }
+            let Some(answer) = self.calls.next().await else {
+                return;
+            };
+            let mut stay = false;
+            if let Err(Error::StaleEpoch { ours, .. }) = answer.outcome {
+                if self.view.epoch() < ours {
+                    let newer = retry.next_view(&self.gateway.view, ours);
+                    if let Some(newer) = self.calls.run_during(newer).await {
+                        self.view = newer;
+                    }
+                }
+                stay = self.view.epoch() >= ours;
+            }
+            let again = self.take(answer, stay);
+            self.send(again);
+        }
+    }
+
+    /// Counts an answer, and returns the messages that follow from it. With `stay`
+    /// a node is asked again if the newer view has it as an owner.
+    fn take(&mut self, answer: NodeResponse, stay: bool) -> Plan {
+        let NodeResponse { node, blobs, .. } = answer;
+        let mut plan = Plan::new();
+        let results: Vec<_> = match answer.outcome {
+            Ok(results) => results,
+            Err(error) => {
+                if !stay {
+                    tracing::debug!(%node, blobs = blobs.len(), %error, "batch failed");
+                    self.gateway.latencies.failed(node);
+                }
+                vec![Err(error); blobs.len()]
+            }
+        };
+        for (index, result) in blobs.into_iter().zip(results) {
+            let digest = self.blobs[index as usize].digest();
+            let write = &mut self.writes[index as usize];
+            write.open.retain(|open| *open != node);
+            match result {
+                Ok(()) => write.quorum.ack(self.view.zone_number(node)),
+                Err(_) if stay && self.view.owns(node, digest) => {
+                    write.open.push(node);
+                    plan.entry(node).or_default().push(index);
+                    continue;
+                }
+                Err(error) => {
+                    write.alive.retain(|alive| *alive != node);
+                    write.causes.push((node, error.clone()));
+                    if error.is_about_the_node() {
+                        self.gateway.note_lacking(node, digest);
+                        let is_dead = |node| self.gateway.liveness.is_dead(node);
+                        let (tried, alive) = (&write.tried, &write.alive);
+                        let next = next_writer(&self.view, digest, tried, alive, is_dead);
+                        if let Some(next) = next
+                            && !is_cluster_full(&write.causes)
+                        {
+                            write.tried.push(next);
+                            write.alive.push(next);
+                            write.open.push(next);
+                            plan.entry(next).or_default().push(index);
+                        }
+                    } else {
+                        write.refusal.get_or_insert(error);
+                    }
+                }
+            }
+            self.undecided -= usize::from(write.decide(&self.view, &self.gateway.liveness));
+        }
+        plan
+    }
+
+    /// Sends each node its blobs, in messages of bounded size.
+    fn send(&mut self, plan: Plan) {
+        for (node, blobs) in plan {
+            let mut message = Vec::new();
+            let mut bytes = 0;
+            for index in blobs {
+                let size = cost(self.blobs[index as usize].digest());
+                if bytes + size > MESSAGE_BYTES && !message.is_empty() {
+                    self.send_message(node, mem::take(&mut message));
+                    bytes = 0;
+                }
+                bytes += size;
+                message.push(index);
+            }
+            self.send_message(node, message);
+        }
+    }
+
+    fn send_message(&mut self, node: NodeId, blobs: Vec<u32>) {
+        let bodies: Vec<_> = blobs
+            .iter()
+            .map(|index| self.blobs[*index as usize].clone())
+            .collect();
+        let gateway = Arc::clone(&self.gateway);
+        let epoch = self.view.epoch();
+        let store = gateway.store(node, epoch);
+        let frames = self.frames.clone();
+        let frames = frames.filter(|_| crosses_zones(&self.view, node));
+        let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
+        let caller = self.caller.clone();
+        let message = async move {
+            let stored = async {
+                let _reserved = reserve(&gateway, node, &bodies, caller).await?;
+                let Some(frames) = &frames else {
+                    return batch_outcome(store.put_batch(bodies).await);
+                };
+                let all = frames.get(&gateway).await?;
+                let frames = blobs.iter().map(|index| all[*index as usize].clone());
+                let bodies: Vec<_> = bodies.into_iter().zip(frames).collect();
+                batch_outcome(gateway.peers.put_compressed(node, epoch, bodies).await)
+            };
+            let outcome = gateway.ask(node, stored).await;
+            NodeResponse {
+                node,
+                blobs,
+                outcome,
+            }
+        };
+        self.calls.push(message.instrument(span));
+    }
+}
+
+/// Bytes that a blob takes of a message.
+fn cost(digest: Digest) -> u64 {
+    digest.size + BLOB_OVERHEAD
+}
+
+/// Reserves room for a message among those under way to a node.
+async fn reserve(
+    gateway: &GatewayState,
+    node: NodeId,
+    blobs: &[Verified],
+    mut caller: watch::Receiver<()>,
+) -> Result<OwnedSemaphorePermit, Error> {
+    let bytes: u64 = blobs.iter().map(|blob| cost(blob.digest())).sum();
+    // A message of one large blob may be more than all the room there is.
+    let bytes = bytes.min(IN_FLIGHT_BYTES as u64) as u32;
+    let waiting = gateway.batch_budget(node).acquire_many_owned(bytes);
+    let given_up = async {
+        sleep(IN_FLIGHT_TIMEOUT).await;
+        let _ = timeout(STEP_DEADLINE, caller.changed()).await;
+    };
+    tokio::select! {
+        biased;
+        Ok(room) = waiting => Ok(room),
+        () = given_up => Err(Error::Unreachable {
+            node,
+            cause: format!("{IN_FLIGHT_BYTES} bytes are already queued for it"),
+        }),
+    }
+}

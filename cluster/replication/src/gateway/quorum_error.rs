@@ -1,0 +1,110 @@
+//! Errors of reads and writes that missed their quorum: rejected or indeterminate. Pure.
+
+use weir_core::{Error, NodeId, types::error::QuorumError};
+
+/// Nodes without room after which a blob is sent to no further one.
+const FULL_LIMIT: usize = 8;
+
+fn full((_, error): &(NodeId, Error)) -> bool {
+    matches!(error, Error::Exhausted(_))
+}
+
+/// `true` if so many nodes had no room for a blob that the cluster counts as full.
+pub(super) fn is_cluster_full(causes: &[(NodeId, Error)]) -> bool {
+    causes.iter().filter(|cause| full(cause)).count() >= FULL_LIMIT
+}
+
+/// `true` if a node had no room for a blob, and `holders` are too few even if all nodes that
+/// failed in another way have stored it.
+pub(super) fn is_refused(needed: usize, holders: usize, causes: &[(NodeId, Error)]) -> bool {
+    let indeterminate = causes.iter().filter(|cause| !full(cause)).count();
+    indeterminate < causes.len() && holders + indeterminate < needed
+}
+
+/// Makes the error of the write of a blob, which `awaited` more nodes may still store.
+pub(super) fn write_error(
+    needed: usize,
+    got: usize,
+    awaited: usize,
+    mut causes: Vec<(NodeId, Error)>,
+) -> Error {
+    if is_refused(needed, got + awaited, &causes) {
+        causes.retain(full);
+    }
+    quorum_error("write blob", needed, got, causes)
+}
+
+/// Makes the error of a verb for which too few nodes did their part.
+pub(crate) fn quorum_error(
+    doing: &'static str,
+    needed: usize,
+    got: usize,
+    causes: Vec<(NodeId, Error)>,
+) -> Error {
+    // If every node that failed is full, the write is rejected, not indeterminate (guarantee
+    // P12). Copies on the other nodes do no harm: they were never acknowledged. Reporting an
+    // indeterminate outcome because of them would fail the builds of clients that can continue
+    // without a full cache.
+    let is_rejected = !causes.is_empty() && causes.iter().all(full);
+    if is_rejected {
+        return causes.into_iter().next().map_or_else(
+            || Error::Internal("no cause".into()),
+            |(node, error)| Error::Exhausted(format!("node {node}: {error}")),
+        );
+    }
+    indeterminate_error(doing, needed, got, causes)
+}
+
+/// Makes the error of a verb that may have happened, whatever its causes are.
+pub(crate) fn indeterminate_error(
+    doing: &'static str,
+    needed: usize,
+    got: usize,
+    causes: Vec<(NodeId, Error)>,
+) -> Error {
+    Error::NoQuorum(QuorumError {
+        doing,
+        needed,
+        got,
+        causes: causes
+            .into_iter()
+            .map(|(node, error)| (node, cause(&error)))
+            .collect(),
+    })
+}
+
+/// Text of an error with its sources, for a quorum error that names the node itself.
+fn cause(error: &Error) -> String {
+    match error {
+        Error::Unreachable { cause, .. } => cause.clone(),
+        Error::Io { source, .. } => format!("{error}: {source}"),
+        _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_full_nodes_make_a_rejection_and_other_failures_are_indeterminate() {
+        let full = |id| (NodeId(id), Error::Exhausted("the volume is full".into()));
+        let node = NodeId(9);
+        let cause = "refused".to_owned();
+        let away = (node, Error::Unreachable { node, cause });
+        for (got, causes, told) in [
+            (0, vec![full(1), full(2)], true),
+            (1, vec![full(1), full(2)], true),
+            (0, vec![full(1), away.clone()], false),
+            (0, vec![], false),
+        ] {
+            let error = quorum_error("write blob", 2, got, causes);
+            assert_eq!(matches!(error, Error::Exhausted(_)), told, "{error}");
+        }
+        let text = quorum_error("write blob", 2, 1, vec![away]).to_string();
+        assert!(
+            text.contains("1 of 2") && text.contains("0000000000000009: refused"),
+            "{text}"
+        );
+    }
+}

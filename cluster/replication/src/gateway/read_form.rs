@@ -1,0 +1,95 @@
+//! The two forms in which blobs are read, plain bytes and stored frames, so that `get` and
+//! `get_batch` have one implementation for both.
+
+use bytes::Bytes;
+use futures::{FutureExt, TryFutureExt, future::BoxFuture, stream::BoxStream};
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, ByteRange, Frame, plain_frames},
+};
+
+pub(super) type Pieces<P> = BoxStream<'static, Result<P, Error>>;
+
+/// Bytes of a blob that a node has returned.
+pub(super) trait Content: Clone + Send + Sync + 'static {
+    /// Number of bytes of the blob in it; `None` if it is visibly damaged.
+    fn checked_len(&self) -> Option<u64>;
+}
+
+/// An item of a streamed read.
+pub(super) trait Piece: Content {
+    fn get(
+        store: &dyn BlobStore,
+        digest: Digest,
+        range: ByteRange,
+    ) -> BoxFuture<'_, Result<Pieces<Self>, Error>>;
+}
+
+/// A whole blob in a batch read.
+pub(super) trait WholeBlob: Content {
+    fn get_batch<'a>(
+        store: &'a dyn BlobStore,
+        digests: &'a [Digest],
+    ) -> BoxFuture<'a, Vec<Result<Self, Error>>>;
+}
+
+impl Content for Bytes {
+    fn checked_len(&self) -> Option<u64> {
+        Some(self.len() as u64)
+    }
+}
+
+impl Content for Frame {
+    fn checked_len(&self) -> Option<u64> {
+        self.is_well_formed().then(|| self.plain_len() as u64)
+    }
+}
+
+impl Content for Vec<Frame> {
+    fn checked_len(&self) -> Option<u64> {
+        self.iter().map(Frame::checked_len).sum()
+    }
+}
+
+impl Piece for Bytes {
+    fn get(
+        store: &dyn BlobStore,
+        digest: Digest,
+        range: ByteRange,
+    ) -> BoxFuture<'_, Result<Pieces<Self>, Error>> {
+        store.get(digest, range)
+    }
+}
+
+impl Piece for Frame {
+    /// A read that continues from another node does so in plain bytes: that node may have other
+    /// frame boundaries, or none.
+    fn get(
+        store: &dyn BlobStore,
+        digest: Digest,
+        range: ByteRange,
+    ) -> BoxFuture<'_, Result<Pieces<Self>, Error>> {
+        match range.offset == 0 && range.length >= digest.size {
+            true => store.get_frames(digest),
+            false => store.get(digest, range).map_ok(plain_frames).boxed(),
+        }
+    }
+}
+
+impl WholeBlob for Bytes {
+    fn get_batch<'a>(
+        store: &'a dyn BlobStore,
+        digests: &'a [Digest],
+    ) -> BoxFuture<'a, Vec<Result<Self, Error>>> {
+        store.get_batch(digests)
+    }
+}
+
+impl WholeBlob for Vec<Frame> {
+    fn get_batch<'a>(
+        store: &'a dyn BlobStore,
+        digests: &'a [Digest],
+    ) -> BoxFuture<'a, Vec<Result<Self, Error>>> {
+        store.get_frames_batch(digests)
+    }
+}

@@ -1,0 +1,121 @@
+//! Test network: gateways and stores of some nodes in one process.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio::sync::watch;
+use weir_core::{Digest, NodeId, testing::MemoryStore};
+use weir_state::{
+    ClusterState,
+    placement::view::View,
+    testing::states::{node, state_of},
+};
+
+use crate::{
+    gateway::Replicated,
+    testing::{Faults, FaultyPeers},
+};
+
+pub(crate) struct Network {
+    pub(crate) stores: BTreeMap<NodeId, MemoryStore>,
+    pub(crate) peers: FaultyPeers,
+    pub(crate) state: Arc<ClusterState>,
+    views: BTreeMap<NodeId, watch::Sender<Arc<View>>>,
+    gateways: BTreeMap<NodeId, Replicated>,
+}
+
+impl Network {
+    /// One node for each zone given, R = 3, W = 2.
+    pub(crate) fn new(zones: &[&str]) -> Self {
+        Self::with(zones, zones.len(), 3, 2)
+    }
+
+    /// Nodes of which only the first `placed` take part in the first epoch.
+    pub(crate) fn with(zones: &[&str], placed: usize, replicas: u32, write_quorum: u32) -> Self {
+        let mut state = ClusterState::clone(&state_of(zones, replicas, write_quorum));
+        state.epochs[0]
+            .nodes
+            .retain(|id, _| id.0 as usize <= placed);
+        let state = Arc::new(state);
+        let stores: BTreeMap<_, _> = state
+            .members
+            .keys()
+            .map(|id| (*id, MemoryStore::new()))
+            .collect();
+        let view = |id| watch::Sender::new(Arc::new(View::from_state(id, &state, None)));
+        let views: BTreeMap<_, _> = stores.keys().map(|id| (*id, view(*id))).collect();
+        let peers = FaultyPeers::new(&stores, &views[&node(1)].subscribe());
+        let mut gateways = BTreeMap::new();
+        for (id, store) in &stores {
+            let receiver = views[id].subscribe();
+            peers.set_view(*id, receiver.clone());
+            let (local, peers) = (Arc::new(store.clone()), Arc::new(peers.clone()));
+            gateways.insert(*id, Replicated::new(*id, local, peers, receiver));
+        }
+        Self {
+            stores,
+            peers,
+            state,
+            views,
+            gateways,
+        }
+    }
+
+    pub(crate) fn gateway(&self, id: u64) -> &Replicated {
+        &self.gateways[&node(id)]
+    }
+
+    pub(crate) fn views(&self, id: u64) -> watch::Receiver<Arc<View>> {
+        self.views[&node(id)].subscribe()
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        self.gateway(1).view()
+    }
+
+    pub(crate) fn fault(&self, node: NodeId, faults: Faults) {
+        self.peers.set(node, faults);
+    }
+
+    pub(crate) fn down(&self, node: NodeId) {
+        let down = true;
+        self.fault(
+            node,
+            Faults {
+                down,
+                ..Faults::default()
+            },
+        );
+    }
+
+    /// Shows the agreed state to one node.
+    pub(crate) fn show(&self, id: u64, state: &Arc<ClusterState>) {
+        self.views[&node(id)].send_modify(|view| {
+            *view = Arc::new(View::from_state(node(id), state, Some(view)));
+        });
+    }
+
+    pub(crate) fn holders(&self, digest: Digest) -> Vec<NodeId> {
+        let holds = |(_, store): &(&NodeId, &MemoryStore)| store.digests().contains(&digest);
+        self.stores
+            .iter()
+            .filter(holds)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Waits until so many nodes hold a blob.
+    pub(crate) async fn held_by(&self, digest: Digest, count: usize) {
+        while self.holders(digest).len() < count {
+            tokio::task::yield_now().await;
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Owners of a blob other than the gateway, node 1.
+    pub(crate) fn other_owners(&self, digest: Digest) -> Vec<NodeId> {
+        let view = self.view();
+        view.owners(digest)
+            .filter(|owner| *owner != node(1))
+            .collect()
+    }
+}

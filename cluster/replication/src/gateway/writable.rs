@@ -1,0 +1,79 @@
+//! Probe of the write quorum: would an upload be accepted now?
+//!
+//! An upload is begun on each owner of a blob that does not exist, and dropped, which leaves
+//! nothing behind. That tests what a real upload meets: the network, a fenced or stalled
+//! volume, and free space. Reports of volumes would miss a full one that has had no upload lately.
+//!
+//! Then a blob of eight random bytes is really stored: a disk that has just begun to hang shows
+//! only in a write. That blob is evicted like any other.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{sleep, timeout};
+use weir_core::{
+    Digest, Error, Keyspace,
+    blob::{SMALL_BLOB_BYTES, Verified},
+    entropy,
+};
+
+use super::{
+    GatewayState,
+    quorum_error::{quorum_error, write_error},
+    small_cluster,
+};
+use crate::peer::deadline::with_deadline;
+
+/// Head start of the owners. In a healthy cluster no fallback replica is asked.
+const FALLBACK_DELAY: Duration = Duration::from_millis(500);
+
+/// Wait for one node: long enough for a busy one, well below the timeouts of clients.
+const DEADLINE: Duration = Duration::from_secs(8);
+
+pub(super) async fn check_writable(
+    gateway: &Arc<GatewayState>,
+    space: Keyspace,
+) -> Result<(), Error> {
+    begin_upload(gateway, space).await?;
+    let bytes = entropy::random::<u64>().to_be_bytes().to_vec();
+    let blob = Verified::of_within(bytes.into(), space);
+    let storing = async {
+        let outcomes = small_cluster::put_batch(gateway, vec![blob]).await;
+        outcomes.into_iter().collect::<Result<(), Error>>()
+    };
+    let stored = timeout(DEADLINE, storing).await;
+    stored.unwrap_or_else(|_| Err(quorum_error("write blob in time", 1, 0, Vec::new())))
+}
+
+async fn begin_upload(gateway: &Arc<GatewayState>, space: Keyspace) -> Result<(), Error> {
+    let view = gateway.ready_view().await;
+    let digest = Digest {
+        size: SMALL_BLOB_BYTES,
+        ..Digest::of(b"write probe").within(space)
+    };
+    let owners = view.owners(digest).map(|node| (node, None));
+    let fallbacks = view.fallbacks(digest).into_iter();
+    let nodes = owners.chain(fallbacks.map(|node| (node, Some(FALLBACK_DELAY))));
+    let probes = nodes.map(async |(node, delay)| {
+        if let Some(delay) = delay {
+            sleep(delay).await;
+        }
+        let store = gateway.store(node, view.epoch());
+        let begun = with_deadline(DEADLINE, node, gateway.ask(node, store.put(digest))).await;
+        (node, begun.map(drop))
+    });
+    let mut probes: FuturesUnordered<_> = probes.collect();
+    let needed = view.quorum_size(digest).acks();
+    let (mut accepted, mut causes) = (0, Vec::new());
+    while let Some((node, outcome)) = probes.next().await {
+        match outcome {
+            // An upload would be retried under the newer epoch.
+            Ok(()) | Err(Error::StaleEpoch { .. }) => accepted += 1,
+            Err(error) => causes.push((node, error)),
+        }
+        if accepted >= needed {
+            return Ok(());
+        }
+    }
+    Err(write_error(needed, accepted, 0, causes))
+}

@@ -1,0 +1,18 @@
+//! Blobs on several nodes. From the bottom up:
+//!
+//! - [`peer`] calls other nodes, and serves their calls from the local store;
+//! - [`gateway`] sends a client's reads and writes to the owners of each blob;
+//! - [`chunking`] stores large blobs as chunks, and [`action_cache`] stores versioned records;
+//! - [`repair`] moves copies to their owners, and [`retention`] decides which must be kept.
+//!
+//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
+//! is internal to Weir.
+
+pub mod action_cache;
+pub mod chunking;
+pub mod gateway;
+pub mod peer;
+pub mod repair;
+pub mod retention;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;

@@ -1,0 +1,93 @@
+//! Batches of small blobs on the server side: verification and response messages.
+
+use bytes::Bytes;
+use prost::Message;
+use weir_core::{
+    Digest, Error,
+    blob::{Frame, Verified},
+    blocking,
+};
+use weir_proto::cluster::{GetBatchResponse, get_batch_response::Item};
+
+use super::codec::{error::item_code, frame::frames_message};
+
+/// Bytes of blobs in one message of the answer to a batch read.
+const RESPONSE_BYTES: usize = 4 << 20;
+/// Batches above this are hashed on a thread for blocking work: some hundred
+/// microseconds of hashing would delay everything else on this one.
+const HASH_INLINE_BYTES: usize = 256 << 10;
+
+/// Checks the hashes of a batch that was received.
+pub(super) async fn verify(
+    digests: Vec<Digest>,
+    data: Vec<Bytes>,
+) -> Result<Vec<Result<Verified, Error>>, Error> {
+    let bytes: usize = data.iter().map(Bytes::len).sum();
+    let hash = move || {
+        let blobs = digests.into_iter().zip(data);
+        blobs
+            .map(|(digest, bytes)| Verified::check(digest, bytes))
+            .collect()
+    };
+    if bytes <= HASH_INLINE_BYTES {
+        return Ok(hash());
+    }
+    let hashed = blocking::compute(hash).await;
+    hashed.map_err(|error| Error::Internal(format!("hashing: {error}")))
+}
+
+/// Decompresses a batch that was received as frames, and checks its hashes. The caller has
+/// bounded the sizes in the digests.
+pub(super) async fn verify_frames(
+    digests: Vec<Digest>,
+    blobs: Vec<Vec<Frame>>,
+) -> Result<Vec<Result<Verified, Error>>, Error> {
+    let check = |(digest, frames)| Verified::check(digest, Frame::join(digest, frames)?);
+    let checked = blocking::compute(move || digests.into_iter().zip(blobs).map(check).collect());
+    let interrupted = |error| Error::Internal(format!("hashing: {error}"));
+    checked.await.map_err(interrupted)
+}
+
+/// The entry of a plain blob in the response to a batch read.
+pub(super) fn plain_item(data: Bytes) -> Item {
+    Item {
+        data,
+        ..Item::default()
+    }
+}
+
+/// The entry of a blob as it is stored.
+pub(super) fn frames_item(frames: Vec<Frame>) -> Item {
+    Item {
+        frames: Some(frames_message(frames)),
+        ..Item::default()
+    }
+}
+
+/// Splits the response to a batch read into messages of bounded size.
+pub(super) fn messages_of<T>(
+    blobs: Vec<Result<T, Error>>,
+    item_of: fn(T) -> Item,
+) -> Vec<GetBatchResponse> {
+    let mut messages = Vec::new();
+    let mut message = GetBatchResponse::default();
+    let mut bytes = 0;
+    for blob in blobs {
+        let code = item_code(&blob);
+        let failed = |error: Error| Item {
+            code,
+            message: error.to_string(),
+            ..Item::default()
+        };
+        let item = blob.map_or_else(failed, item_of);
+        let len = item.encoded_len();
+        if bytes + len > RESPONSE_BYTES && !message.items.is_empty() {
+            messages.push(std::mem::take(&mut message));
+            bytes = 0;
+        }
+        bytes += len;
+        message.items.push(item);
+    }
+    messages.push(message);
+    messages
+}

@@ -1,0 +1,304 @@
+//! gRPC calls to a peer, with retry on a broken connection, and the forms of their
+//! answers.
+//!
+//! Invariants: every call names the cluster and the node it means; a peer's own errors
+//! come back as they were, and whatever else goes wrong is [`Error::Unreachable`].
+
+use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::{Request, Status, Streaming};
+use weir_core::{
+    Digest, Epoch, Error, Keyspace, NodeId,
+    blob::{Frame, FrameStream, Lease, Verified},
+    types::{digest::pack, key::ActionKey},
+};
+use weir_proto::cluster::{
+    GetBatchRequest, GetRequest, get_batch_response::Item, peer_client::PeerClient,
+};
+use weir_state::ClusterState;
+
+use super::{
+    coalesce::{Coalescer, GROUP_BYTES},
+    codec::{
+        MAX_MESSAGE_BYTES,
+        error::{error_of, item_error},
+        frame::{frame_of, frames_of},
+    },
+    deadline::{QUESTION_DEADLINE, with_deadline},
+    dial::{Channel, Dial},
+    identity::{RemovalNotice, is_misdirected, stamp},
+    link::{Connection, Link},
+    results::Target,
+};
+
+/// Kind of traffic of a call, which decides its connection.
+#[derive(Clone, Copy)]
+pub(super) enum Traffic {
+    Questions,
+    /// Blobs of less than [`GROUP_BYTES`] for each call.
+    Small,
+    /// Larger transfers, and all of repair's.
+    Bulk,
+}
+
+impl Traffic {
+    /// The traffic of a call that carries so many bytes of blobs, in either direction.
+    pub(super) fn of_blobs(bytes: u64) -> Self {
+        match bytes < GROUP_BYTES {
+            true => Self::Small,
+            false => Self::Bulk,
+        }
+    }
+}
+
+/// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
+/// A blob with frames is sent as those.
+type Writes = Coalescer<(NodeId, Epoch, Keyspace), (Verified, Vec<Frame>), Result<(), Error>>;
+
+/// Client of all other nodes, at the addresses that the node table gives.
+#[derive(Clone)]
+pub struct GrpcPeers {
+    me: NodeId,
+    state: watch::Receiver<Arc<ClusterState>>,
+    dial: Dial,
+    removal_notice: RemovalNotice,
+    // A blocking mutex: held for map operations only, never across an await.
+    links: Arc<Mutex<HashMap<NodeId, Arc<Link>>>>,
+    /// Questions for presence; the answer is `true` for a missing blob.
+    pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,
+    pub(super) writes: Arc<Writes>,
+    /// Lookups of action results; the response is `None` if the peer left the action out.
+    pub(super) results: Arc<Coalescer<Target, ActionKey, Option<Bytes>>>,
+}
+
+impl GrpcPeers {
+    /// Peers of node `me` in the cluster whose agreed state this is.
+    #[must_use]
+    pub fn new(me: NodeId, state: watch::Receiver<Arc<ClusterState>>, dial: Dial) -> Self {
+        Self {
+            me,
+            state,
+            dial,
+            removal_notice: RemovalNotice::default(),
+            links: Arc::default(),
+            lookups: Arc::default(),
+            writes: Arc::default(),
+            results: Arc::default(),
+        }
+    }
+
+    /// Reports to `removal` when a peer says that this node was removed.
+    #[must_use]
+    pub fn listening(self, removal_notice: RemovalNotice) -> Self {
+        Self {
+            removal_notice,
+            ..self
+        }
+    }
+
+    /// The link to a member at its present address. Links to nodes that left
+    /// the table are dropped.
+    fn link(&self, node: NodeId) -> Result<Arc<Link>, Error> {
+        let state = self.state.borrow();
+        let mut links = self.links.lock();
+        let Some(member) = state.members.get(&node) else {
+            links.remove(&node);
+            let cause = "not a member".to_owned();
+            return Err(Error::Unreachable { node, cause });
+        };
+        if let Some(link) = links.get(&node)
+            && link.address() == member.peer_address
+        {
+            return Ok(Arc::clone(link));
+        }
+        links.retain(|known, _| state.members.contains_key(known));
+        let link = Arc::new(Link::new(node, member.peer_address.clone()));
+        links.insert(node, Arc::clone(&link));
+        Ok(link)
+    }
+
+    /// Calls a peer for an answer that it gives from memory.
+    pub(super) async fn question<M: Clone, T, F>(
+        &self,
+        to: NodeId,
+        message: M,
+        send: impl Fn(PeerClient<Channel>, Request<M>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let asked = self.call(to, Traffic::Questions, message, send);
+        with_deadline(QUESTION_DEADLINE, to, asked).await
+    }
+
+    /// Makes one call and returns when its answer begins; the caller sets the deadline.
+    /// Every call may be made twice: over a connection that breaks under it and was there
+    /// before, it is made again over another. A peer that lost power, or a network that
+    /// forgot about us, is else found out at the cost of whoever calls next.
+    pub(super) async fn call<M: Clone, T, F>(
+        &self,
+        to: NodeId,
+        traffic: Traffic,
+        message: M,
+        send: impl Fn(PeerClient<Channel>, Request<M>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let link = self.link(to)?;
+        let cluster = self.state.borrow().cluster;
+        let cluster = cluster.ok_or_else(|| Error::Unreachable {
+            node: to,
+            cause: "the cluster has not been initialized".into(),
+        })?;
+        let mut connection = match traffic {
+            Traffic::Questions => link.for_questions(&self.dial).await?,
+            Traffic::Small => link.for_small_blobs(&self.dial).await?,
+            Traffic::Bulk => link.connection(&self.dial).await?,
+        };
+        loop {
+            let mut request = Request::new(message.clone());
+            stamp(&mut request, cluster, self.me, to);
+            let status = match send(client(&connection), request).await {
+                Ok(answer) => return Ok(answer.into_inner()),
+                Err(status) => status,
+            };
+            self.removal_notice.listen(&status);
+            let error = error_of(to, &status);
+            if is_misdirected(&status) {
+                link.misdirected(&connection, status.message()).await;
+            } else if let Error::Unreachable { .. } = error
+                && let Some(another) = link.another(&self.dial, &connection).await
+            {
+                connection = another?;
+                continue;
+            }
+            return Err(error);
+        }
+    }
+
+    /// Reads one blob as a stream. The deadline is for its beginning, and for each buffer.
+    pub(super) async fn stream(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+        traffic: Traffic,
+        message: GetRequest,
+    ) -> Result<FrameStream, Error> {
+        let opened = self.call(to, traffic, message, |mut client, request| async move {
+            client.get(request).await
+        });
+        let answers = with_deadline(deadline, to, opened).await?;
+        let buffers = stream::unfold(Some(answers), move |answers| async move {
+            let mut answers = answers?;
+            loop {
+                match with_deadline(deadline, to, next_of(to, &mut answers)).await {
+                    Ok(Some(answer)) if answer.data.is_empty() => {}
+                    Ok(Some(answer)) => {
+                        let frame = frame_of(answer.data, answer.uncompressed_bytes);
+                        return Some((Ok(frame), Some(answers)));
+                    }
+                    Ok(None) => return None,
+                    Err(error) => return Some((Err(error), None)),
+                }
+            }
+        });
+        Ok(buffers.boxed())
+    }
+
+    /// Reads whole blobs, with one answer for each, or the error of the whole call.
+    /// `request` has the options; its digests are filled in here.
+    pub(super) async fn batch<T>(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+        digests: &[Digest],
+        request: GetBatchRequest,
+        blob_of: fn(Item) -> T,
+    ) -> Result<Vec<Result<T, Error>>, Error> {
+        let sizes = digests.iter().map(|digest| digest.size);
+        let traffic = match request.repair {
+            true => Traffic::Bulk,
+            false => Traffic::of_blobs(sizes.fold(0, u64::saturating_add)),
+        };
+        let message = GetBatchRequest {
+            digests: pack(digests).into(),
+            ..request
+        };
+        let read = async {
+            let opened = self.call(to, traffic, message, |mut client, request| async move {
+                client.get_batch(request).await
+            });
+            let mut answers = opened.await?;
+            let mut blobs = Vec::with_capacity(digests.len());
+            while let Some(answer) = next_of(to, &mut answers).await? {
+                for item in answer.items {
+                    let Some(digest) = digests.get(blobs.len()) else {
+                        return Err(miscounted(to, blobs.len() + 1, digests.len()));
+                    };
+                    blobs.push(match item.code {
+                        0 => Ok(blob_of(item)),
+                        code => Err(item_error(to, *digest, code, item.message)),
+                    });
+                }
+            }
+            Ok(blobs)
+        };
+        let blobs = with_deadline(deadline, to, read).await?;
+        match blobs.len() == digests.len() {
+            true => Ok(blobs),
+            false => Err(miscounted(to, blobs.len(), digests.len())),
+        }
+    }
+
+    /// As [`Self::batch`], for blobs as they are stored.
+    pub(super) async fn frames_batch(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+        digests: &[Digest],
+        repair: bool,
+    ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
+        let request = GetBatchRequest {
+            repair,
+            frames: true,
+            ..GetBatchRequest::default()
+        };
+        let blob_of = |item: Item| match item.frames {
+            Some(frames) => frames_of(frames),
+            None if item.data.is_empty() => Vec::new(),
+            // From a node of an earlier version.
+            None => vec![Frame::Plain(item.data)],
+        };
+        self.batch(to, deadline, digests, request, blob_of).await
+    }
+}
+
+fn client(connection: &Connection) -> PeerClient<Channel> {
+    PeerClient::new(connection.channel.clone())
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+pub(super) fn miscounted(node: NodeId, got: usize, asked: usize) -> Error {
+    Error::Internal(format!(
+        "node {node} returned {got} results for {asked} requests"
+    ))
+}
+
+pub(super) async fn next_of<T>(
+    node: NodeId,
+    answers: &mut Streaming<T>,
+) -> Result<Option<T>, Error> {
+    let next = answers.message().await;
+    next.map_err(|status| error_of(node, &status))
+}
+
+pub(super) fn cut_short(node: NodeId) -> Error {
+    let cause = "its response ended early".to_owned();
+    Error::Unreachable { node, cause }
+}

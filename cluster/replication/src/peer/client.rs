@@ -1,0 +1,230 @@
+//! Client side of the protocol between nodes: [`Peers`] over gRPC.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use weir_proto::cluster::{
+    GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest, ResultEventsRequest,
+    ScrubRequest, SummariesRequest,
+};
+
+pub use super::{
+    call::GrpcPeers,
+    dial::{Dial, plain},
+};
+
+use weir_core::{
+    Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
+    blob::{
+        BlobStore, BlobStream, Frame, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
+        Version,
+    },
+    types::{digest::pack, key::ActionKey},
+};
+use weir_state::{
+    ResultFilter,
+    action_records::{self, ResultEvent, ResultPage},
+};
+
+use super::{
+    Peers, Report,
+    call::{Traffic, miscounted, next_of},
+    codec::{
+        inventory::{
+            idle_of, pack_held, pack_slots, slot_queries_message, unpack_each, unpack_held,
+            unpack_summaries, unpack_verdicts, version_message, version_of,
+        },
+        report::report_of,
+    },
+    deadline::{REPAIR_DEADLINE, with_deadline},
+    remote_store::RemoteStore,
+};
+
+#[async_trait]
+impl Peers for GrpcPeers {
+    fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore> {
+        let peers = self.clone();
+        Arc::new(RemoteStore { peers, node, epoch })
+    }
+
+    async fn put_compressed(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Vec<Result<(), Error>> {
+        let peers = self.clone();
+        RemoteStore { peers, node, epoch }
+            .put_coalesced(blobs)
+            .await
+    }
+
+    async fn idle(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        digests: &[Digest],
+    ) -> Result<Vec<Option<u32>>, Error> {
+        let message = LackingRequest {
+            digests: pack(digests).into(),
+            epoch: epoch.0,
+        };
+        let answer = self
+            .question(to, message, |mut client, request| async move {
+                client.lacking(request).await
+            })
+            .await?;
+        Ok(idle_of(&answer, digests.len()))
+    }
+
+    async fn newest_result(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        space: Keyspace,
+        action: ActionKey,
+    ) -> Result<Option<Verified>, Error> {
+        self.newest_record((to, epoch, space), action).await
+    }
+
+    async fn find_results(
+        &self,
+        to: NodeId,
+        filter: &ResultFilter,
+        after: Option<ActionKey>,
+    ) -> Result<ResultPage, Error> {
+        let message = action_records::codec::question(filter, after);
+        let asked = self.question(to, message, |mut client, request| async move {
+            client.find_results(request).await
+        });
+        action_records::codec::page_of(asked.await?)
+    }
+
+    async fn result_events(
+        &self,
+        to: NodeId,
+        action: ActionKey,
+    ) -> Result<Vec<ResultEvent>, Error> {
+        let message = ResultEventsRequest {
+            action: action.0.to_vec().into(),
+        };
+        let asked = self.question(to, message, |mut client, request| async move {
+            client.result_events(request).await
+        });
+        Ok(action_records::codec::events_of(asked.await?))
+    }
+
+    async fn report(&self, to: NodeId) -> Result<Report, Error> {
+        let answer = self
+            .question(to, ReportRequest {}, |mut client, request| async move {
+                client.report(request).await
+            })
+            .await?;
+        Ok(report_of(answer))
+    }
+
+    async fn summaries(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        slots: &SlotSet,
+        known: Option<Version>,
+    ) -> Result<Option<Summaries>, Error> {
+        let message = SummariesRequest {
+            epoch: epoch.0,
+            known: known.map(version_message),
+            slots: pack_slots(slots),
+        };
+        let answer = self
+            .question(to, message, |mut client, request| async move {
+                client.summaries(request).await
+            })
+            .await?;
+        if answer.unchanged {
+            return Ok(None);
+        }
+        let version = answer.version.as_ref().map(version_of).unwrap_or_default();
+        unpack_summaries(version, &answer.filled, &answer.summaries).map(Some)
+    }
+
+    async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error> {
+        let message = ListRequest {
+            epoch: epoch.0,
+            slots: slot_queries_message(slots),
+        };
+        let listed = async {
+            let opened = self.call(
+                to,
+                Traffic::Bulk,
+                message,
+                |mut client, request| async move { client.list(request).await },
+            );
+            let mut pages = opened.await?;
+            let mut listing = Listing::default();
+            while let Some(page) = next_of(to, &mut pages).await? {
+                listing.blobs.append(&mut unpack_held(page.held.as_ref())?);
+                listing.summaries.append(&mut unpack_each(&page.summaries)?);
+            }
+            Ok(listing)
+        };
+        let listing = with_deadline(REPAIR_DEADLINE, to, listed).await?;
+        if listing.summaries.len() != slots.len() {
+            return Err(miscounted(to, listing.summaries.len(), slots.len()));
+        }
+        Ok(listing)
+    }
+
+    async fn offer(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        blobs: &[Held],
+    ) -> Result<Vec<OfferVerdict>, Error> {
+        let message = OfferRequest {
+            epoch: epoch.0,
+            held: pack_held(blobs),
+        };
+        let answer = self
+            .question(to, message, |mut client, request| async move {
+                client.offer(request).await
+            })
+            .await?;
+        let verdicts = unpack_verdicts(&answer.verdicts)?;
+        if verdicts.len() != blobs.len() {
+            return Err(miscounted(to, verdicts.len(), blobs.len()));
+        }
+        Ok(verdicts)
+    }
+
+    async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
+        let message = GetRequest {
+            digest: pack(&[digest]).into(),
+            offset: 0,
+            length: digest.size,
+            repair: true,
+            frames: true,
+        };
+        let frames = self
+            .stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
+            .await?;
+        Ok(Frame::decompress_stream(digest, frames))
+    }
+
+    async fn read_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        let blobs = self.frames_batch(to, REPAIR_DEADLINE, digests, true);
+        Frame::join_batch(digests, blobs.await?).await
+    }
+
+    async fn scrub(&self, to: NodeId) -> Result<(), Error> {
+        self.question(to, ScrubRequest {}, |mut client, request| async move {
+            client.scrub(request).await
+        })
+        .await
+        .map(drop)
+    }
+}

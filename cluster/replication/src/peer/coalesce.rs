@@ -1,0 +1,309 @@
+//! Request coalescing: small calls to one peer that begin at the same time go as one.
+//!
+//! A call between nodes costs far more than a small blob or a digest in it. The first call opens
+//! a group, which is sent when the tasks that are ready to run have had their turn. That is at
+//! once on a quiet node. While several callers wait for responses from the same peer, the group
+//! stays open until they have them, it is full, or [`GATHER_LIMIT`] has passed. Without that limit,
+//! most calls to a distant zone would take an extra round trip.
+//!
+//! A group fails as a whole, and is cancelled when none of its callers waits any more.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, task::yield_now, time::timeout};
+use tracing::Span;
+use weir_core::{Error, task::spawn};
+
+use super::trace_context;
+
+/// Most bytes of a group. From here on the bytes cost more than the call.
+pub(super) const GROUP_BYTES: u64 = 128 << 10;
+/// Callers in flight from which the next group waits for more.
+const BUSY_CALLERS: usize = 2;
+/// Longest such wait. The timer's resolution may add another millisecond.
+const GATHER_LIMIT: Duration = Duration::from_millis(1);
+
+/// One answer for each item of a call, in order.
+type Responses<A> = Result<Vec<A>, Error>;
+
+/// Groups of calls with items `I` and answers `A`. Calls with equal keys may go as one.
+pub(super) struct Coalescer<K, I, A> {
+    // A blocking mutex: held to add to a group and to take it.
+    lanes: Mutex<BTreeMap<K, Lane<I, A>>>,
+}
+
+/// The groups of one key. It exists while there are any.
+struct Lane<I, A> {
+    /// Groups that are not sent yet, by number. Only the last takes more calls.
+    waiting: BTreeMap<u64, Group<I, A>>,
+    opened: u64,
+    callers_in_flight: usize,
+}
+
+struct Group<I, A> {
+    items: Vec<I>,
+    bytes: u64,
+    /// Each caller, with the number of its items.
+    callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
+    /// Dropped to end the wait for more calls.
+    gathering: Option<oneshot::Sender<()>>,
+}
+
+impl<K, I, A> Default for Coalescer<K, I, A> {
+    fn default() -> Self {
+        let lanes = Mutex::default();
+        Self { lanes }
+    }
+}
+
+impl<K, I, A> Coalescer<K, I, A>
+where
+    K: Ord + Copy + Send + 'static,
+    I: Send + 'static,
+    A: Send + 'static,
+{
+    /// Answers items of so many `bytes`, by the `send` of this call or of another with its key.
+    /// `send` has to give as many answers as it gets items.
+    pub(super) async fn call<F>(
+        self: &Arc<Self>,
+        key: K,
+        items: Vec<I>,
+        bytes: u64,
+        send: impl FnOnce(Vec<I>) -> F + Send + 'static,
+    ) -> Responses<A>
+    where
+        F: Future<Output = Responses<A>> + Send,
+    {
+        // A call can continue one trace only.
+        if bytes > GROUP_BYTES / 2 || trace_context::is_exported(&Span::current()) {
+            return send(items).await;
+        }
+        let (answer, answered) = oneshot::channel();
+        if let Some((number, gathered)) = self.join(key, items, bytes, answer) {
+            let this = Arc::clone(self);
+            spawn(async move {
+                let _ = timeout(GATHER_LIMIT, gathered).await;
+                yield_now().await;
+                if let Some(Group { items, callers, .. }) = this.take(key, number) {
+                    let _in_flight = InFlight {
+                        coalescer: &this,
+                        key,
+                        callers: callers.len(),
+                    };
+                    hand_out(send(items), callers).await;
+                }
+            });
+        }
+        let lost = |_| Err(Error::Internal("the node is stopping".into()));
+        answered.await.unwrap_or_else(lost)
+    }
+
+    /// Adds a call to a group. If it opens one, returns its number, and a channel that closes when
+    /// the group should be sent.
+    fn join(
+        &self,
+        key: K,
+        items: Vec<I>,
+        bytes: u64,
+        answer: oneshot::Sender<Responses<A>>,
+    ) -> Option<(u64, oneshot::Receiver<()>)> {
+        let caller = (items.len(), answer);
+        let mut lanes = self.lanes.lock();
+        let lane = lanes.entry(key).or_insert_with(|| Lane {
+            waiting: BTreeMap::new(),
+            opened: 0,
+            callers_in_flight: 0,
+        });
+        if let Some(group) = lane.waiting.values_mut().next_back() {
+            if group.bytes + bytes <= GROUP_BYTES {
+                group.bytes += bytes;
+                group.callers.push(caller);
+                group.items.extend(items);
+                return None;
+            }
+            group.gathering = None;
+        }
+        let (gathering, gathered) = oneshot::channel();
+        let group = Group {
+            items,
+            bytes,
+            callers: vec![caller],
+            gathering: (lane.callers_in_flight >= BUSY_CALLERS).then_some(gathering),
+        };
+        lane.opened += 1;
+        lane.waiting.insert(lane.opened, group);
+        Some((lane.opened, gathered))
+    }
+
+    /// Closes a group, and counts its callers as in flight.
+    fn take(&self, key: K, number: u64) -> Option<Group<I, A>> {
+        let mut lanes = self.lanes.lock();
+        let lane = lanes.get_mut(&key)?;
+        let group = lane.waiting.remove(&number)?;
+        lane.callers_in_flight += group.callers.len();
+        Some(group)
+    }
+}
+
+/// The callers of a group that was sent. Dropped when it has ended.
+struct InFlight<'a, K: Ord, I, A> {
+    coalescer: &'a Coalescer<K, I, A>,
+    key: K,
+    callers: usize,
+}
+
+impl<K: Ord, I, A> Drop for InFlight<'_, K, I, A> {
+    fn drop(&mut self) {
+        let mut lanes = self.coalescer.lanes.lock();
+        let Some(lane) = lanes.get_mut(&self.key) else {
+            return;
+        };
+        lane.callers_in_flight -= self.callers;
+        if lane.callers_in_flight >= BUSY_CALLERS {
+            return;
+        }
+        if let Some(group) = lane.waiting.values_mut().next_back() {
+            group.gathering = None;
+        } else if lane.callers_in_flight == 0 {
+            lanes.remove(&self.key);
+        }
+    }
+}
+
+/// Gives each caller its part of the answers to a group.
+async fn hand_out<A>(
+    call: impl Future<Output = Responses<A>>,
+    mut callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
+) {
+    let all_gone = join_all(callers.iter_mut().map(|(_, caller)| caller.closed()));
+    let mut answers = tokio::select! {
+        biased;
+        _ = all_gone => return,
+        answers = call => answers.map(Vec::into_iter),
+    };
+    for (count, caller) in callers {
+        // Some may have gone.
+        let _ = caller.send(match &mut answers {
+            Ok(answers) => Ok(answers.take(count).collect()),
+            Err(error) => Err(error.clone()),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures::FutureExt;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    type Echo = Arc<Coalescer<char, u8, (u8, usize)>>;
+
+    /// Answers each item with itself and the number of items that went with it.
+    async fn echo(calls: &Echo, key: char, items: &[u8], bytes: u64) -> Responses<(u8, usize)> {
+        let send = |items: Vec<u8>| async move {
+            match items.contains(&0) {
+                true => Err(Error::Internal("zero".into())),
+                false => Ok(items.iter().map(|item| (*item, items.len())).collect()),
+            }
+        };
+        calls.call(key, items.to_vec(), bytes, send).await
+    }
+
+    #[tokio::test]
+    async fn calls_of_one_key_go_together_as_far_as_they_fit() {
+        let (calls, half) = (Echo::default(), GROUP_BYTES / 2);
+        let answers = join_all([
+            echo(&calls, 'a', &[1, 2], half),
+            echo(&calls, 'b', &[3], 1),
+            echo(&calls, 'a', &[4], half),
+            echo(&calls, 'a', &[5], 1),
+            echo(&calls, 'a', &[6], 1),
+        ]);
+        let answers: Vec<_> = answers.await.into_iter().map(Result::unwrap).collect();
+        let expected: [&[_]; 5] = [
+            &[(1, 3), (2, 3)],
+            &[(3, 1)],
+            &[(4, 3)],
+            &[(5, 2)],
+            &[(6, 2)],
+        ];
+        assert_eq!(answers, expected);
+    }
+
+    /// Lets the other tasks run while the paused clock stands still.
+    async fn run_others() {
+        for _ in 0..10 {
+            yield_now().await;
+        }
+    }
+
+    /// Sends a group of so many callers, whose response does not come until the handle is aborted.
+    async fn occupy(calls: &Echo, callers: usize) -> tokio::task::JoinHandle<()> {
+        let calls = Arc::clone(calls);
+        let occupying = spawn(async move {
+            join_all((0..callers).map(|_| calls.call('a', vec![1], 1, |_| pending()))).await;
+        });
+        run_others().await;
+        occupying
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_are_gathered_only_while_several_are_in_flight() {
+        for (in_flight, group) in [(BUSY_CALLERS - 1, 1), (BUSY_CALLERS, 2)] {
+            let (calls, started) = (Echo::default(), Instant::now());
+            let occupying = occupy(&calls, in_flight).await;
+            let later = async {
+                run_others().await;
+                let end = async {
+                    run_others().await;
+                    occupying.abort();
+                };
+                tokio::join!(echo(&calls, 'a', &[3], 1), end).0
+            };
+            let (first, second) = tokio::join!(echo(&calls, 'a', &[2], 1), later);
+            assert_eq!(
+                [first.unwrap(), second.unwrap()],
+                [[(2, group)], [(3, group)]]
+            );
+            assert_eq!(Instant::now(), started, "it waited for the timer");
+            sleep(GATHER_LIMIT).await;
+            assert!(calls.lanes.lock().is_empty());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_group_does_not_wait_for_a_slow_response() {
+        let calls = Echo::default();
+        let _occupying = occupy(&calls, BUSY_CALLERS).await;
+        let response = timeout(5 * GATHER_LIMIT, echo(&calls, 'a', &[2], 1)).await;
+        assert_eq!(response.unwrap().unwrap(), [(2, 1)]);
+    }
+
+    #[tokio::test]
+    async fn a_failure_reaches_its_whole_group_and_no_later_one() {
+        let calls = Echo::default();
+        let answers = join_all([echo(&calls, 'a', &[1], 1), echo(&calls, 'a', &[0], 1)]).await;
+        assert!(answers.iter().all(Result::is_err));
+        assert_eq!(echo(&calls, 'a', &[1], 1).await.unwrap(), [(1, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_group_lasts_as_long_as_any_of_its_callers() {
+        let (calls, second) = (Echo::default(), Duration::from_secs(1));
+        assert!(echo(&calls, 'a', &[1], 1).now_or_never().is_none());
+        assert_eq!(echo(&calls, 'a', &[2], 1).await.unwrap(), [(2, 2)]);
+
+        let (held, dropped) = oneshot::channel::<()>();
+        let hanging = calls.call('a', vec![1], 1, |_| async move {
+            let _held = held;
+            pending().await
+        });
+        assert!(timeout(second, hanging).await.is_err());
+        assert!(timeout(second, dropped).await.is_ok(), "it is still sent");
+    }
+}

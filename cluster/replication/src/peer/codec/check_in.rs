@@ -1,0 +1,59 @@
+//! Protobuf conversions of check-ins.
+
+use weir_core::NodeId;
+use weir_proto::cluster::{CheckInRequest, CheckInResponse};
+use weir_state::{
+    ClusterVersion,
+    membership::{CheckIn, Start},
+};
+
+pub fn check_in_message(me: NodeId, start: &Start) -> CheckInRequest {
+    CheckInRequest {
+        node_id: me.0,
+        boot: start.boot,
+        known_boots: start.known_boots.clone(),
+        last_log_index: start.last_log_index,
+    }
+}
+
+pub(crate) fn start_of(request: CheckInRequest) -> (NodeId, Start) {
+    let start = Start {
+        boot: request.boot,
+        known_boots: request.known_boots,
+        last_log_index: request.last_log_index,
+    };
+    (NodeId(request.node_id), start)
+}
+
+pub(crate) fn check_in_response(answer: CheckIn) -> CheckInResponse {
+    match answer {
+        CheckIn::Welcome { by_leader, version } => CheckInResponse {
+            by_leader,
+            cluster_version: version.0,
+            ..CheckInResponse::default()
+        },
+        CheckIn::Removed => CheckInResponse {
+            removed: true,
+            ..CheckInResponse::default()
+        },
+        CheckIn::Outdated { why } => CheckInResponse {
+            outdated: why,
+            ..CheckInResponse::default()
+        },
+    }
+}
+
+pub fn check_in_answer(answer: CheckInResponse) -> CheckIn {
+    if answer.removed {
+        CheckIn::Removed
+    } else if !answer.outdated.is_empty() {
+        CheckIn::Outdated {
+            why: answer.outdated,
+        }
+    } else {
+        CheckIn::Welcome {
+            by_leader: answer.by_leader,
+            version: ClusterVersion(answer.cluster_version),
+        }
+    }
+}

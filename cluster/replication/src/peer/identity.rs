@@ -1,0 +1,210 @@
+//! Sender and recipient of a request, as gRPC metadata that every node checks.
+//!
+//! Addresses are reused: a node may answer where another node, or a node of
+//! another cluster, was yesterday. Every call therefore names the cluster and
+//! the node it means, and a node that is not meant refuses it.
+//!
+//! Every call also names its sender. One that was removed from the cluster is
+//! refused with that reason, which it gets through [`RemovalNotice`]. A sender that is not
+//! known is let through: a node that joins is known to some nodes before others.
+
+use std::{collections::BTreeSet, str::FromStr};
+
+use tokio::sync::watch;
+use tonic::{Code, Request, Status, metadata::MetadataMap};
+use weir_core::{ClusterId, NodeId};
+
+use super::trace_context;
+
+/// Cluster id, 32 hexadecimal digits.
+pub const CLUSTER_KEY: &str = "weir-cluster";
+/// Id of the node that is meant, decimal.
+pub const NODE_KEY: &str = "weir-node";
+/// Id of the node that sends, decimal.
+pub const FROM_KEY: &str = "weir-from";
+/// Marks a refusal because the sender was removed from the cluster.
+pub const REMOVED_KEY: &str = "weir-removed";
+/// Marks a refusal because the sender's cluster was recovered; it has the id of the new one.
+const SUCCESSOR_KEY: &str = "weir-recovered-as";
+
+/// Adds the cluster, the recipient and the sender to a request, and the trace that it is
+/// a part of.
+pub fn stamp<T>(request: &mut Request<T>, cluster: ClusterId, from: NodeId, to: NodeId) {
+    let metadata = request.metadata_mut();
+    let named = [
+        (CLUSTER_KEY, cluster.to_string()),
+        (NODE_KEY, to.0.to_string()),
+        (FROM_KEY, from.0.to_string()),
+    ];
+    for (key, value) in named {
+        // Digits alone: none can fail to be a header.
+        if let Ok(value) = value.parse() {
+            metadata.insert(key, value);
+        }
+    }
+    trace_context::add(metadata);
+}
+
+/// Refuses a request for another node or cluster with FAILED_PRECONDITION.
+pub fn check(metadata: &MetadataMap, cluster: ClusterId, me: NodeId) -> Result<(), Status> {
+    let named: Option<ClusterId> = value(metadata, CLUSTER_KEY);
+    if named != Some(cluster) {
+        let named = named.map_or_else(|| "no cluster".into(), |named| format!("cluster {named}"));
+        let what = format!("request is for {named}, this is cluster {cluster}");
+        return Err(Status::failed_precondition(what));
+    }
+    let named = value(metadata, NODE_KEY).map(NodeId);
+    if named != Some(me) {
+        let named = named.map_or_else(|| "no node".into(), |named| format!("node {named}"));
+        let what = format!("request is for {named}, this is node {me}");
+        return Err(Status::failed_precondition(what));
+    }
+    Ok(())
+}
+
+/// Refuses a request from a removed node with FAILED_PRECONDITION.
+pub fn check_sender(metadata: &MetadataMap, removed: &BTreeSet<NodeId>) -> Result<(), Status> {
+    let is_barred = |from: &NodeId| removed.contains(from);
+    let Some(from) = sender(metadata).filter(is_barred) else {
+        return Ok(());
+    };
+    let what = format!("node {from} was removed from the cluster");
+    let mut status = Status::failed_precondition(what);
+    if let Ok(value) = "1".parse() {
+        status.metadata_mut().insert(REMOVED_KEY, value);
+    }
+    Err(status)
+}
+
+/// The refusal for a member of a cluster that has been recovered as `successor`.
+#[must_use]
+pub fn recovered_as(successor: ClusterId) -> Status {
+    let what = format!("the cluster was recovered as cluster {successor}");
+    let mut status = Status::failed_precondition(what);
+    if let Ok(value) = successor.to_string().parse() {
+        status.metadata_mut().insert(SUCCESSOR_KEY, value);
+    }
+    status
+}
+
+/// The cluster that a refusal of [`recovered_as`] names.
+#[must_use]
+pub fn successor(status: &Status) -> Option<ClusterId> {
+    value(status.metadata(), SUCCESSOR_KEY)
+}
+
+/// The node that a request names as its sender.
+#[must_use]
+pub fn sender(metadata: &MetadataMap) -> Option<NodeId> {
+    value(metadata, FROM_KEY).map(NodeId)
+}
+
+/// `true` if a call was refused since it was for another node or cluster: the
+/// connection leads to the wrong node, and the address has to be looked up again.
+#[must_use]
+pub fn is_misdirected(status: &Status) -> bool {
+    // A peer's own errors carry details, and none of them has this code.
+    status.code() == Code::FailedPrecondition
+        && status.details().is_empty()
+        && !status.metadata().contains_key(REMOVED_KEY)
+}
+
+/// Notice that this node was removed from the cluster, or that its cluster was recovered without
+/// it, as its peers report it. Clones share it. A removal is hearsay: whoever waits for it asks
+/// again before it acts.
+#[derive(Clone, Debug, Default)]
+pub struct RemovalNotice {
+    heard: watch::Sender<bool>,
+    successor: watch::Sender<Option<ClusterId>>,
+}
+
+impl RemovalNotice {
+    /// Takes note if a call was refused because this node was removed.
+    pub fn listen(&self, status: &Status) {
+        if status.metadata().contains_key(REMOVED_KEY) {
+            self.heard
+                .send_if_modified(|heard| !std::mem::replace(heard, true));
+        }
+        if let Some(cluster) = successor(status) {
+            self.report_successor(cluster);
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn report_successor(&self, cluster: ClusterId) {
+        self.successor.send_replace(Some(cluster));
+    }
+
+    /// Waits until a peer has said that it recovered this node's cluster; returns the new one.
+    pub async fn successor(&self) -> ClusterId {
+        let mut successor = self.successor.subscribe();
+        loop {
+            if let Some(cluster) = *successor.borrow_and_update() {
+                return cluster;
+            }
+            // The sender is this value.
+            let _ = successor.changed().await;
+        }
+    }
+
+    /// Waits until a peer has reported the removal since the last call.
+    pub async fn heard(&self) {
+        let mut heard = self.heard.subscribe();
+        // The sender is this value.
+        let _ = heard.wait_for(|heard| *heard).await;
+        self.heard.send_replace(false);
+    }
+}
+
+/// Parsed value of a header; none if it is absent or unreadable.
+#[doc(hidden)]
+pub fn value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T> {
+    metadata.get(key)?.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_node_that_is_meant_takes_a_request() {
+        let (cluster, me) = (ClusterId(7), NodeId(42));
+        let mut request = Request::new(());
+        let refused = |request: &Request<()>| check(request.metadata(), cluster, me).is_err();
+        assert!(refused(&request));
+        stamp(&mut request, cluster, NodeId(1), me);
+        assert!(!refused(&request));
+        stamp(&mut request, cluster, NodeId(1), NodeId(43));
+        assert!(refused(&request));
+        stamp(&mut request, ClusterId(8), NodeId(1), me);
+        assert!(refused(&request));
+        stamp(&mut request, cluster, NodeId(1), me);
+        request
+            .metadata_mut()
+            .insert(NODE_KEY, "forty-two".parse().unwrap());
+        assert!(refused(&request));
+    }
+
+    #[tokio::test]
+    async fn a_removed_sender_is_refused_and_told_and_no_other() {
+        let removed = BTreeSet::from([NodeId(3)]);
+        let mut request = Request::new(());
+        let from = |request: &mut Request<()>, id| {
+            stamp(request, ClusterId(7), NodeId(id), NodeId(42));
+            check_sender(request.metadata(), &removed)
+        };
+        assert!(check_sender(Request::new(()).metadata(), &removed).is_ok());
+        assert!(from(&mut request, 4).is_ok());
+        let refusal = from(&mut request, 3).unwrap_err();
+        assert!(refusal.message().contains("was removed"), "{refusal}");
+        assert!(!is_misdirected(&refusal), "it is the node that was meant");
+        let elsewhere = check(request.metadata(), ClusterId(7), NodeId(43)).unwrap_err();
+        assert!(is_misdirected(&elsewhere));
+
+        let removal_notice = RemovalNotice::default();
+        removal_notice.listen(&elsewhere);
+        assert!(!*removal_notice.heard.borrow());
+        removal_notice.listen(&refusal);
+        removal_notice.heard().await;
+    }
+}

@@ -1,0 +1,321 @@
+//! Blob store of a peer over gRPC.
+
+use std::future::ready;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Streaming};
+use weir_core::{
+    BlobHash, Digest, Epoch, Error, NodeId,
+    blob::{
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, STREAM_BUFFER_BYTES,
+        Upload, Verified,
+    },
+    types::digest::pack,
+};
+use weir_proto::cluster::{
+    FindMissingRequest, GetBatchRequest, GetRequest, PutBatchRequest, PutRequest, PutResponse,
+    SizeOfRequest, peer_client::PeerClient, put_request,
+};
+
+use super::{
+    call::{GrpcPeers, Traffic, cut_short, miscounted, next_of},
+    codec::{
+        error::item_error,
+        frame::{frame_fields, frames_message},
+    },
+    deadline::{STEP_DEADLINE, with_deadline},
+    dial::Channel,
+};
+
+/// Messages of an upload that wait to be written to the socket.
+const MESSAGES_AHEAD: usize = 4;
+
+/// The store of a node under an epoch. Each verb is one call, which small ones share
+/// ([`super::coalesce`]).
+#[derive(Clone)]
+pub(super) struct RemoteStore {
+    pub(super) peers: GrpcPeers,
+    pub(super) node: NodeId,
+    pub(super) epoch: Epoch,
+}
+
+#[async_trait]
+impl BlobStore for RemoteStore {
+    async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
+        let (this, key) = (self.clone(), (self.node, self.epoch, lease));
+        let send = move |digests| this.look_up(digests, lease);
+        let bytes = size_of_val(digests) as u64;
+        let asked = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
+        let answers = (0..).zip(asked.await?);
+        let missing = answers.filter_map(|(index, is_missing)| is_missing.then_some(index));
+        Ok(missing.collect())
+    }
+
+    async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
+        let message = SizeOfRequest {
+            blob: blob.pack().to_vec().into(),
+        };
+        let asked = self
+            .peers
+            .question(self.node, message, |mut client, request| async move {
+                client.size_of(request).await
+            });
+        Ok(asked.await?.size)
+    }
+
+    async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
+        let message = GetRequest {
+            digest: pack(&[digest]).into(),
+            offset: range.offset,
+            length: range.length,
+            repair: false,
+            frames: false,
+        };
+        let traffic = Traffic::of_blobs(digest.size.saturating_sub(range.offset).min(range.length));
+        let opened = self
+            .peers
+            .stream(self.node, STEP_DEADLINE, traffic, message);
+        let frames = opened.await?;
+        // All of them are plain.
+        Ok(frames.map_ok(|frame| frame_fields(frame).0).boxed())
+    }
+
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        let (peers, plain) = (&self.peers, GetBatchRequest::default());
+        let read = peers.batch(self.node, STEP_DEADLINE, digests, plain, |item| item.data);
+        let failed = |error| vec![Err(error); digests.len()];
+        read.await.unwrap_or_else(failed)
+    }
+
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let message = GetRequest {
+            digest: pack(&[digest]).into(),
+            offset: 0,
+            length: digest.size,
+            repair: false,
+            frames: true,
+        };
+        let traffic = Traffic::of_blobs(digest.size);
+        let opened = self
+            .peers
+            .stream(self.node, STEP_DEADLINE, traffic, message);
+        opened.await
+    }
+
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let read = self
+            .peers
+            .frames_batch(self.node, STEP_DEADLINE, digests, false);
+        let failed = |error| vec![Err(error); digests.len()];
+        read.await.unwrap_or_else(failed)
+    }
+
+    async fn put(&self, digest: Digest) -> Result<Put, Error> {
+        let node = self.node;
+        let start = PutRequest {
+            start: Some(put_request::Start {
+                digest: pack(&[digest]).into(),
+                epoch: self.epoch.0,
+            }),
+            ..PutRequest::default()
+        };
+        let begin = |mut client: PeerClient<Channel>, request: Request<PutRequest>| async move {
+            let (messages, queue) = mpsc::channel(MESSAGES_AHEAD);
+            let queue = ReceiverStream::new(queue);
+            let ahead = request.map(|start| stream::once(ready(start)).chain(queue));
+            let answer = client.put(ahead).await?;
+            Ok(answer.map(|answers| (messages, answers)))
+        };
+        let begun = async {
+            let traffic = Traffic::of_blobs(digest.size);
+            let begun = self.peers.call(node, traffic, start, begin);
+            let (messages, mut answers) = begun.await?;
+            let first = next_of(node, &mut answers).await?;
+            let first = first.ok_or_else(|| cut_short(node))?;
+            Ok((first, messages, answers))
+        };
+        Ok(match with_deadline(STEP_DEADLINE, node, begun).await? {
+            (PutResponse { present: true, .. }, ..) => Put::Present,
+            (_, messages, answers) => Put::Upload(Box::new(RemoteUpload {
+                node,
+                messages,
+                answers,
+            })),
+        })
+    }
+
+    async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        let blobs = blobs.into_iter().map(|blob| (blob, Vec::new()));
+        self.put_coalesced(blobs.collect()).await
+    }
+}
+
+impl RemoteStore {
+    /// Stores blobs. Those that have frames are sent as these.
+    pub(super) async fn put_coalesced(
+        &self,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Vec<Result<(), Error>> {
+        let Some((first, _)) = blobs.first() else {
+            return Vec::new();
+        };
+        let (this, key) = (self.clone(), (self.node, self.epoch, first.digest().space));
+        let sizes = blobs
+            .iter()
+            .map(|(blob, _)| blob.digest().size + size_of::<Digest>() as u64);
+        let (count, bytes) = (blobs.len(), sizes.sum());
+        let written = self
+            .peers
+            .writes
+            .call(key, blobs, bytes, |blobs| this.write(blobs));
+        written
+            .await
+            .unwrap_or_else(|error| vec![Err(error); count])
+    }
+
+    /// One call of FindMissing; `true` for each blob that is missing.
+    async fn look_up(self, digests: Vec<Digest>, lease: Lease) -> Result<Vec<bool>, Error> {
+        let message = FindMissingRequest {
+            digests: pack(&digests).into(),
+            epoch: self.epoch.0,
+            lease_seconds: lease.seconds,
+            retention_pass: lease.pass,
+        };
+        let traffic = match Traffic::of_blobs(message.digests.len() as u64) {
+            Traffic::Small => Traffic::Questions,
+            bulk => bulk,
+        };
+        let asked = self.peers.call(
+            self.node,
+            traffic,
+            message,
+            |mut client, request| async move { client.find_missing(request).await },
+        );
+
+        let mut answers = vec![false; digests.len()];
+        for index in with_deadline(STEP_DEADLINE, self.node, asked)
+            .await?
+            .missing
+        {
+            let beyond = || miscounted(self.node, index as usize + 1, digests.len());
+            *answers.get_mut(index as usize).ok_or_else(beyond)? = true;
+        }
+        Ok(answers)
+    }
+
+    /// One call of PutBatch.
+    async fn write(
+        self,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+    ) -> Result<Vec<Result<(), Error>>, Error> {
+        let digests: Vec<_> = blobs.iter().map(|(blob, _)| blob.digest()).collect();
+        let mut message = PutBatchRequest {
+            epoch: self.epoch.0,
+            digests: pack(&digests).into(),
+            ..PutBatchRequest::default()
+        };
+        let mut frames = blobs.iter().flat_map(|(_, frames)| frames);
+        if frames.any(Frame::is_compressed) {
+            let encode = |(blob, frames): (Verified, Vec<_>)| match frames.is_empty() {
+                true => frames_message(vec![Frame::Plain(blob.into_bytes())]),
+                false => frames_message(frames),
+            };
+            message.frames = blobs.into_iter().map(encode).collect();
+        } else {
+            let data = blobs.into_iter().map(|(blob, _)| blob.into_bytes());
+            message.data = data.collect();
+        }
+        let call = self.peers.call(
+            self.node,
+            Traffic::of_blobs(digests.iter().map(|digest| digest.size).sum()),
+            message,
+            |mut client, request| async move { client.put_batch(request).await },
+        );
+        let items = with_deadline(STEP_DEADLINE, self.node, call).await?.items;
+        if items.len() != digests.len() {
+            return Err(miscounted(self.node, items.len(), digests.len()));
+        }
+        let answers = items.into_iter().zip(digests);
+        let answers = answers.map(|(item, digest)| match item.code {
+            0 => Ok(()),
+            code => Err(item_error(self.node, digest, code, item.message)),
+        });
+        Ok(answers.collect())
+    }
+}
+
+/// Dropping it ends the stream without `commit`, and the peer forgets it.
+struct RemoteUpload {
+    node: NodeId,
+    messages: mpsc::Sender<PutRequest>,
+    answers: Streaming<PutResponse>,
+}
+
+impl RemoteUpload {
+    /// Hands a message to the socket, unless the peer has ended the upload.
+    async fn send(&mut self, message: PutRequest) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            answer = next_of(self.node, &mut self.answers) => return match answer? {
+                Some(_) => Err(Error::Internal(format!(
+                    "node {} responded before the end of an upload", self.node
+                ))),
+                None => Err(cut_short(self.node)),
+            },
+            sent = self.messages.send(message) => if sent.is_ok() {
+                return Ok(());
+            }
+        }
+        // The stream is closed: the peer says why.
+        next_of(self.node, &mut self.answers).await?;
+        Err(cut_short(self.node))
+    }
+}
+
+#[async_trait]
+impl Upload for RemoteUpload {
+    async fn write(&mut self, mut buffer: Bytes) -> Result<(), Error> {
+        while !buffer.is_empty() {
+            let data = buffer.split_to(buffer.len().min(STREAM_BUFFER_BYTES));
+            let message = PutRequest {
+                data,
+                ..PutRequest::default()
+            };
+            with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_compressed(&mut self, _: Bytes, frames: &[Frame]) -> Result<(), Error> {
+        for frame in frames {
+            let (data, uncompressed_bytes) = frame_fields(frame.clone());
+            let message = PutRequest {
+                data,
+                uncompressed_bytes,
+                ..PutRequest::default()
+            };
+            with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+        let node = self.node;
+        let committed = async {
+            let message = PutRequest {
+                commit: true,
+                ..PutRequest::default()
+            };
+            self.send(message).await?;
+            next_of(node, &mut self.answers).await
+        };
+        match with_deadline(STEP_DEADLINE, node, committed).await? {
+            Some(PutResponse { stored: true, .. }) => Ok(()),
+            _ => Err(cut_short(node)),
+        }
+    }
+}

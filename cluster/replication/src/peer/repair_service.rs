@@ -1,0 +1,109 @@
+//! Server side of repair: summaries, lists, offers, and check-ins of nodes that
+//! start.
+//!
+//! All that this node says of its blobs, it says through the epoch fence
+//! (`epoch_fence`): nothing slips in behind the answer.
+
+use weir_core::{
+    Error,
+    blob::{Listing, OfferVerdict},
+};
+use weir_proto::cluster::{
+    CheckInRequest, CheckInResponse, LackingRequest, LackingResponse, ListRequest, ListResponse,
+    OfferRequest, OfferResponse, SummariesRequest, SummariesResponse,
+};
+
+use super::{
+    codec::{
+        self,
+        check_in::{check_in_response, start_of},
+        inventory::{
+            lacking_message, pack_each, pack_held, pack_summaries, pack_verdicts, slot_query_of,
+            unpack_held, unpack_slots, version_message, version_of,
+        },
+    },
+    server::PeerService,
+};
+
+/// Blobs in one message of a list: 3 MiB.
+const PAGE_BLOBS: usize = 64 << 10;
+/// Slots that one request may list.
+const LIST_SLOTS: usize = 1_024;
+
+impl PeerService {
+    pub(super) async fn summarise(
+        &self,
+        request: SummariesRequest,
+    ) -> Result<SummariesResponse, Error> {
+        let slots = unpack_slots(&request.slots)?;
+        let known = request.known.as_ref().map(version_of);
+        let Some(summaries) = self.store(request.epoch).summaries(known).await? else {
+            return Ok(SummariesResponse {
+                version: request.known,
+                unchanged: true,
+                ..SummariesResponse::default()
+            });
+        };
+        let (filled, each) = pack_summaries(&summaries, &slots);
+        Ok(SummariesResponse {
+            version: Some(version_message(summaries.version)),
+            unchanged: false,
+            filled,
+            summaries: each,
+        })
+    }
+
+    pub(super) async fn list_slots(&self, request: ListRequest) -> Result<Listing, Error> {
+        if request.slots.len() > LIST_SLOTS {
+            let asked = request.slots.len();
+            return Err(Error::Invalid(format!(
+                "{asked} slots requested, the limit is {LIST_SLOTS}"
+            )));
+        }
+        let asked: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
+        self.store(request.epoch).list(&asked?).await
+    }
+
+    pub(super) async fn idle_times(
+        &self,
+        request: LackingRequest,
+    ) -> Result<LackingResponse, Error> {
+        let digests = codec::digests(&request.digests)?;
+        let idle = self.store(request.epoch).idle(&digests).await?;
+        Ok(lacking_message(&idle))
+    }
+
+    /// Gives a verdict on each offered blob, and queues those that are wanted for
+    /// repair. What finds no room in the queue is offered again.
+    pub(super) async fn handle_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
+        let blobs = unpack_held(request.held.as_ref())?;
+        let verdicts = self.store(request.epoch).check_offer(&blobs).await?;
+        for (blob, verdict) in blobs.into_iter().zip(&verdicts) {
+            if *verdict == OfferVerdict::Wants {
+                let _ = self.offered.try_send(blob.digest);
+            }
+        }
+        Ok(OfferResponse {
+            verdicts: pack_verdicts(&verdicts),
+        })
+    }
+
+    pub(super) fn answer_check_in(&self, request: CheckInRequest) -> Option<CheckInResponse> {
+        let (node, start) = start_of(request);
+        (self.check_in)(node, &start).map(check_in_response)
+    }
+}
+
+/// Splits a listing into messages of bounded size, one at least.
+pub(super) fn pages_of(listing: &Listing) -> Vec<ListResponse> {
+    let (first, rest) = listing.blobs.split_at(listing.blobs.len().min(PAGE_BLOBS));
+    let first = ListResponse {
+        held: pack_held(first),
+        summaries: pack_each(&listing.summaries),
+    };
+    let rest = rest.chunks(PAGE_BLOBS).map(|blobs| ListResponse {
+        held: pack_held(blobs),
+        ..ListResponse::default()
+    });
+    std::iter::once(first).chain(rest).collect()
+}

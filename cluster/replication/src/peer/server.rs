@@ -1,0 +1,446 @@
+//! Server side of the protocol between nodes: this node's blobs for its peers.
+//!
+//! Invariants:
+//!
+//! - a request that names another cluster or node, or comes from a node that
+//!   was removed, is refused before anything else is read;
+//! - no write slips behind a finished handoff: all go through the epoch fence
+//!   (`epoch_fence`);
+//! - bytes are verified here, whoever sent them, and decompressed only to their declared size;
+//! - messages, batches and uploads under way are bounded.
+
+use std::{ops::Deref, pin::Pin, sync::Arc};
+
+use futures::{Stream, StreamExt, future::ready, stream};
+use tokio::sync::{mpsc, watch};
+use tonic::{Request, Response, Status, Streaming};
+use weir_core::{
+    ClusterId, Digest, Epoch, Error, NodeId,
+    blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, batch_outcome, plain_frames},
+};
+use weir_proto::cluster::{
+    CheckInRequest, CheckInResponse, FindMissingRequest, FindMissingResponse, FindResultsRequest,
+    FindResultsResponse, GetBatchRequest, GetBatchResponse, GetRequest, GetResponse,
+    LackingRequest, LackingResponse, ListRequest, ListResponse, NewestResultRequest,
+    NewestResultResponse, OfferRequest, OfferResponse, PutBatchRequest, PutBatchResponse,
+    PutRequest, PutResponse, ReportRequest, ReportResponse, ResultEventsRequest,
+    ResultEventsResponse, ScrubRequest, ScrubResponse, SizeOfRequest, SizeOfResponse,
+    SummariesRequest, SummariesResponse, peer_server, put_batch_response,
+};
+use weir_state::{
+    action_records::{self, ResultEvents},
+    membership::{CheckIn, Start},
+    placement::view::View,
+};
+
+use super::{
+    EpochFenced, Foreground, Report,
+    batch::{frames_item, messages_of, plain_item, verify, verify_frames},
+    codec::{
+        self, MAX_MESSAGE_BYTES,
+        error::{item_code, status_of},
+        frame::{frame_fields, frame_of, frames_of},
+        report::report_message,
+    },
+    identity,
+    repair_service::pages_of,
+    results,
+};
+
+/// Bytes of blobs in one batch that is read or decompressed; senders ask for a quarter of it.
+const BATCH_BYTES: u64 = 16 << 20;
+/// Digests in such a batch.
+const BATCH_DIGESTS: usize = 64 << 10;
+
+/// Function that makes the node's status report.
+pub type ReportSource = Arc<dyn Fn() -> Report + Send + Sync>;
+
+/// Function that answers the check-in of a node that has just started; none while
+/// this node is starting itself.
+pub type CheckInSource = Arc<dyn Fn(NodeId, &Start) -> Option<CheckIn> + Send + Sync>;
+
+/// Function that starts a scrub of all copies.
+pub type ScrubTrigger = Arc<dyn Fn() + Send + Sync>;
+
+/// Parts that the peer service is built from.
+#[derive(Clone)]
+pub struct PeerParts {
+    pub cluster: ClusterId,
+    pub me: NodeId,
+    /// This node's own store and not the replicated one: a peer's request never
+    /// goes on to a third node.
+    pub local: Arc<dyn Inventory>,
+    pub view: watch::Receiver<Arc<View>>,
+    pub report: ReportSource,
+    /// Queue to repair, for blobs that other nodes offer to this one.
+    pub offered: mpsc::Sender<Digest>,
+    pub check_in: CheckInSource,
+    pub scrub: ScrubTrigger,
+    /// Counts the requests served here for clients of other nodes.
+    pub foreground: Foreground,
+    pub results: ResultEvents,
+}
+
+/// gRPC service for the peers of this node; clones share everything.
+#[derive(Clone)]
+pub struct PeerService {
+    parts: PeerParts,
+}
+
+impl Deref for PeerService {
+    type Target = PeerParts;
+
+    fn deref(&self) -> &PeerParts {
+        &self.parts
+    }
+}
+
+impl PeerService {
+    #[must_use]
+    pub fn new(parts: PeerParts) -> Self {
+        Self { parts }
+    }
+
+    /// The service with its message limits, to be added to a router.
+    #[must_use]
+    pub fn into_server(self) -> peer_server::PeerServer<Self> {
+        peer_server::PeerServer::new(self)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    /// Returns the message of a request if it is for this node and its sender was
+    /// not removed.
+    fn authorize<T>(&self, request: Request<T>) -> Result<T, Status> {
+        identity::check(request.metadata(), self.cluster, self.me)?;
+        identity::check_sender(request.metadata(), &self.view.borrow().state().removed)?;
+        Ok(request.into_inner())
+    }
+
+    /// This node's store for requests of a peer under its epoch.
+    pub(super) fn store(&self, epoch: u64) -> EpochFenced<dyn Inventory> {
+        EpochFenced::new(self.me, &self.local, &self.view, Epoch(epoch))
+    }
+
+    async fn find(&self, request: FindMissingRequest) -> Result<Vec<u32>, Error> {
+        let digests = codec::digests(&request.digests)?;
+        let lease = Lease {
+            seconds: request.lease_seconds,
+            pass: request.retention_pass,
+        };
+        if lease.is_use() {
+            self.foreground.bump();
+        }
+        let store = self.store(request.epoch);
+        store.find_missing(&digests, lease).await
+    }
+
+    async fn find_size(&self, request: SizeOfRequest) -> Result<Option<u64>, Error> {
+        let blob = codec::blob_hash(&request.blob)?;
+        self.foreground.bump();
+        self.local.size_of(blob).await
+    }
+
+    async fn begin(&self, start: Option<PutRequest>) -> Result<(Digest, Put), Error> {
+        let start = start.and_then(|message| message.start);
+        let start = start.ok_or_else(|| Error::Invalid("an upload begins with start".into()))?;
+        let digest = codec::digest(&start.digest)?;
+        self.foreground.bump();
+        Ok((digest, self.store(start.epoch).put(digest).await?))
+    }
+
+    async fn store_batch(&self, request: PutBatchRequest) -> Result<Vec<Result<(), Error>>, Error> {
+        let digests = codec::digests(&request.digests)?;
+        let blobs = match request.frames.len() {
+            0 => request.data.len(),
+            blobs => blobs,
+        };
+        if digests.len() != blobs {
+            let digests = digests.len();
+            return Err(Error::Invalid(format!(
+                "{digests} digests for {blobs} blobs"
+            )));
+        }
+        self.foreground.bump();
+        let mut answers: Vec<Result<(), Error>> = Vec::with_capacity(digests.len());
+        let mut good = Vec::with_capacity(digests.len());
+        let checked = if request.frames.is_empty() {
+            verify(digests, request.data).await?
+        } else {
+            check_batch_size(&digests)?;
+            let blobs = request.frames.into_iter().map(frames_of);
+            verify_frames(digests, blobs.collect()).await?
+        };
+        for checked in checked {
+            answers.push(checked.map(|blob| good.push(blob)));
+        }
+        let stored = self.store(request.epoch).put_batch(good).await;
+        let mut stored = batch_outcome(stored)?.into_iter();
+        for answer in answers.iter_mut().filter(|answer| answer.is_ok()) {
+            let left_out = || {
+                Err(Error::Internal(
+                    "a blob of the batch got no response".into(),
+                ))
+            };
+            *answer = stored.next().unwrap_or_else(left_out);
+        }
+        Ok(answers)
+    }
+
+    async fn read_batch(&self, request: GetBatchRequest) -> Result<Vec<GetBatchResponse>, Error> {
+        let digests = codec::digests(&request.digests)?;
+        check_batch_size(&digests)?;
+        if !request.repair {
+            self.foreground.bump();
+        }
+        let local = &self.local;
+        Ok(match (request.repair, request.frames) {
+            (true, true) => messages_of(local.read_frames_batch(&digests).await, frames_item),
+            (true, false) => messages_of(local.read_batch(&digests).await, plain_item),
+            (false, true) => messages_of(local.get_frames_batch(&digests).await, frames_item),
+            (false, false) => messages_of(local.get_batch(&digests).await, plain_item),
+        })
+    }
+}
+
+/// Rejects a batch whose blobs would take too much memory.
+fn check_batch_size(digests: &[Digest]) -> Result<(), Error> {
+    let sizes = digests.iter().map(|digest| digest.size);
+    let bytes = sizes.fold(0, u64::saturating_add);
+    if digests.len() > BATCH_DIGESTS || bytes > BATCH_BYTES {
+        return Err(Error::Invalid(format!(
+            "a batch is limited to {BATCH_DIGESTS} blobs and {BATCH_BYTES} bytes, requested {} \
+             blobs and {bytes} bytes",
+            digests.len()
+        )));
+    }
+    Ok(())
+}
+
+/// Takes an upload to its end.
+async fn receive(
+    digest: Digest,
+    mut upload: Box<dyn Upload>,
+    mut messages: Streaming<PutRequest>,
+) -> Result<PutResponse, Status> {
+    while let Some(message) = messages.message().await? {
+        if !message.data.is_empty() {
+            let frame = frame_of(message.data, message.uncompressed_bytes);
+            let plain = frame.into_plain(digest).await;
+            let plain = plain.map_err(|error| status_of(&error))?;
+            let written = upload.write(plain).await;
+            written.map_err(|error| status_of(&error))?;
+        }
+        if message.commit {
+            let committed = upload.commit().await;
+            committed.map_err(|error| status_of(&error))?;
+            return Ok(PutResponse {
+                present: false,
+                stored: true,
+            });
+        }
+    }
+    Err(Status::cancelled("the upload ended without commit"))
+}
+
+type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl peer_server::Peer for PeerService {
+    type GetStream = Responses<GetResponse>;
+    type GetBatchStream = Responses<GetBatchResponse>;
+    type PutStream = Responses<PutResponse>;
+    type ListStream = Responses<ListResponse>;
+
+    async fn find_missing(
+        &self,
+        request: Request<FindMissingRequest>,
+    ) -> Result<Response<FindMissingResponse>, Status> {
+        let found = self.find(self.authorize(request)?).await;
+        let missing = found.map_err(|error| status_of(&error))?;
+        Ok(Response::new(FindMissingResponse { missing }))
+    }
+
+    async fn lacking(
+        &self,
+        request: Request<LackingRequest>,
+    ) -> Result<Response<LackingResponse>, Status> {
+        let answer = self.idle_times(self.authorize(request)?).await;
+        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+    }
+
+    async fn get(&self, request: Request<GetRequest>) -> Result<Response<Self::GetStream>, Status> {
+        let request = self.authorize(request)?;
+        let opened = async {
+            let digest = codec::digest(&request.digest)?;
+            let range = ByteRange {
+                offset: request.offset,
+                length: request.length,
+            };
+            if !request.repair {
+                self.foreground.bump();
+            }
+            match (request.repair, request.frames) {
+                (true, true) => self.local.read_frames(digest).await,
+                (true, false) => self.local.read(digest).await.map(plain_frames),
+                (false, true) => self.local.get_frames(digest).await,
+                (false, false) => self.local.get(digest, range).await.map(plain_frames),
+            }
+        };
+        let frames = opened.await.map_err(|error| status_of(&error))?;
+        let answers = frames.map(|frame| match frame.map(frame_fields) {
+            Ok((data, uncompressed_bytes)) => Ok(GetResponse {
+                data,
+                uncompressed_bytes,
+            }),
+            Err(error) => Err(status_of(&error)),
+        });
+        Ok(Response::new(answers.boxed()))
+    }
+
+    async fn get_batch(
+        &self,
+        request: Request<GetBatchRequest>,
+    ) -> Result<Response<Self::GetBatchStream>, Status> {
+        let read = self.read_batch(self.authorize(request)?).await;
+        let messages = read.map_err(|error| status_of(&error))?;
+        Ok(Response::new(stream::iter(messages).map(Ok).boxed()))
+    }
+
+    async fn put(
+        &self,
+        request: Request<Streaming<PutRequest>>,
+    ) -> Result<Response<Self::PutStream>, Status> {
+        let mut messages = self.authorize(request)?;
+        let start = messages.message().await?;
+        let begun = self.begin(start).await;
+        let (digest, put) = begun.map_err(|error| status_of(&error))?;
+        let first = PutResponse {
+            present: matches!(put, Put::Present),
+            stored: false,
+        };
+        let first = stream::once(ready(Ok(first)));
+        let Put::Upload(upload) = put else {
+            return Ok(Response::new(first.boxed()));
+        };
+        // Driven by whoever drains the answers: when the peer goes away they
+        // are dropped, and the upload with them.
+        let last = stream::once(receive(digest, upload, messages));
+        Ok(Response::new(first.chain(last).boxed()))
+    }
+
+    async fn put_batch(
+        &self,
+        request: Request<PutBatchRequest>,
+    ) -> Result<Response<PutBatchResponse>, Status> {
+        let stored = self.store_batch(self.authorize(request)?).await;
+        let answers = stored.map_err(|error| status_of(&error))?;
+        let items = answers
+            .into_iter()
+            .map(|answer| put_batch_response::Item {
+                code: item_code(&answer),
+                message: answer
+                    .err()
+                    .map_or_else(String::new, |error| error.to_string()),
+            })
+            .collect();
+        Ok(Response::new(PutBatchResponse { items }))
+    }
+
+    async fn newest_result(
+        &self,
+        request: Request<NewestResultRequest>,
+    ) -> Result<Response<NewestResultResponse>, Status> {
+        let request = self.authorize(request)?;
+        self.foreground.bump();
+        let response = results::respond(&self.store(request.epoch), &request).await;
+        Ok(Response::new(response.map_err(|error| status_of(&error))?))
+    }
+
+    async fn find_results(
+        &self,
+        request: Request<FindResultsRequest>,
+    ) -> Result<Response<FindResultsResponse>, Status> {
+        let request = self.authorize(request)?;
+        let found = async {
+            let (filter, after) = action_records::codec::asked(request)?;
+            action_records::find(&*self.local, &filter, after).await
+        };
+        let page = found.await.map_err(|error| status_of(&error))?;
+        Ok(Response::new(action_records::codec::page_message(page)))
+    }
+
+    async fn result_events(
+        &self,
+        request: Request<ResultEventsRequest>,
+    ) -> Result<Response<ResultEventsResponse>, Status> {
+        let action = action_records::codec::action_key(&self.authorize(request)?.action);
+        let events = self.results.of(action.map_err(|error| status_of(&error))?);
+        Ok(Response::new(ResultEventsResponse {
+            events: action_records::codec::event_messages(events),
+        }))
+    }
+
+    async fn size_of(
+        &self,
+        request: Request<SizeOfRequest>,
+    ) -> Result<Response<SizeOfResponse>, Status> {
+        let size = self.find_size(self.authorize(request)?).await;
+        let size = size.map_err(|error| status_of(&error))?;
+        Ok(Response::new(SizeOfResponse { size }))
+    }
+
+    async fn report(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportResponse>, Status> {
+        self.authorize(request)?;
+        Ok(Response::new(report_message((self.report)())))
+    }
+
+    async fn summaries(
+        &self,
+        request: Request<SummariesRequest>,
+    ) -> Result<Response<SummariesResponse>, Status> {
+        let answer = self.summarise(self.authorize(request)?).await;
+        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+    }
+
+    async fn list(
+        &self,
+        request: Request<ListRequest>,
+    ) -> Result<Response<Self::ListStream>, Status> {
+        let listed = self.list_slots(self.authorize(request)?).await;
+        let listing = listed.map_err(|error| status_of(&error))?;
+        let pages = pages_of(&listing);
+        Ok(Response::new(stream::iter(pages).map(Ok).boxed()))
+    }
+
+    async fn offer(
+        &self,
+        request: Request<OfferRequest>,
+    ) -> Result<Response<OfferResponse>, Status> {
+        let answer = self.handle_offer(self.authorize(request)?).await;
+        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+    }
+
+    async fn check_in(
+        &self,
+        request: Request<CheckInRequest>,
+    ) -> Result<Response<CheckInResponse>, Status> {
+        // One that was removed may ask: the answer is that it was.
+        identity::check(request.metadata(), self.cluster, self.me)?;
+        let answer = self.answer_check_in(request.into_inner());
+        let starting = || Status::aborted("this node has just started");
+        Ok(Response::new(answer.ok_or_else(starting)?))
+    }
+
+    async fn scrub(
+        &self,
+        request: Request<ScrubRequest>,
+    ) -> Result<Response<ScrubResponse>, Status> {
+        self.authorize(request)?;
+        (self.scrub)();
+        Ok(Response::new(ScrubResponse {}))
+    }
+}

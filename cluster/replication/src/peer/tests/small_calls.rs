@@ -1,0 +1,84 @@
+//! Small calls share requests with each other, and no connection with large ones.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use prost::Message;
+use weir_core::{Keyspace, types::key::ActionKey};
+use weir_proto::cluster::{NewestResultRequest, NewestResultResponse};
+
+use super::*;
+use crate::peer::dial::Dial;
+
+/// Looks up ten actions on a peer at once, of which every second has a record of this size.
+/// Returns the number of calls.
+async fn calls_for_results(record_bytes: usize) -> u64 {
+    let (nodes, _states) = start().await;
+    let space = Keyspace::SHARED.results();
+    let record = |key: u8| {
+        let record = || Verified::of_within(vec![key; record_bytes].into(), space);
+        key.is_multiple_of(2).then(record)
+    };
+    let records = (0..10).filter_map(record).collect();
+    nodes[&2].store.put_batch(records).await;
+    let peers = &nodes[&1].peers;
+    let ask = |key| peers.newest_result(NodeId(2), Epoch(1), space, ActionKey([key; 16]));
+    for (key, found) in (0..).zip(join_all((0..10).map(ask)).await) {
+        let digest = |record: Verified| record.digest();
+        assert_eq!(found.unwrap().map(digest), record(key).map(digest));
+    }
+    nodes[&2].served.requests()
+}
+
+#[tokio::test]
+async fn concurrent_lookups_of_results_share_a_call() {
+    assert_eq!(calls_for_results(100).await, 1);
+}
+
+/// A large first record fills the response, which then looks like that of an earlier release.
+#[tokio::test]
+async fn results_that_a_response_leaves_out_are_requested_again() {
+    assert_eq!(calls_for_results(200 << 10).await, 10);
+}
+
+#[test]
+fn further_results_are_appended_to_the_messages_of_earlier_releases() {
+    let bytes = |byte| Bytes::from(vec![byte]);
+    let request = NewestResultRequest {
+        keyspace: bytes(7),
+        action: bytes(8),
+        epoch: 1,
+        further_actions: vec![bytes(9)],
+    };
+    assert_eq!(
+        request.encode_to_vec(),
+        [10, 1, 7, 18, 1, 8, 24, 1, 34, 1, 9]
+    );
+    let response = NewestResultResponse {
+        record: bytes(7),
+        further_records: vec![Bytes::new(), bytes(8)],
+    };
+    assert_eq!(response.encode_to_vec(), [10, 1, 7, 18, 0, 18, 1, 8]);
+}
+
+#[tokio::test]
+async fn small_blobs_have_a_connection_of_their_own() {
+    let (_nodes, states) = start().await;
+    let opened = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&opened);
+    let dial: Dial = Arc::new(move |address| {
+        counter.fetch_add(1, Relaxed);
+        plain()(address)
+    });
+    let store = GrpcPeers::new(NodeId(1), states.subscribe(), dial).store(NodeId(2), Epoch(1));
+    for (bytes, connections) in [(1 << 10, 1), (200 << 10, 3)] {
+        let blob = Verified::of(sample(1, bytes));
+        let digest = blob.digest();
+        store.put_batch(vec![blob]).await.remove(0).unwrap();
+        store.get_batch(&[digest]).await.remove(0).unwrap();
+        let stream = store.get(digest, ByteRange::ALL).await.unwrap();
+        assert_eq!(collect(stream).await.unwrap().len() as u64, digest.size);
+        assert_eq!(opened.load(Relaxed), connections, "after {bytes} bytes");
+    }
+}

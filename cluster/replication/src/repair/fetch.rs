@@ -1,0 +1,258 @@
+//! Fetches missing copies from the members that have them.
+//!
+//! Some workers take transfers from one queue: [`BATCH_WORKERS`] for messages of
+//! small blobs, [`STREAM_WORKERS`] for large ones. Bytes are verified here,
+//! whoever sent them. Memory is bounded by workers times a message.
+//!
+//! - a source that fails is asked for nothing more in this run; what it was
+//!   asked for goes to the next source of each blob;
+//! - a blob that no source gives is left to the next round;
+//! - so is a large blob for which there is no room, and any that is as large;
+//! - other errors of the own store end the run: every further blob would meet them.
+//! - dropping the future drops all that is under way; what was adopted stays.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+use weir_core::{
+    Error, NodeId,
+    blob::{CopyError, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified, copy_stream},
+    blocking,
+};
+
+use super::{
+    plan::{Transfer, Wanted, transfers},
+    progress::Progress,
+    throttle::Throttle,
+};
+use crate::peer::Peers;
+
+/// Messages of small blobs that are fetched at once.
+const BATCH_WORKERS: usize = 4;
+/// Large blobs that are fetched at once.
+const STREAM_WORKERS: usize = 2;
+
+/// Result of a run.
+#[derive(Default)]
+pub(super) struct Outcome {
+    pub(super) adopted: Vec<Held>,
+    /// Error for which the own store takes no more.
+    pub(super) trouble: Option<Error>,
+    /// Size of the last large blob that has to be kept and did not fit, and the refusal.
+    pub(super) no_room: Option<(u64, Error)>,
+}
+
+/// One run of fetches, shared by its workers.
+pub(super) struct Fetcher<'a> {
+    pub(super) local: &'a dyn Inventory,
+    pub(super) peers: &'a dyn Peers,
+    pub(super) throttle: &'a Throttle,
+    pub(super) progress: &'a Progress,
+    // Blocking mutexes: held for queue operations, never across an await.
+    queue: Mutex<Queue>,
+    outcome: Mutex<Outcome>,
+}
+
+#[derive(Default)]
+struct Queue {
+    batches: VecDeque<Transfer>,
+    streams: VecDeque<Transfer>,
+    failed: BTreeSet<NodeId>,
+}
+
+impl Queue {
+    fn add(&mut self, mut wanted: Vec<Wanted>) {
+        for wanted in &mut wanted {
+            wanted.sources.retain(|node| !self.failed.contains(node));
+        }
+        for transfer in transfers(wanted) {
+            match transfer.is_stream() {
+                true => self.streams.push_back(transfer),
+                false => self.batches.push_back(transfer),
+            }
+        }
+    }
+}
+
+impl<'a> Fetcher<'a> {
+    pub(super) fn new(
+        local: &'a dyn Inventory,
+        peers: &'a dyn Peers,
+        throttle: &'a Throttle,
+        progress: &'a Progress,
+    ) -> Self {
+        Self {
+            local,
+            peers,
+            throttle,
+            progress,
+            queue: Mutex::default(),
+            outcome: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn run(self, wanted: Vec<Wanted>) -> Outcome {
+        self.queue().add(wanted);
+        let streams = (0..STREAM_WORKERS).map(|_| self.work(true));
+        let batches = (0..BATCH_WORKERS).map(|_| self.work(false));
+        join_all(streams.chain(batches)).await;
+        self.outcome.into_inner()
+    }
+
+    async fn work(&self, streams: bool) {
+        while let Some(transfer) = self.next(streams) {
+            self.progress.fetching_started(self.throttle.rate());
+            let mut since = Instant::now();
+            let bytes = match (streams, transfer.blobs.first()) {
+                (true, Some(only)) => {
+                    self.stream(transfer.from, only.clone(), &mut since).await;
+                    0
+                }
+                _ => self.batch(transfer).await,
+            };
+            self.throttle.rest(bytes, since.elapsed()).await;
+        }
+    }
+
+    fn next(&self, streams: bool) -> Option<Transfer> {
+        if self.outcome().trouble.is_some() {
+            return None;
+        }
+        loop {
+            let mut queue = self.queue();
+            let transfer = match streams {
+                true => queue.streams.pop_front(),
+                false => queue.batches.pop_front(),
+            }?;
+            if !queue.failed.contains(&transfer.from) {
+                return Some(transfer);
+            }
+            queue.add(transfer.blobs);
+        }
+    }
+
+    /// Fetches small blobs, and returns the number of bytes.
+    async fn batch(&self, transfer: Transfer) -> u64 {
+        let Transfer { from, blobs } = transfer;
+        let digests: Vec<_> = blobs.iter().map(|wanted| wanted.blob.digest).collect();
+        let answers = match self.peers.read_batch(from, &digests).await {
+            Ok(answers) => answers,
+            Err(error) => {
+                self.source_failed(from, &error, blobs);
+                return 0;
+            }
+        };
+        let (good, bad) = verify(blobs, answers).await;
+        for (wanted, error) in bad {
+            self.blob_failed(from, &error, wanted);
+        }
+        let taken: Vec<Held> = good.iter().map(|(_, blob)| *blob).collect();
+        let bytes = taken.iter().map(|blob| blob.digest.size).sum();
+        for (blob, answer) in taken.into_iter().zip(self.local.adopt_batch(good).await) {
+            match answer {
+                Ok(()) => self.adopted(blob),
+                Err(error) => self.store_failed(blob, error),
+            }
+        }
+        bytes
+    }
+
+    /// Fetches one large blob, with a rest after each buffer. `since` is the end of the last.
+    async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
+        let too_large = self.outcome().no_room.as_ref().map(|(size, _)| *size);
+        if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
+            return;
+        }
+        let upload = match self.local.adopt(wanted.blob).await {
+            Ok(Put::Upload(upload)) => upload,
+            Ok(Put::Present) => {
+                self.adopted(wanted.blob);
+                return;
+            }
+            Err(error) => {
+                self.store_failed(wanted.blob, error);
+                return;
+            }
+        };
+        let source = match self.peers.read(from, wanted.blob.digest).await {
+            Ok(source) => source,
+            Err(error) => {
+                self.blob_failed(from, &error, wanted);
+                return;
+            }
+        };
+        match copy_stream(self.throttle.pace(source, since), upload).await {
+            Ok(()) => self.adopted(wanted.blob),
+            Err(CopyError::Read(error) | CopyError::Write(error @ Error::Mismatch { .. })) => {
+                self.blob_failed(from, &error, wanted);
+            }
+            Err(CopyError::Write(error)) => self.store_failed(wanted.blob, error),
+        }
+    }
+
+    fn adopted(&self, blob: Held) {
+        self.outcome().adopted.push(blob);
+        self.progress.fetched(1, blob.digest.size);
+    }
+
+    fn blob_failed(&self, from: NodeId, error: &Error, mut wanted: Wanted) {
+        let digest = wanted.blob.digest;
+        tracing::debug!(%from, %digest, %error, "no copy from this node");
+        if let Error::Unreachable { .. } = error {
+            return self.source_failed(from, error, vec![wanted]);
+        }
+        wanted.sources.retain(|node| *node != from);
+        self.queue().add(vec![wanted]);
+    }
+
+    fn source_failed(&self, from: NodeId, error: &Error, blobs: Vec<Wanted>) {
+        tracing::debug!(%from, blobs = blobs.len(), %error, "copies are fetched elsewhere");
+        let mut queue = self.queue();
+        queue.failed.insert(from);
+        queue.add(blobs);
+    }
+
+    /// Records that the own store failed. A full store that refuses a blob without
+    /// a lease is no trouble: from then on it declines what is as old.
+    fn store_failed(&self, blob: Held, error: Error) {
+        match error {
+            Error::Exhausted(_) if blob.lease_seconds == 0 && blob.pass == 0 => {
+                tracing::debug!(digest = %blob.digest, %error, "no space for a blob without a lease");
+            }
+            Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
+                self.outcome().no_room = Some((blob.digest.size, error));
+            }
+            error => drop(self.outcome().trouble.get_or_insert(error)),
+        }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock()
+    }
+
+    fn outcome(&self) -> MutexGuard<'_, Outcome> {
+        self.outcome.lock()
+    }
+}
+
+type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
+
+/// Checks hashes on a thread for blocking work, away from those that serve
+/// requests.
+async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Bytes, Error>>) -> Checked {
+    let hashing = blocking::run(move || {
+        let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());
+        for (wanted, answer) in blobs.into_iter().zip(answers) {
+            match answer.and_then(|bytes| Verified::check(wanted.blob.digest, bytes)) {
+                Ok(verified) => good.push((verified, wanted.blob)),
+                Err(error) => bad.push((wanted, error)),
+            }
+        }
+        (good, bad)
+    });
+    // Fails only while the runtime shuts down.
+    hashing.await.unwrap_or_default()
+}

@@ -1,0 +1,113 @@
+//! Notifies owners of blobs that a read or write found missing there.
+//!
+//! A notified owner compares the slot and fetches the blob by itself. Notifications are sent
+//! outside the repair loop, which a hanging owner would block.
+//!
+//! While an owner is down, every write reports a missing copy. So notifications for an
+//! unresponsive owner are dropped for a while: it compares all of its slots when it returns.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{StreamExt, stream};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, timeout_at},
+};
+use weir_core::{
+    Digest, NodeId, Slot,
+    blob::{Held, Inventory},
+};
+use weir_state::placement::view::View;
+
+use crate::{gateway::MissingReplica, peer::Peers};
+
+/// Time for which notes are gathered into one message.
+const GATHER: Duration = Duration::from_secs(1);
+/// Notes in one message; owners find the rest by themselves.
+const NOTES_LIMIT: usize = 1_024;
+/// Time for which an unresponsive owner is not notified.
+const BACKOFF: Duration = Duration::from_secs(30);
+/// Owners notified concurrently.
+const CONCURRENT_OWNERS: usize = 16;
+
+/// Task that turns notes of missing blobs into notifications.
+pub(super) struct OwnerNotifier {
+    pub(super) me: NodeId,
+    pub(super) local: Arc<dyn Inventory>,
+    pub(super) peers: Arc<dyn Peers>,
+    pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) notes: mpsc::Receiver<MissingReplica>,
+    /// Queue for slots in which this node itself lacks something.
+    pub(super) own: mpsc::Sender<Slot>,
+}
+
+impl OwnerNotifier {
+    /// Runs until no notes can come any more.
+    pub(super) async fn run(mut self) {
+        let mut away: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        while let Some(first) = self.notes.recv().await {
+            let mut lacking: BTreeMap<NodeId, BTreeSet<Digest>> = BTreeMap::new();
+            let now = Instant::now();
+            away.retain(|_, until| *until > now);
+            let until = now + GATHER;
+            let mut next = Some(first);
+            let mut count = 0;
+            while let Some(MissingReplica { owner, digest }) = next {
+                if owner == self.me {
+                    // A full queue has woken the loop, which compares all slots.
+                    let _ = self.own.try_send(digest.slot());
+                } else if count < NOTES_LIMIT && !away.contains_key(&owner) {
+                    count += 1;
+                    lacking.entry(owner).or_default().insert(digest);
+                }
+                next = match Instant::now() < until {
+                    true => timeout_at(until, self.notes.recv()).await.ok().flatten(),
+                    // They may come faster than they are read.
+                    false => None,
+                };
+            }
+            let notifications: Vec<_> = lacking
+                .into_iter()
+                .map(|(owner, digests)| self.notify(owner, digests))
+                .collect();
+            let silent: Vec<_> = stream::iter(notifications)
+                .buffer_unordered(CONCURRENT_OWNERS)
+                .filter_map(|silent| async move { silent })
+                .collect()
+                .await;
+            let until = Instant::now() + BACKOFF;
+            away.extend(silent.into_iter().map(|owner| (owner, until)));
+        }
+    }
+
+    /// Offers an owner those of the blobs that this node holds. Returns the owner if it does
+    /// not respond.
+    async fn notify(&self, owner: NodeId, digests: BTreeSet<Digest>) -> Option<NodeId> {
+        let view = self.view.borrow().clone();
+        view.member(owner)?;
+        let owned = digests
+            .into_iter()
+            .filter(|digest| view.owns(owner, *digest));
+        let mut blobs: Vec<_> = owned
+            .map(|digest| Held {
+                digest,
+                idle_seconds: 0,
+                lease_seconds: 0,
+                pass: 0,
+            })
+            .collect();
+        let mut here = self.local.hold(&blobs).await.into_iter();
+        blobs.retain(|_| here.next().unwrap_or(false));
+        if blobs.is_empty() {
+            return None;
+        }
+        let offered = self.peers.offer(owner, view.epoch(), &blobs);
+        let error = offered.await.err()?;
+        tracing::debug!(%owner, %error, "cannot notify an owner");
+        Some(owner)
+    }
+}

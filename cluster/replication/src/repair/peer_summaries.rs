@@ -1,0 +1,145 @@
+//! Inventory summaries of the other members, and a cache of slots that were
+//! compared with them. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use weir_core::{
+    NodeId, Slot,
+    blob::{Summaries, Summary, Version},
+};
+use weir_state::placement::view::View;
+
+/// Summaries of what a member holds, from its last answer. Only slots that are not
+/// empty: with many nodes, each holds few.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SparseSummaries {
+    pub version: Version,
+    slots: Vec<(Slot, Summary)>,
+}
+
+/// Summaries of the members that answered.
+pub type PeerSummaries = BTreeMap<NodeId, Arc<SparseSummaries>>;
+
+impl SparseSummaries {
+    #[must_use]
+    pub fn of(summaries: &Summaries) -> Self {
+        let slots = Slot::all().zip(summaries.slots.iter().copied());
+        Self {
+            version: summaries.version,
+            slots: slots.filter(|(_, summary)| summary.blobs > 0).collect(),
+        }
+    }
+
+    #[must_use]
+    pub fn summary(&self, slot: Slot) -> Summary {
+        let place = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot);
+        place.map_or_else(|_| Summary::default(), |place| self.slots[place].1)
+    }
+
+    /// Number of the store's opening, and the summary of a slot.
+    #[must_use]
+    pub fn state(&self, slot: Slot) -> (u64, Summary) {
+        (self.version.opened, self.summary(slot))
+    }
+
+    /// Slots that are not empty, ascending.
+    pub fn slots(&self) -> impl Iterator<Item = (Slot, Summary)> + '_ {
+        self.slots.iter().copied()
+    }
+}
+
+/// Slots that were compared with each member, and the summaries of both then. The
+/// same two summaries again give nothing new to fetch.
+#[derive(Default)]
+pub struct ComparisonCache {
+    pairs: HashMap<(NodeId, Slot), Pair>,
+}
+
+struct Pair {
+    theirs: Summary,
+    ours: Summary,
+    /// `true` if something was left out because this node would evict it.
+    declined: bool,
+}
+
+impl ComparisonCache {
+    /// `true` if the slot was compared when both held the same as now.
+    pub(super) fn is_unchanged(
+        &self,
+        member: NodeId,
+        slot: Slot,
+        theirs: Summary,
+        ours: Summary,
+    ) -> bool {
+        let pair = self.pairs.get(&(member, slot));
+        pair.is_some_and(|pair| pair.theirs == theirs && pair.ours == ours)
+    }
+
+    /// `true` if the slot was ever compared with the member, whatever both held
+    /// then.
+    pub(super) fn has_compared(&self, member: NodeId, slot: Slot) -> bool {
+        self.pairs.contains_key(&(member, slot))
+    }
+
+    /// Records a comparison.
+    pub fn record(
+        &mut self,
+        member: NodeId,
+        slot: Slot,
+        [theirs, ours]: [Summary; 2],
+        declined: bool,
+    ) {
+        let pair = Pair {
+            theirs,
+            ours,
+            declined,
+        };
+        self.pairs.insert((member, slot), pair);
+    }
+
+    /// For each slot, a lower bound of the blobs that this node declined and that another member
+    /// still holds. A member that is not among `others` counts with what it held last.
+    pub(super) fn declined(
+        &self,
+        own: &SparseSummaries,
+        others: &PeerSummaries,
+    ) -> HashMap<Slot, u64> {
+        let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
+        let mut declined = HashMap::new();
+        for ((member, slot), pair) in self.pairs.iter().filter(|(_, pair)| pair.declined) {
+            let theirs = others.get(member).map(|held| held.summary(*slot));
+            let now = excess(theirs.unwrap_or(pair.theirs), own.summary(*slot));
+            let most: &mut u64 = declined.entry(*slot).or_default();
+            *most = (*most).max(now.min(excess(pair.theirs, pair.ours)).into());
+        }
+        declined
+    }
+
+    /// Forgets members that left and slots that moved away.
+    pub fn retain_for(&mut self, view: &View) {
+        let Some(current) = view.current() else {
+            return self.pairs.clear();
+        };
+        self.pairs.retain(|(member, slot), _| {
+            view.member(*member).is_some() && current.owners(*slot).any(|owner| owner == view.me())
+        });
+    }
+
+    /// Forgets comparisons of these slots in which something was declined, so that
+    /// it is considered again.
+    pub fn forget_declined_of(&mut self, slots: &BTreeSet<Slot>) {
+        if slots.is_empty() {
+            return;
+        }
+        self.pairs
+            .retain(|(_, slot), pair| !(pair.declined && slots.contains(slot)));
+    }
+
+    /// The same for all slots: leases do not show in summaries.
+    pub fn forget_declined(&mut self) {
+        self.pairs.retain(|_, pair| !pair.declined);
+    }
+}

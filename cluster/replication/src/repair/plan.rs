@@ -1,0 +1,334 @@
+//! Repair plan: the blobs to fetch next, and the condition for the handoff mark.
+//!
+//! Pure: the same view, summaries and lists give the same plan. Promised, and
+//! pinned by tests over a model of some nodes:
+//!
+//! - a blob is fetched once by each owner that lacks it and by nobody else;
+//! - the slots with the fewest live owners come first, within them the blobs
+//!   with the fewest known copies;
+//! - what is worked on at once is bounded in slots, blobs and bytes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use weir_core::{
+    Digest, NodeId, Slot, SlotSet,
+    blob::{Held, SMALL_BLOB_BYTES},
+    types::ids::SLOTS,
+};
+use weir_state::placement::view::View;
+
+use super::{
+    peer_summaries::{ComparisonCache, PeerSummaries, SparseSummaries},
+    surplus,
+};
+
+/// Slots listed at once; a peer lists twice as many.
+const BATCH_SLOTS: usize = 512;
+/// Entries of all lists that are compared at once: 6 MiB. A single slot is
+/// never cut, so that a slot with more is compared by itself.
+const BATCH_ENTRIES: u64 = 128 << 10;
+/// Bytes and blobs in one message of copies.
+pub const BATCH_BYTES: u64 = 4 << 20;
+pub const BATCH_BLOBS: usize = 4 << 10;
+
+/// A slot to compare, and the members to compare it with.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Comparison {
+    pub slot: Slot,
+    pub members: Vec<NodeId>,
+    /// Blobs that this node lacks, as far as the numbers tell.
+    pub lacking: u64,
+    /// Owners that answer and hold anything of it.
+    live_owners: usize,
+    /// Entries of the lists to compare.
+    entries: u64,
+}
+
+/// Slots to ask other members about: those that this node owns, and those of which
+/// it holds surplus blobs. With many nodes that are few of all.
+#[must_use]
+pub fn slots_to_ask(view: &View, own: &SparseSummaries) -> SlotSet {
+    let current = view.current();
+    let owns = |slot: &Slot| {
+        current.is_some_and(|current| current.owners(*slot).any(|owner| owner == view.me()))
+    };
+    let surplus = surplus::surplus_slots(view, own).map(|(slot, _)| slot);
+    Slot::all().filter(owns).chain(surplus).collect()
+}
+
+/// Slots of this node in which a member may hold what it lacks, the most endangered
+/// first.
+#[must_use]
+pub fn comparisons(
+    view: &View,
+    own: &SparseSummaries,
+    others: &PeerSummaries,
+    compared: &ComparisonCache,
+) -> Vec<Comparison> {
+    let Some(current) = view.current() else {
+        return Vec::new();
+    };
+    let mut filled = vec![false; SLOTS];
+    for (slot, _) in others.values().flat_map(|held| held.slots()) {
+        filled[slot.index()] = true;
+    }
+    let mut found = Vec::new();
+    for slot in Slot::all().filter(|slot| filled[slot.index()]) {
+        if !current.owners(slot).any(|owner| owner == view.me()) {
+            continue;
+        }
+        let ours = own.summary(slot);
+        let mut comparison = Comparison {
+            slot,
+            members: Vec::new(),
+            lacking: 0,
+            live_owners: 0,
+            entries: u64::from(ours.blobs),
+        };
+        for (member, held) in others {
+            let theirs = held.summary(slot);
+            if theirs.blobs > 0
+                && theirs != ours
+                && !compared.is_unchanged(*member, slot, theirs, ours)
+            {
+                comparison.members.push(*member);
+                comparison.entries += u64::from(theirs.blobs);
+                let more = theirs.blobs.saturating_sub(ours.blobs);
+                comparison.lacking = comparison.lacking.max(u64::from(more));
+            }
+        }
+        if comparison.members.is_empty() {
+            continue;
+        }
+        let holds = |owner: NodeId| match others.get(&owner) {
+            Some(held) => held.summary(slot).blobs > 0,
+            None => owner == view.me() && ours.blobs > 0,
+        };
+        comparison.live_owners = current.owners(slot).filter(|owner| holds(*owner)).count();
+        found.push(comparison);
+    }
+    found.sort_by_key(|comparison| (comparison.live_owners, comparison.slot));
+    found
+}
+
+/// Defers slots that have only just begun to differ.
+///
+/// While clients write, some slots differ at any moment, by copies that are on
+/// their way: fetching those would send them twice. What still differs in the
+/// next round is truly lacking. Returns the deferred slots. Never deferred are slots
+/// that are `urgent`; nothing is in a round that may set this node's handoff mark;
+/// and while epochs change, no slot that was not compared before.
+pub fn defer(
+    view: &View,
+    others: &PeerSummaries,
+    compared: &ComparisonCache,
+    plan: &mut Vec<Comparison>,
+    differed: &BTreeSet<Slot>,
+    urgent: &BTreeSet<Slot>,
+) -> BTreeSet<Slot> {
+    let mut later = BTreeSet::new();
+    if lacks_handoff_mark(view) && all_answered(view, others) {
+        return later;
+    }
+    let changes = lacks_handoff_mark(view) || view.placements().len() > 1;
+    let was_compared = |slot: Slot, members: &[NodeId]| {
+        members
+            .iter()
+            .all(|member| compared.has_compared(*member, slot))
+    };
+    plan.retain(|Comparison { slot, members, .. }| {
+        let ripe = differed.contains(slot)
+            || urgent.contains(slot)
+            || changes && !was_compared(*slot, members);
+        if !ripe {
+            later.insert(*slot);
+        }
+        ripe
+    });
+    later
+}
+
+/// Splits a plan into batches of bounded size.
+#[must_use]
+pub fn batches<T>(plan: Vec<T>, entries: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut sum = 0;
+    for item in plan {
+        let size = entries(&item);
+        let full = batch.len() >= BATCH_SLOTS || sum + size > BATCH_ENTRIES;
+        if full && !batch.is_empty() {
+            batches.push(std::mem::take(&mut batch));
+            sum = 0;
+        }
+        sum += size;
+        batch.push(item);
+    }
+    if !batch.is_empty() {
+        batches.push(batch);
+    }
+    batches
+}
+
+#[doc(hidden)]
+pub use batches as chunks;
+
+impl Comparison {
+    #[must_use]
+    pub fn entries(&self) -> u64 {
+        self.entries
+    }
+}
+
+/// A blob to fetch, and the members that have it, best first.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Wanted {
+    pub blob: Held,
+    pub sources: Vec<NodeId>,
+}
+
+/// Result of comparing lists.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MissingBlobs {
+    /// Blobs to fetch, those with the fewest known copies first.
+    pub wanted: Vec<Wanted>,
+    /// Slots in which something was declined.
+    pub declined: BTreeSet<Slot>,
+}
+
+/// Finds the blobs that this node lacks in the lists of other members. Entries
+/// outside the requested slots are ignored.
+#[must_use]
+pub fn compare_lists(
+    view: &View,
+    asked: &[Comparison],
+    own: &[Held],
+    lists: &BTreeMap<NodeId, Vec<Held>>,
+    declines: impl Fn(&Held) -> bool,
+) -> MissingBlobs {
+    let slots: HashSet<Slot> = asked.iter().map(|comparison| comparison.slot).collect();
+    let held: HashSet<Digest> = own.iter().map(|blob| blob.digest).collect();
+    let mut known: BTreeMap<Digest, Wanted> = BTreeMap::new();
+    for (member, list) in lists {
+        for blob in list {
+            let digest = blob.digest;
+            let ours = view.owns(view.me(), digest) && slots.contains(&digest.slot());
+            if !ours || held.contains(&digest) || digest.is_empty_blob() {
+                continue;
+            }
+            let wanted = known.entry(digest).or_insert_with(|| Wanted {
+                blob: *blob,
+                sources: Vec::new(),
+            });
+            // The copy lives on as the best kept of those known.
+            wanted.blob.idle_seconds = wanted.blob.idle_seconds.min(blob.idle_seconds);
+            wanted.blob.lease_seconds = wanted.blob.lease_seconds.max(blob.lease_seconds);
+            wanted.blob.pass = wanted.blob.pass.max(blob.pass);
+            if !wanted.sources.contains(member) {
+                wanted.sources.push(*member);
+            }
+        }
+    }
+    let mut found = MissingBlobs::default();
+    for mut wanted in known.into_values() {
+        if declines(&wanted.blob) {
+            found.declined.insert(wanted.blob.digest.slot());
+            continue;
+        }
+        // Slots take turns among equally near sources, so that all give.
+        let turn = wanted.blob.digest.slot().index() % wanted.sources.len();
+        wanted.sources.rotate_left(turn);
+        let here = view.zone(view.me());
+        wanted.sources.sort_by_key(|node| view.zone(*node) != here);
+        found.wanted.push(wanted);
+    }
+    found
+        .wanted
+        .sort_by_key(|wanted| (wanted.sources.len(), wanted.blob.digest));
+    found
+}
+
+/// Blobs to fetch from one node together: many small ones, or a single large one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Transfer {
+    pub from: NodeId,
+    pub blobs: Vec<Wanted>,
+}
+
+impl Transfer {
+    /// `true` if its one blob is too large for a message.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        matches!(&*self.blobs, [only] if only.blob.digest.size > SMALL_BLOB_BYTES)
+    }
+}
+
+/// Groups blobs by their best source, in messages of bounded size and in the order
+/// in which each message begins. Blobs without a source are left out.
+#[must_use]
+pub fn transfers(wanted: Vec<Wanted>) -> Vec<Transfer> {
+    let mut transfers: Vec<Transfer> = Vec::new();
+    // The transfer of each source that has room, and its bytes.
+    let mut open: HashMap<NodeId, (usize, u64)> = HashMap::new();
+    for wanted in wanted {
+        let Some(from) = wanted.sources.first().copied() else {
+            continue;
+        };
+        let size = wanted.blob.digest.size;
+        let next = transfers.len();
+        if size > SMALL_BLOB_BYTES {
+            let blobs = vec![wanted];
+            transfers.push(Transfer { from, blobs });
+            continue;
+        }
+        let (place, bytes) = open.entry(from).or_insert((next, 0));
+        let full = |transfer: &Transfer| transfer.blobs.len() >= BATCH_BLOBS;
+        if *bytes + size > BATCH_BYTES || transfers.get(*place).is_some_and(full) {
+            (*place, *bytes) = (next, 0);
+        }
+        *bytes += size;
+        match transfers.get_mut(*place) {
+            Some(transfer) => transfer.blobs.push(wanted),
+            None => transfers.push(Transfer {
+                from,
+                blobs: vec![wanted],
+            }),
+        }
+    }
+    transfers
+}
+
+/// The other members that may hold something: repair needs the summaries of each.
+pub fn members_to_ask(view: &View) -> impl Iterator<Item = NodeId> + '_ {
+    let members = view.state().members.keys().copied();
+    members.filter(|member| *member != view.me() && view.may_hold(*member))
+}
+
+/// `true` if every member that may hold something gave its summaries, so that
+/// nobody can hold what this node does not know of.
+#[must_use]
+pub fn all_answered(view: &View, others: &PeerSummaries) -> bool {
+    members_to_ask(view).all(|member| others.contains_key(&member))
+}
+
+/// `true` if this node may set its handoff mark after a round that left so many of
+/// its slots unsettled.
+///
+/// A member that is down may be the only one that holds a blob written under an
+/// older epoch. The tempting rule, to ask the owners of live epochs alone, would
+/// pass over fallback replicas; so everyone is asked, and the operator removes who is
+/// gone for good.
+#[must_use]
+pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -> bool {
+    let owns = view
+        .current()
+        .is_some_and(|current| current.contains(view.me()));
+    owns && unsettled == 0 && all_answered(view, others)
+}
+
+/// `true` if this node has not set its handoff mark for the current epoch.
+#[must_use]
+pub fn lacks_handoff_mark(view: &View) -> bool {
+    let plan = view.state().epochs.last();
+    plan.is_some_and(|plan| !plan.handed_off.contains(&view.me()))
+}

@@ -1,0 +1,68 @@
+//! Estimated time of repair, for an owner that missed much in a busy hour.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weir_core::{
+    Digest,
+    blob::{BlobStore, put_bytes},
+    testing::sample,
+};
+
+use super::cluster::{Cluster, id};
+use crate::testing::Faults;
+
+const BLOBS: u64 = 2_400;
+const BLOB_BYTES: usize = 32 << 10;
+
+/// Three owners, of which the third lacks everything. Any message of blobs, and any
+/// list, takes some seconds.
+async fn behind() -> (Cluster, Digest) {
+    let cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
+    // The first look of a node fetches all that it finds.
+    cluster.settle().await;
+    let mut last = Digest::EMPTY;
+    for seed in 0..BLOBS {
+        let content = sample(seed, BLOB_BYTES);
+        for number in [1, 2] {
+            let put = put_bytes(cluster.store(number), content.clone()).await;
+            last = put.unwrap();
+        }
+    }
+    for number in [1, 2] {
+        let busy = Duration::from_secs(3);
+        let faults = Faults {
+            busy,
+            ..Faults::default()
+        };
+        cluster.peers.set(id(number), faults);
+    }
+    (cluster, last)
+}
+
+/// Seen with `weir dev` after 1,500 uploads, 300 at once: one blob, which a read
+/// had asked for, had come in ten seconds, and so hundreds were to take two hours.
+#[tokio::test(start_paused = true)]
+async fn what_was_missed_comes_in_seconds_and_nothing_else_is_foretold() {
+    let (cluster, wanted) = behind().await;
+    // Its owner is told before it looks.
+    let _ = cluster.gateway(3).get_batch(&[wanted]).await;
+    let begun = Instant::now();
+    let mut foretold = Vec::new();
+    while cluster.store(3).digests().len() < BLOBS as usize {
+        let report = cluster.report(3);
+        let seconds = report.lacking_bytes.checked_div(report.bytes_per_second);
+        foretold.extend(seconds.map(|seconds| (begun.elapsed(), seconds)));
+        assert!(begun.elapsed() < Duration::from_secs(120), "{report:?}");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    let took = begun.elapsed();
+    assert!(!foretold.is_empty());
+    for (at, seconds) in foretold {
+        let left = (took - at).as_secs();
+        assert!(
+            seconds <= 3 * left + 10,
+            "after {at:?} of {took:?} it was to take {seconds} s more"
+        );
+    }
+}

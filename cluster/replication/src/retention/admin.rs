@@ -1,0 +1,208 @@
+//! Retention operations for admin commands: pin a ref, preview rules, and inspect blobs.
+//!
+//! None of them counts as a use of a blob.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use tokio::sync::watch;
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Presence},
+};
+use weir_state::{
+    ClusterState, Command, ContentHash, Ref, RefKey, consensus::Consensus, damage::Damage,
+    refs::manifest::ArtifactParts,
+};
+
+use super::{
+    PAGE_REFS,
+    chunk_status::{ChunkStatus, chunk_status},
+    containing::containing,
+    evaluator::RuleEvaluator,
+    pass::{Pass, anchors_of, closure},
+    rules::{Kept, Rules},
+    survey::Survey,
+};
+
+/// Refs in one report: with the longest keys 2 MiB.
+const REPORTED_AT_ONCE: usize = 128;
+
+/// Records damaged refs in the cluster state, as far as they are new and it has a place for them.
+pub async fn report_damage(
+    consensus: &dyn Consensus,
+    damaged: Vec<(RefKey, Damage)>,
+) -> Result<(), Error> {
+    let states = consensus.state();
+    for refs in damaged.chunks(REPORTED_AT_ONCE) {
+        let (state, mut damaged) = (states.borrow().clone(), refs.to_vec());
+        let known = &state.retention.damaged;
+        damaged.retain(|(key, damage)| {
+            let recorded = known.refs.get(key);
+            recorded.map_or(!known.has_more, |it| it.revision != damage.revision)
+        });
+        for (key, Damage { blob, .. }) in &damaged {
+            tracing::error!(uri = ?key.uri, %blob, "a pinned or archived ref has lost a blob");
+        }
+        if state.has_deletion_proofs() && !damaged.is_empty() {
+            let healed = Vec::new();
+            consensus
+                .propose(Command::ReportDamage { damaged, healed })
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+/// The retention operations that admin commands run on demand. Cheap to clone.
+#[derive(Clone)]
+pub struct RetentionAdmin {
+    blobs: Arc<dyn ClusterBlobs>,
+    state: watch::Receiver<Arc<ClusterState>>,
+}
+
+impl RetentionAdmin {
+    #[must_use]
+    pub fn new(blobs: Arc<dyn ClusterBlobs>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self { blobs, state }
+    }
+
+    /// Marks the closure of a ref for a retention pass. Returns one of its blobs that no node
+    /// holds, if there is any. An archived ref is neither marked nor checked.
+    ///
+    /// Fails if a blob was not found and a node did not respond.
+    pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
+        if self.state.borrow().is_archived(found) {
+            return Ok(None);
+        }
+        let closure = match self.closure(found).await {
+            Err(Error::NotFound(manifest)) => return Ok(Some(manifest)),
+            closure => closure?,
+        };
+        self.mark(&closure, pass).await
+    }
+
+    /// As [`Self::keep`], for any blobs.
+    pub async fn mark(&self, blobs: &[Digest], pass: u32) -> Result<Option<Digest>, Error> {
+        let marked = self.blobs.mark(blobs, pass).await?;
+        let failure = marked.unreached.into_values().next();
+        match (marked.absent.first(), failure) {
+            (Some(_), Some(error)) => Err(error),
+            (absent, _) => Ok(absent.copied()),
+        }
+    }
+
+    /// See [`ClusterBlobs::peek_batch`].
+    pub async fn read_batch(&self, blobs: &[Digest]) -> HashMap<Digest, bytes::Bytes> {
+        self.blobs.peek_batch(blobs).await
+    }
+
+    /// See [`ClusterBlobs::presence`].
+    pub async fn presence(&self, blobs: BTreeSet<Digest>) -> Presence {
+        self.blobs.presence(blobs).await
+    }
+
+    /// See [`ClusterBlobs::stored_as`].
+    pub async fn stored_as(
+        &self,
+        blobs: &[Digest],
+    ) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
+        self.blobs.stored_as(blobs).await
+    }
+
+    /// The blobs that a ref needs. [`Error::NotFound`] if its manifest is certainly absent.
+    pub async fn closure(&self, found: &Ref) -> Result<Vec<Digest>, Error> {
+        let mut read = HashMap::new();
+        if let Some(manifest) = found.value.manifest {
+            read.insert(manifest, self.blobs.peek_whole(manifest).await?);
+        }
+        let closure = closure(found, &read, found.parts())?;
+        Ok(closure.into_iter().map(|(digest, _)| digest).collect())
+    }
+
+    /// Reads the closures of refs together, with the parts that each blob is in. A ref whose
+    /// manifest cannot be read now has none.
+    pub async fn closures(
+        &self,
+        refs: &[(RefKey, Ref)],
+    ) -> impl Iterator<Item = Option<Vec<(Digest, ArtifactParts)>>> {
+        let manifests: BTreeSet<_> = refs.iter().filter_map(|it| it.1.value.manifest).collect();
+        let read = self.blobs.peek_batch(&Vec::from_iter(manifests)).await;
+        (refs.iter()).map(move |(_, found)| closure(found, &read, found.parts()).ok())
+    }
+
+    /// Counts what these rules would keep of all refs at `now`, a Unix second. After each page,
+    /// calls `progress` with the number of refs so far, and awaits the result.
+    pub async fn survey<F: Future<Output = ()>>(
+        &self,
+        consensus: &dyn Consensus,
+        rules: Rules,
+        now: u64,
+        mut progress: impl FnMut(u64) -> F,
+    ) -> Result<Survey, Error> {
+        let state = self.state.borrow().clone();
+        let mut pass = Pass::new(None, &state, Arc::new(rules), now);
+        let (mut reached, mut count) = (None, 0);
+        loop {
+            let page = consensus.applied_refs(reached.as_ref(), PAGE_REFS).await?;
+            let Some((last, _)) = page.last() else {
+                return Ok(pass.survey);
+            };
+            reached = Some(last.clone());
+            count += page.len() as u64;
+            let presence = self.blobs.presence(anchors_of(&page)).await;
+            pass.take(&*self.blobs, consensus, page, &presence, now)
+                .await?;
+            progress(count).await;
+        }
+    }
+
+    /// Opens a blob as a stream, unless it is purged.
+    pub async fn read(&self, blob: Digest) -> Result<BlobStream, Error> {
+        // A node that lags behind may still have it.
+        if self.state.borrow().blob_purges.contains(&blob.hash) {
+            return Err(Error::NotFound(blob));
+        }
+        match blob.is_empty_blob() {
+            true => Ok(Box::pin(futures::stream::empty())),
+            false => self.blobs.peek(blob).await,
+        }
+    }
+
+    /// Determines for each ref whether it needs a blob with one of these hashes. The result is an
+    /// error for a ref whose manifest cannot be read now.
+    pub async fn containing(
+        &self,
+        refs: &[&Ref],
+        hashes: &BTreeSet<ContentHash>,
+    ) -> Vec<Result<bool, Error>> {
+        let state = self.state.borrow().clone();
+        containing(&*self.blobs, &state, refs, hashes).await
+    }
+
+    /// See [`ClusterBlobs::locate`].
+    pub async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
+        self.blobs.locate(blob).await
+    }
+
+    /// Looks for each chunk of a blob. None if the blob is not stored as chunks.
+    pub async fn chunk_status(&self, blob: Digest) -> Result<Option<ChunkStatus>, Error> {
+        chunk_status(&*self.blobs, blob).await
+    }
+
+    /// Evaluates the rules for a page of refs, as [`Consensus::applied_refs`] returns it.
+    pub async fn evaluate(
+        &self,
+        consensus: &dyn Consensus,
+        rules: &Arc<Rules>,
+        page: &[(RefKey, Ref)],
+        now: u64,
+    ) -> Result<Vec<Kept>, Error> {
+        let idle = self.blobs.presence(anchors_of(page)).await.idle;
+        RuleEvaluator::new(Arc::clone(rules))
+            .evaluate(consensus, page, &idle, now)
+            .await
+    }
+}

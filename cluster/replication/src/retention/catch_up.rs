@@ -1,0 +1,138 @@
+//! Catching up with marks: a node marks its own copies of what rules and pins keep.
+//!
+//! Marks travel as calls, which a node misses while it is down or cut off. Refs travel through Raft,
+//! which misses nothing. So each node can derive the marks that it should have from its own refs.
+
+use std::sync::Arc;
+
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, ClusterBlobs, Lease, Presence, SMALL_BLOB_BYTES},
+};
+use weir_state::{Ref, RefKey, consensus::Consensus};
+
+use super::{
+    PAGE_REFS, RetentionParts,
+    evaluator::RuleEvaluator,
+    majority_clock::MajorityClock,
+    pass::{anchors_of, closure, closure_batch_len, out_of_reach, protected, read_manifests},
+    source::RulesSource,
+};
+
+/// The refs whose marks a node may have missed. `None` stands for all.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Missed {
+    /// Refs that a rule keeps, and that were pushed after this revision.
+    pub pushes_after: Option<u64>,
+    /// Refs that have gained a pin after this revision.
+    pub pins_after: Option<u64>,
+}
+
+/// Marks a node's own copies of what rules and pins keep.
+pub struct MarkCatchUp {
+    blobs: Arc<dyn ClusterBlobs>,
+    local: Arc<dyn BlobStore>,
+    consensus: Arc<dyn Consensus>,
+    rules: RulesSource,
+    clock: MajorityClock,
+}
+
+impl MarkCatchUp {
+    /// `local` is the store of the node that the parts belong to.
+    #[must_use]
+    pub fn new(parts: &RetentionParts, local: Arc<dyn BlobStore>) -> Self {
+        let (clock, peers) = (Arc::clone(&parts.clock), Arc::clone(&parts.peers));
+        Self {
+            blobs: Arc::clone(&parts.blobs),
+            local,
+            consensus: Arc::clone(&parts.consensus),
+            rules: RulesSource::new(parts.consensus.state()),
+            clock: MajorityClock::new(parts.me, clock, peers),
+        }
+    }
+
+    /// Marks this node's copies for the applied refs. Fails if a closure that may exist cannot be
+    /// read: then any blob may belong to it.
+    pub async fn run(&self, missed: Missed) -> Result<(), Error> {
+        let rules = self.rules.rules();
+        let is_missed = |(key, found): &(RefKey, Ref)| {
+            let is_pinned = found.has_pins() && Some(found.pinned) > missed.pins_after;
+            let is_pushed = Some(found.revision) > missed.pushes_after && rules.keep_new(key);
+            (is_pinned || is_pushed) && !found.value.index_only
+        };
+        let (mut after, mut time) = (None, None);
+        loop {
+            let page = self.consensus.applied_refs(after.as_ref(), PAGE_REFS);
+            let mut page = page.await?;
+            let Some((last, _)) = page.last() else {
+                return Ok(());
+            };
+            after = Some(last.clone());
+            let selected: Vec<_> = page.iter().filter(|it| is_missed(it)).cloned().collect();
+            if selected.is_empty() {
+                continue;
+            }
+            let now = match time {
+                Some(now) => now,
+                None => *time.insert(self.clock.now(&self.consensus.roles().voters).await?),
+            };
+            let presence = self.blobs.presence(anchors_of(&selected)).await;
+            let mut evaluator = RuleEvaluator::new(Arc::clone(&rules));
+            let verdicts = evaluator.evaluate(&*self.consensus, &page, &presence.idle, now);
+            let mut is_kept = verdicts.await?.into_iter().map(|kept| !kept.by.is_empty());
+            page.retain(|row| is_kept.next() == Some(true) && is_missed(row));
+            let mut rest = &page[..];
+            while !rest.is_empty() {
+                let batch;
+                (batch, rest) = rest.split_at(closure_batch_len(rest.iter().map(|it| &it.1)));
+                self.mark(batch, &presence).await?;
+            }
+        }
+    }
+
+    async fn mark(&self, refs: &[(RefKey, Ref)], presence: &Presence) -> Result<(), Error> {
+        let state = self.consensus.state().borrow().clone();
+        let kept = refs.iter().map(|(key, found)| (key, found, true));
+        let read = read_manifests(&*self.blobs, &state, kept, presence).await?;
+        let mut marks = Vec::new();
+        for (key, found) in refs {
+            let closure = match closure(found, &read, found.parts()) {
+                Err(Error::NotFound(_)) => vec![found.value.digest],
+                closure => closure?.into_iter().map(|(blob, _)| blob).collect(),
+            };
+            let blobs = protected(&state, key, found, closure);
+            let is_required = found.has_pins() && state.damage_of(key, found).is_none();
+            marks.extend(self.chunks_of(&blobs, is_required).await?);
+            marks.extend(blobs);
+        }
+        marks.sort_unstable();
+        marks.dedup();
+        let lease = Lease::kept(state.retention.next_pass());
+        self.local.find_missing(&marks, lease).await.map(drop)
+    }
+
+    /// The parts of those blobs that are stored as chunks. Unless they are required, blobs that
+    /// have no write quorum of copies count as evicted.
+    async fn chunks_of(&self, blobs: &[Digest], is_required: bool) -> Result<Vec<Digest>, Error> {
+        let mut large = blobs.to_vec();
+        large.retain(|blob| blob.size > SMALL_BLOB_BYTES);
+        if large.is_empty() {
+            return Ok(large);
+        }
+        let presence = self.blobs.presence(large.iter().copied().collect()).await;
+        let is_strict = is_required || presence.may_hide_blobs;
+        let is_known = |it: &&Digest| presence.idle.contains_key(it) || presence.lost.contains(it);
+        if let Some(hidden) = large.iter().find(|it| is_strict && !is_known(it)) {
+            return Err(out_of_reach(*hidden));
+        }
+        let mut parts = Vec::new();
+        for blob in large {
+            match self.blobs.stored_as(&[blob]).await {
+                Ok(lists) => parts.extend(lists.values().flat_map(|list| list.parts())),
+                Err(error) if is_strict => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(parts)
+    }
+}

@@ -1,0 +1,51 @@
+//! Search of refs for those that contain certain blobs. Nothing indexes that: each manifest is read.
+
+use std::collections::{BTreeSet, HashMap};
+
+use weir_core::{
+    Digest, Error,
+    blob::{ClusterBlobs, batches_by_size},
+};
+use weir_state::{ClusterState, ContentHash, Ref, refs::manifest};
+
+/// Bytes of manifests that are held at once, unless a single one is larger.
+const BATCH_BYTES: u64 = 16 << 20;
+
+/// See [`RetentionAdmin::containing`](super::RetentionAdmin::containing).
+pub(super) async fn containing(
+    blobs: &dyn ClusterBlobs,
+    state: &ClusterState,
+    refs: &[&Ref],
+    hashes: &BTreeSet<ContentHash>,
+) -> Vec<Result<bool, Error>> {
+    let is_wanted = |blob: Digest| hashes.contains(&ContentHash(blob.hash));
+    let mut answers = vec![Ok(false); refs.len()];
+    let mut by_manifest: HashMap<Digest, Vec<usize>> = HashMap::new();
+    for (index, found) in refs.iter().enumerate() {
+        if found.value.anchors().any(is_wanted) {
+            answers[index] = Ok(true);
+        } else if let Some(manifest) = found.value.manifest {
+            by_manifest.entry(manifest).or_default().push(index);
+        }
+    }
+    let manifests: Vec<_> = by_manifest.keys().copied().collect();
+    for batch in batches_by_size(&manifests, BATCH_BYTES) {
+        let mut read = blobs.peek_batch(batch).await;
+        for blob in batch {
+            let bytes = match read.remove(blob) {
+                Some(bytes) => Ok(bytes),
+                None => blobs.peek_whole(*blob).await,
+            };
+            for index in &by_manifest[blob] {
+                answers[*index] = match &bytes {
+                    Ok(bytes) => manifest::decode(bytes, refs[*index].parts())
+                        .map(|closure| closure.into_iter().any(is_wanted)),
+                    // Without its manifest a ref is never served again, unless it is archived.
+                    Err(Error::NotFound(_)) if !state.is_archived(refs[*index]) => Ok(false),
+                    Err(error) => Err(error.clone()),
+                };
+            }
+        }
+    }
+    answers
+}

@@ -1,0 +1,72 @@
+//! Total size of a set of blobs that are named repeatedly, in bounded memory. Pure.
+//!
+//! Threshold sampling: a blob is in the sample with a probability proportional to its size, as
+//! decided by its hash, and stands for the threshold or its own size, whichever is larger.
+
+use std::collections::HashMap;
+
+use weir_core::Digest;
+
+use super::survey::key_of;
+
+/// Blobs up to which the total is exact. Beyond it, the standard error is under 3 %. They take
+/// 70 KB.
+const SAMPLED: usize = 3_500;
+
+/// Estimates how many bytes a set of blobs has, counting each blob once.
+#[derive(Default)]
+pub struct DistinctBytes {
+    threshold: u64,
+    sizes: HashMap<u64, u64>,
+}
+
+impl DistinctBytes {
+    pub fn add(&mut self, blob: &Digest) {
+        let key = key_of(blob);
+        if !is_sampled(key, blob.size, self.threshold) {
+            return;
+        }
+        self.sizes.insert(key, blob.size);
+        while self.sizes.len() > SAMPLED && self.threshold < u64::MAX {
+            let threshold = self.threshold.saturating_mul(2).max(1);
+            self.threshold = threshold;
+            self.sizes
+                .retain(|key, size| is_sampled(*key, *size, threshold));
+        }
+    }
+
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        let weights = self.sizes.values().map(|size| self.threshold.max(*size));
+        weights.fold(0, u64::saturating_add)
+    }
+}
+
+/// `true` if the blob with this [key](key_of) and size is in a sample with this threshold.
+#[must_use]
+pub fn is_sampled(key: u64, size: u64, threshold: u64) -> bool {
+    (u128::from(key) * u128::from(threshold)) >> 64 < u128::from(size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_blobs_are_summed_exactly_and_many_are_estimated() {
+        for (count, tolerance) in [(SAMPLED as u64, 0.0), (100_000, 0.06)] {
+            let size = |number: u64| 1 << (number % 24);
+            let mut bytes = DistinctBytes::default();
+            for number in (0..count).chain(0..count) {
+                bytes.add(&Digest {
+                    size: size(number),
+                    ..Digest::of(&number.to_le_bytes())
+                });
+            }
+            let expected: u64 = (0..count).map(size).sum();
+            let error = (bytes.total() as f64 / expected as f64 - 1.0).abs();
+            assert!(error <= tolerance, "{count} blobs: {error}");
+            assert!(bytes.sizes.len() <= SAMPLED);
+        }
+    }
+}

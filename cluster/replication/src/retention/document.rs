@@ -1,0 +1,215 @@
+//! The document of the retention rules, as operators write it (TOML).
+
+use serde::Deserialize;
+use weir_core::types::{
+    glob::Glob,
+    printable::printable,
+    toml_error::toml_message,
+    units::{is_basic_duration, parse_duration},
+};
+use weir_state::refs::{artifact_name::normal_element, manifest::ArtifactParts};
+
+use super::rules::{Keep, MAX_RULES, NO_RULE, PINS, Rule, Rules};
+
+/// Longest name of a rule.
+const NAME_BYTES: usize = 64;
+
+/// A document that cannot be read.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DocumentError {
+    #[error("{0}")]
+    Toml(String),
+    #[error("rule {name:?}: {fault}")]
+    Rule { name: String, fault: String },
+    #[error("there are {0} rules, expected at most {MAX_RULES}")]
+    TooMany(usize),
+}
+
+/// What is noticed in a valid document.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Remarks {
+    pub(super) warnings: Vec<String>,
+    pub(super) new_syntax: Option<String>,
+    pub(super) has_archive_key: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    #[serde(default, rename = "rule")]
+    rules: Vec<RuleEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RuleEntry {
+    name: String,
+    instance: Option<String>,
+    project: Option<String>,
+    element: Option<String>,
+    uri: Option<String>,
+    older_than: Option<String>,
+    keep: Option<String>,
+    #[serde(default)]
+    since: Since,
+    #[serde(default)]
+    keep_last: u32,
+    build_trees: Option<String>,
+    sources: Option<String>,
+    build_roots: Option<String>,
+    archive: Option<bool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Since {
+    #[default]
+    Push,
+    Use,
+}
+
+pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
+    let document: Document =
+        toml::from_str(text).map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
+    if document.rules.len() > MAX_RULES {
+        return Err(DocumentError::TooMany(document.rules.len()));
+    }
+    let mut rules: Vec<Rule> = Vec::new();
+    let mut remarks = Remarks::default();
+    for entry in document.rules {
+        entry.remark(&mut remarks);
+        let name = entry.name.clone();
+        let known = rules.iter().any(|rule| rule.name == name);
+        let read = match known {
+            true => Err("two rules have this name".into()),
+            false => entry.read(),
+        };
+        rules.push(read.map_err(|fault| DocumentError::Rule { name, fault })?);
+    }
+    let mut rules = Rules::new(rules);
+    rules.remarks = remarks;
+    Ok(rules)
+}
+
+/// A warning for a duration such as `6m`, which people write for months where the time is how long
+/// something is kept.
+#[must_use]
+pub fn minutes_warning(text: &str) -> Option<String> {
+    let text = text.trim();
+    let before = text.strip_suffix('m')?.trim_end();
+    let number = &before[before.trim_end_matches(|c: char| c.is_ascii_digit()).len()..];
+    // After hours, as in 1h30m, nobody means months.
+    let is_ambiguous = !number.is_empty() && !before.contains('h');
+    is_ambiguous.then(|| {
+        format!("{number}m means {number} minutes; write {number}mo for months, or {number}min")
+    })
+}
+
+/// `true` for the ways to write that something has no end.
+#[must_use]
+pub fn is_forever(text: &str) -> bool {
+    ["forever", "forever"].contains(&&*text.trim().to_lowercase())
+}
+
+impl RuleEntry {
+    fn remark(&self, remarks: &mut Remarks) {
+        remarks.has_archive_key |= self.archive.is_some();
+        let rule = format!("rule {:?}", self.name);
+        let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
+        if printable(&self.name) != self.name {
+            warn("the name has control characters, which are shown escaped".into());
+        }
+        if [PINS, NO_RULE].contains(&&*self.name) {
+            warn("reports use this name for something else; choose another".into());
+        }
+        if let Some(instance) = &self.instance {
+            let meant = instance.split('*').next().unwrap_or_default();
+            let advice = match meant.trim_matches('/') {
+                "" => "for all instances, leave it out".to_owned(),
+                name => format!("{name:?} matches that instance and those below it"),
+            };
+            if instance.contains('*') || instance.trim_matches('/') != instance {
+                warn(format!(
+                    "instance = {instance:?} is not a pattern, so the rule keeps nothing; {advice}"
+                ));
+            }
+        }
+        for (key, time) in [
+            ("keep", &self.keep),
+            ("older_than", &self.older_than),
+            ("build_trees", &self.build_trees),
+            ("sources", &self.sources),
+            ("build_roots", &self.build_roots),
+        ] {
+            let Some(time) = time else { continue };
+            if let Some(warning) = minutes_warning(time) {
+                warn(format!("{key}: {warning}"));
+            }
+            if time != "forever" && !is_basic_duration(time) {
+                let value = format!("{rule}: {key} = {time:?}");
+                remarks.new_syntax.get_or_insert(value);
+            }
+        }
+    }
+
+    fn read(self) -> Result<Rule, String> {
+        if self.name.is_empty() || self.name.len() > NAME_BYTES {
+            return Err(format!("expected a name of 1 to {NAME_BYTES} bytes"));
+        }
+        let keep = match (self.keep.as_deref(), self.since) {
+            (None, Since::Use) => return Err("since requires keep".into()),
+            (None, Since::Push) if self.keep_last == 0 => {
+                return Err("expected keep, keep_last or both: it keeps nothing".into());
+            }
+            (None, Since::Push) => None,
+            (Some(time), _) if is_forever(time) => Some(Keep::Forever),
+            (Some(time), Since::Push) => Some(Keep::SincePush(seconds("keep", time)?)),
+            (Some(time), Since::Use) => Some(Keep::SinceUse(seconds("keep", time)?)),
+        };
+        let mut shorter = Vec::new();
+        for (key, part, time) in [
+            ("build_trees", ArtifactParts::BUILD_TREE, &self.build_trees),
+            ("sources", ArtifactParts::SOURCES, &self.sources),
+            ("build_roots", ArtifactParts::BUILD_ROOT, &self.build_roots),
+        ] {
+            if let Some(time) = time {
+                shorter.push((part, seconds(key, time)?));
+            }
+        }
+        let older_than = self.older_than.as_deref();
+        Ok(Rule {
+            name: self.name,
+            instance: self.instance,
+            project: self.project.map(|text| glob("project", text)).transpose()?,
+            element: self
+                .element
+                .map(|text| glob("element", normal_element(&text)))
+                .transpose()?,
+            uri: self.uri.map(|text| glob("uri", text)).transpose()?,
+            older_than: older_than.map_or(Ok(0), |time| seconds("older_than", time))?,
+            keep,
+            keep_last: self.keep_last,
+            shorter,
+            archive: self.archive.unwrap_or(false),
+        })
+    }
+}
+
+fn glob(key: &str, text: String) -> Result<Glob, String> {
+    match text.matches('*').count() {
+        0 | 1 if !text.is_empty() => Ok(Glob::new(text)),
+        _ => Err(format!(
+            "{key} = {text:?}: expected a name, with one * at most"
+        )),
+    }
+}
+
+fn seconds(key: &str, text: &str) -> Result<u64, String> {
+    let forever = if key == "keep" {
+        ", or \"forever\""
+    } else {
+        ""
+    };
+    let duration = parse_duration(text).map_err(|error| format!("{key} = {error}{forever}"))?;
+    Ok(duration.as_secs())
+}

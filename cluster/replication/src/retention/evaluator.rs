@@ -1,0 +1,160 @@
+//! Evaluates refs by the retention rules, page by page.
+//!
+//! Refs come in the order of their keys, so those of one element follow each other.
+
+use std::{collections::HashMap, sync::Arc};
+
+use weir_core::{Digest, Error};
+use weir_state::{Ref, RefKey, RefKind, consensus::Consensus};
+
+use super::{
+    PAGE_REFS,
+    rules::{Kept, Rules, Subject},
+};
+
+/// See the [module](self).
+pub(super) struct RuleEvaluator {
+    rules: Arc<Rules>,
+    newest: Newest,
+}
+
+/// The newest pushes of the element that is evaluated.
+#[derive(Default)]
+struct Newest {
+    element: Option<(RefKind, String, String)>,
+    /// For each rule, the newest first.
+    pushes: Vec<Vec<Push>>,
+}
+
+/// The push of an artifact; a later one is greater. Revisions alone do not tell: a restore gives
+/// each ref a new one, in the order of their keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Push {
+    at: u64,
+    revision: u64,
+    target: Digest,
+}
+
+impl RuleEvaluator {
+    pub(super) fn new(rules: Arc<Rules>) -> Self {
+        Self {
+            rules,
+            newest: Newest::default(),
+        }
+    }
+
+    pub(super) fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// The verdict on each ref of a page, at a Unix second. `idle` has the seconds since the
+    /// last use of targets and manifests.
+    pub(super) async fn evaluate(
+        &mut self,
+        consensus: &dyn Consensus,
+        page: &[(RefKey, Ref)],
+        idle: &HashMap<Digest, u32>,
+        now: u64,
+    ) -> Result<Vec<Kept>, Error> {
+        let mut verdicts = Vec::with_capacity(page.len());
+        for (place, (key, found)) in page.iter().enumerate() {
+            let mut newer = Vec::new();
+            if self.rules.most_last() > 0 {
+                let (own, rest) = (Push::of(found), &page[place..]);
+                for newest in self.newest.of(consensus, rest, &self.rules).await? {
+                    let later = newest
+                        .iter()
+                        .take_while(|push| **push > own && !push.is_same(own));
+                    newer.push(later.count() as u32);
+                }
+            }
+            let idle = found.value.anchors().filter_map(|blob| idle.get(&blob));
+            let subject = Subject {
+                key,
+                found,
+                idle: idle.min().copied().unwrap_or(0).into(),
+                newer: &newer,
+            };
+            verdicts.push(self.rules.evaluate(&subject, now));
+        }
+        Ok(verdicts)
+    }
+}
+
+impl Push {
+    fn of(found: &Ref) -> Self {
+        Self {
+            at: found.value.pushed_at,
+            revision: found.revision,
+            target: found.value.digest,
+        }
+    }
+
+    fn is_same(self, other: Self) -> bool {
+        (self.at, self.target) == (other.at, other.target)
+    }
+}
+
+impl Newest {
+    /// The newest pushes of the element to which the first of these refs belongs:
+    /// for each rule as many as it keeps, the newest first. Those around the refs are read.
+    async fn of(
+        &mut self,
+        consensus: &dyn Consensus,
+        refs: &[(RefKey, Ref)],
+        rules: &Rules,
+    ) -> Result<&[Vec<Push>], Error> {
+        let Some((first, _)) = refs.first() else {
+            return Ok(&[]);
+        };
+        let element = element_of(first);
+        let known = self.element.as_ref();
+        if known.is_some_and(|(kind, instance, path)| (*kind, &**instance, &**path) == element) {
+            return Ok(&self.pushes);
+        }
+        let mut newest: Vec<Vec<Push>> = vec![Vec::new(); rules.rules.len()];
+        let mut add = |refs: &[(RefKey, Ref)]| {
+            for (key, found) in refs {
+                if element_of(key) != element {
+                    return false;
+                }
+                let push = Push::of(found);
+                for (rule, newest) in rules.rules.iter().zip(&mut newest) {
+                    if rule.counts(key) && !newest.iter().any(|known| known.is_same(push)) {
+                        newest.insert(newest.partition_point(|known| *known > push), push);
+                        newest.truncate(rule.keep_last as usize);
+                    }
+                }
+            }
+            true
+        };
+        // The first page may start in the middle of an element.
+        let (kind, instance, path) = element;
+        let start = RefKey::new(kind, instance, format!("{path}/"), Vec::new());
+        let mut before = Some(start).filter(|_| known.is_none());
+        while let Some(after) = before.take().filter(|after| after < first) {
+            let mut earlier = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
+            earlier.retain(|(key, _)| key < first);
+            if add(&earlier) && earlier.len() == PAGE_REFS {
+                before = earlier.pop().map(|(key, _)| key);
+            }
+        }
+        let mut goes_on = add(refs);
+        let mut last = refs.last().map(|(key, _)| key.clone());
+        while goes_on {
+            let more = consensus.applied_refs(last.as_ref(), PAGE_REFS).await?;
+            goes_on = !more.is_empty() && add(&more);
+            last = more.last().map(|(key, _)| key.clone());
+        }
+        self.element = Some((kind, instance.to_owned(), path.to_owned()));
+        self.pushes = newest;
+        Ok(&self.pushes)
+    }
+}
+
+/// Common prefix of the refs to all artifacts of an element: kind, instance, and the URI but for
+/// its last part.
+fn element_of(key: &RefKey) -> (RefKind, &str, &str) {
+    let path = key.uri.rsplit_once('/').map_or(&*key.uri, |(path, _)| path);
+    (key.kind, &key.instance, path)
+}

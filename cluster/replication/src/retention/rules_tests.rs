@@ -1,0 +1,235 @@
+use proptest::prelude::*;
+use weir_core::Digest;
+use weir_state::{Pin, RefKind, RefValue};
+
+use super::*;
+
+const DAY: u64 = 86_400;
+const NOW: u64 = 1_000 * DAY;
+
+fn key(name: &str) -> RefKey {
+    let uri = format!("urn:fdc:buildstream.build:2020:artifact:{name}/0f");
+    RefKey::new(RefKind::Blob, "main/a", uri, vec![])
+}
+
+fn pushed(days_ago: u64) -> Ref {
+    let value = RefValue {
+        digest: Digest::of(b"a"),
+        manifest: None,
+        index_only: false,
+        expire_at: None,
+        pushed_at: NOW - days_ago * DAY,
+        pushed_by: String::new(),
+    };
+    Ref::new(value, 1)
+}
+
+/// Names of the rules that keep an artifact, and the parts that go.
+fn evaluate(
+    rules: &Rules,
+    name: &str,
+    found: &Ref,
+    idle_days: u64,
+    newer: u32,
+) -> (String, String) {
+    let key = key(name);
+    let subject = Subject {
+        key: &key,
+        found,
+        idle: idle_days * DAY,
+        newer: &[newer; MAX_RULES],
+    };
+    let Kept { by, parts, .. } = rules.evaluate(&subject, NOW);
+    let names: Vec<_> = by.iter().map(|index| rules.name(index)).collect();
+    let gone: Vec<_> = (ArtifactParts::all() - parts)
+        .iter_names()
+        .map(|(name, _)| name)
+        .collect();
+    (names.join(" "), gone.join(" "))
+}
+
+#[test]
+fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
+    let rules = Rules::parse(
+        r#"
+        [[rule]]
+        name = "week"
+        instance = "main"
+        keep = "7d"
+
+        [[rule]]
+        name = "sdk"
+        project = "sdk"
+        element = "components/*"
+        keep = "90d"
+        since = "use"
+        build_trees = "2d"
+
+        [[rule]]
+        name = "newest"
+        keep_last = 2
+
+        [[rule]]
+        name = "old"
+        older_than = "500d"
+        uri = "*/0f"
+        keep = "forever"
+        sources = "0s"
+        "#,
+    )
+    .unwrap();
+    let of = |name, days, idle, newer| evaluate(&rules, name, &pushed(days), idle, newer).0;
+    assert_eq!(of("p/app", 6, 6, 9), "week");
+    assert_eq!(of("p/app", 7, 0, 9), "");
+    assert_eq!(of("sdk/components-gcc", 89, 89, 9), "sdk");
+    assert_eq!(of("sdk/components-gcc", 400, 89, 9), "sdk");
+    assert_eq!(of("sdk/components-gcc", 400, 90, 9), "");
+    assert_eq!(of("sdk/base", 30, 0, 9), "");
+    assert_eq!(of("p/app", 30, 30, 1), "newest");
+    assert_eq!(of("p/app", 30, 30, 2), "");
+    assert_eq!(of("p/app", 500, 500, 2), "old");
+    let parts = |name, days| evaluate(&rules, name, &pushed(days), 0, 9).1;
+    assert_eq!(parts("sdk/components-gcc", 8), "BUILD_TREE");
+    assert_eq!(parts("sdk/components-gcc", 1), "");
+    assert_eq!(parts("sdk/components-gcc", 3), "", "another rule keeps it");
+    assert_eq!(parts("p/app", 600), "SOURCES");
+
+    let mut pinned = pushed(600);
+    pinned.pin = Some(Pin {
+        until: Some(NOW + 1),
+        note: String::new(),
+    });
+    let expected = ("old pins".into(), String::new());
+    assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9), expected);
+    pinned.pin = Some(Pin {
+        until: Some(NOW),
+        note: String::new(),
+    });
+    assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9).0, "old");
+}
+
+#[test]
+fn documents_that_mean_nothing_are_refused_by_name() {
+    assert_eq!(Rules::parse(""), Ok(Rules::default()));
+    let rule = |text: &str| Rules::parse(&format!("[[rule]]\nname = \"a\"\n{text}"));
+    for (text, why) in [
+        ("", "expected keep, keep_last or both"),
+        ("keep = \"30\"", "the unit is missing"),
+        ("keep = \"always\"", ", or \"forever\""),
+        ("keep = \"6M\"", "minutes (min) or months (mo)"),
+        (
+            "keep = \"1d\"\nsources = \"forever\"",
+            "sources = \"forever\": it does not start with a number",
+        ),
+        ("keep_last = 1\nsince = \"use\"", "since requires keep"),
+        ("keep = \"1d\"\nelement = \"*a*\"", "one * at most"),
+        ("keep = \"1d\"\nkeeps = 1", "keeps"),
+        (
+            "keep = \"1d\"\n[[rule]]\nname = \"a\"\nkeep = \"1d\"",
+            "two rules have this name",
+        ),
+    ] {
+        let error = rule(text).unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+}
+
+#[test]
+fn durations_that_older_nodes_cannot_read_are_marked() {
+    for (keep, expected, is_new) in [
+        ("90d", Keep::SincePush(90 * DAY), false),
+        ("6m", Keep::SincePush(360), false),
+        ("forever", Keep::Forever, false),
+        ("30 days", Keep::SincePush(30 * DAY), true),
+        ("2w", Keep::SincePush(14 * DAY), true),
+        ("1y", Keep::SincePush(365 * DAY + DAY / 4), true),
+        ("1h30m", Keep::SincePush(5_400), true),
+        (" 1d", Keep::SincePush(DAY), true),
+        ("Forever", Keep::Forever, true),
+    ] {
+        let rules = Rules::parse(&format!("[[rule]]\nname = 'a'\nkeep = '{keep}'")).unwrap();
+        assert_eq!(rules.rules[0].keep, Some(expected), "{keep}");
+        assert_eq!(rules.new_syntax().is_some(), is_new, "{keep}");
+    }
+    for key in ["older_than", "build_trees", "sources", "build_roots"] {
+        let text = format!("[[rule]]\nname = 'a'\nkeep = '1d'\n{key} = '2w'");
+        assert!(Rules::parse(&text).unwrap().new_syntax().is_some(), "{key}");
+    }
+}
+
+#[test]
+fn rules_that_keep_less_than_was_meant_get_a_warning() {
+    for (keys, expected) in [
+        ("name = 'a', keep = '6m'", "6m means 6 minutes; write 6mo"),
+        ("name = 'a', keep = '1y 6 m'", "6m means 6 minutes"),
+        ("name = 'a', sources = '3m'", "sources: 3m means 3 minutes"),
+        ("name = 'a', instance = '*'", "leave it out"),
+        ("name = 'a', instance = 'team/*'", "\"team\" matches"),
+        ("name = 'a', instance = 'team/'", "\"team\" matches"),
+        ("name = 'pins'", "choose another"),
+        ("name = \"a\\u001b\"", "control characters"),
+        ("name = 'a', keep = '6min', instance = 'team/a'", ""),
+        ("name = 'a', keep = '1h30m', instance = ''", ""),
+        ("name = 'a', keep = '6mo'", ""),
+    ] {
+        let rules = Rules::parse(&format!("rule = [{{ keep_last = 1, {keys} }}]")).unwrap();
+        let warnings = rules.warnings().concat();
+        assert!(warnings.contains(expected), "{keys}: {warnings}");
+        assert_eq!(warnings.is_empty(), expected.is_empty(), "{keys}");
+    }
+}
+
+fn rule() -> impl Strategy<Value = Rule> {
+    let keep = prop_oneof![
+        Just(Keep::Forever),
+        (0..40 * DAY).prop_map(Keep::SincePush),
+        (0..40 * DAY).prop_map(Keep::SinceUse),
+    ];
+    let project = prop::option::of(prop_oneof![Just("p"), Just("q*")]);
+    let shorter = prop::collection::vec(0..40 * DAY, 0..2);
+    (
+        prop::option::of(keep),
+        project,
+        0..4_u32,
+        0..9 * DAY,
+        shorter,
+    )
+        .prop_map(|(keep, project, keep_last, older_than, shorter)| Rule {
+            name: "a".into(),
+            archive: false,
+            instance: None,
+            project: project.map(|name| Glob::new(name.into())),
+            element: None,
+            uri: None,
+            older_than,
+            keep,
+            keep_last,
+            shorter: shorter
+                .into_iter()
+                .map(|seconds| (ArtifactParts::BUILD_TREE, seconds))
+                .collect(),
+        })
+}
+
+proptest! {
+    /// One more rule lets nothing go.
+    #[test]
+    fn rules_only_add_up(
+        rules in prop::collection::vec(rule(), 0..5),
+        more in rule(),
+        days in 0..60_u64,
+        idle in 0..60 * DAY,
+        newer in 0..5_u32,
+    ) {
+        let (key, found) = (key("p/app"), pushed(days));
+        let subject = Subject { key: &key, found: &found, idle, newer: &[newer; MAX_RULES] };
+        let fewer = Rules::new(rules.clone()).evaluate(&subject, NOW);
+        let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).evaluate(&subject, NOW);
+        prop_assert!(all.parts.contains(fewer.parts));
+        prop_assert_eq!(all.parts.is_empty(), all.by.is_empty() );
+        // A use or fewer newer pushes never end what is kept.
+        let better = Subject { idle: idle / 2, newer: &[newer / 2; MAX_RULES], ..subject };
+        let better = Rules::new(vec![more]).evaluate(&better, NOW);
+        prop_assert!(!better.by.is_empty() || fewer.by == all.by);
+    }
+}

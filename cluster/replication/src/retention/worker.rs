@@ -1,0 +1,344 @@
+//! Main loop of retention: sweeps through the refs, or looks at those that fetches reported,
+//! then rests.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep, sleep_until},
+};
+use weir_core::{Digest, Error, NodeId, blob::ClusterBlobs};
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, Response, consensus::Consensus, damage::Damage,
+    refs::manifest::ArtifactParts,
+};
+
+use super::{
+    PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect,
+    admin::report_damage,
+    majority_clock::MajorityClock,
+    pass::{Pass, anchors_of},
+    source::RulesSource,
+};
+
+/// The shortest rest after a page.
+const REST: Duration = Duration::from_secs(1);
+/// Rest for each unit of work: nodes have better things to do.
+const TRANQUILITY: u32 = 9;
+/// The longest rest: a page that took more than a second waited for a node that
+/// does not answer.
+const LONGEST_REST: Duration = Duration::from_secs(10);
+/// Wait before a pass is tried again that failed.
+const RETRY: Duration = Duration::from_secs(60);
+/// Refs in one proposal: with the longest keys 2 MiB, half of what one may carry.
+const REFS_AT_ONCE: usize = 128;
+
+// Reasons of removals, for people.
+const OVER: &str = "it expired, as set by the client that pushed it or by a rule for the index";
+const EVICTED: &str =
+    "one of its blobs was evicted to free space: no rule kept it, and it was least recently used";
+const LOST: &str = "one of its blobs was lost on all nodes, although a rule matches it";
+
+/// State of the retention loop.
+pub(super) struct Worker {
+    me: NodeId,
+    blobs: Arc<dyn ClusterBlobs>,
+    consensus: Arc<dyn Consensus>,
+    state: watch::Receiver<Arc<ClusterState>>,
+    rules: RulesSource,
+    clock: MajorityClock,
+    interval: Duration,
+    /// Refs that fetches reported.
+    suspected: mpsc::Receiver<Suspect>,
+    /// Number of refs removed since the start.
+    removed: Arc<AtomicU64>,
+    /// The last ref that the current sweep has checked; none between sweeps.
+    reached: Option<RefKey>,
+    /// The retention pass that the current sweep is, if it is one.
+    pass: Option<Pass>,
+    /// Last change of the rules for which a pass was begun here.
+    answered: u64,
+    sweep_at: Instant,
+}
+
+/// Waits for a change of the rules after this one for which no pass has ended; returns it.
+async fn rules_changed(mut state: watch::Receiver<Arc<ClusterState>>, last: u64) -> u64 {
+    let is_new = |state: &Arc<ClusterState>| {
+        let retention = &state.retention;
+        retention.changed > last && retention.changed != retention.covered
+    };
+    if let Ok(state) = state.wait_for(is_new).await {
+        return state.retention.changed;
+    }
+    // The node stops.
+    std::future::pending().await
+}
+
+impl Worker {
+    pub(super) fn new(
+        parts: RetentionParts,
+        suspected: mpsc::Receiver<Suspect>,
+        removed: Arc<AtomicU64>,
+    ) -> Self {
+        let state = parts.consensus.state();
+        Self {
+            me: parts.me,
+            blobs: parts.blobs,
+            rules: RulesSource::new(state.clone()),
+            state,
+            consensus: parts.consensus,
+            clock: MajorityClock::new(parts.me, parts.clock, parts.peers),
+            interval: parts.interval,
+            suspected,
+            removed,
+            reached: None,
+            pass: None,
+            answered: 0,
+            sweep_at: Instant::now() + parts.interval,
+        }
+    }
+
+    /// Runs until the node stops.
+    pub(super) async fn run(mut self) {
+        loop {
+            let mut suspects = Vec::new();
+            let received = self.suspected.recv_many(&mut suspects, PAGE_REFS);
+            let is_due = tokio::select! {
+                count = received => match count {
+                    0 => return,
+                    _ => false,
+                },
+                changed = rules_changed(self.state.clone(), self.answered) => {
+                    self.answered = changed;
+                    self.begin();
+                    true
+                }
+                () = sleep_until(self.sweep_at) => true,
+            };
+            let begun = Instant::now();
+            match is_due {
+                true => self.sweep().await,
+                false => {
+                    if let Err(error) = self.check(suspects).await {
+                        tracing::debug!(%error, "incomplete refs wait for the next fetch");
+                    }
+                }
+            }
+            let rest = begun.elapsed() * TRANQUILITY;
+            sleep(rest.clamp(REST, LONGEST_REST)).await;
+        }
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) async fn sweep_all(&mut self) {
+        self.sweep().await;
+        while self.reached.is_some() {
+            self.sweep().await;
+        }
+    }
+
+    /// Begins a sweep at the first ref.
+    fn begin(&mut self) {
+        self.reached = None;
+        self.pass = None;
+        self.sweep_at = Instant::now();
+    }
+
+    /// Ends a sweep; the next begins after this time.
+    fn end(&mut self, wait: Duration) {
+        self.begin();
+        self.sweep_at += wait;
+    }
+
+    /// Goes on with the sweep, if this node leads.
+    async fn sweep(&mut self) {
+        let roles = self.consensus.roles();
+        if roles.leader != Some(self.me) {
+            // It may lead before the pass has ended elsewhere.
+            let is_pass_due = self
+                .state
+                .borrow()
+                .is_pass_due(self.clock.own(), PASS_SECONDS);
+            let soon = if is_pass_due { RETRY } else { self.interval };
+            return self.end(self.interval.min(soon));
+        }
+        if let Err(error) = self.advance(&roles.voters).await {
+            tracing::warn!(%error, "a sweep of refs has failed; will retry");
+            self.end(self.interval.min(RETRY));
+        }
+    }
+
+    /// Takes the next page. Begins a retention pass that is due before the first page, and ends
+    /// it after the last.
+    async fn advance(&mut self, voters: &[NodeId]) -> Result<(), Error> {
+        let now = self.clock.now(voters).await?;
+        if self.reached.is_none() {
+            let state = self.state.borrow().clone();
+            self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
+                let number = Some(state.retention.next_pass());
+                Pass::new(number, &state, self.rules.rules(), now)
+            });
+        }
+        if !self.take_page(now).await? {
+            let pass = self.pass.take();
+            self.end(self.interval);
+            if let Some(pass) = pass {
+                self.end_pass(&pass, now).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a page; `false` if it was the last.
+    async fn take_page(&mut self, now: u64) -> Result<bool, Error> {
+        let page = self
+            .consensus
+            .applied_refs(self.reached.as_ref(), PAGE_REFS);
+        let page = page.await?;
+        let last = page.last().filter(|_| page.len() == PAGE_REFS);
+        let last = last.map(|(key, _)| key.clone());
+        let presence = self.blobs.presence(anchors_of(&page)).await;
+        let state = self.state.borrow().clone();
+        let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
+        let (mut lost, mut over, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        for (key, of) in page {
+            let gone = of.value.anchors().find(|blob| presence.lost.contains(blob));
+            let gone = gone.filter(|_| !state.is_archived(&of));
+            lost.extend(gone.map(|blob| (key.clone(), of.clone(), blob)));
+            match () {
+                () if of.is_pinned_at(now) => left.push((key, of)),
+                () if gone.is_some() => {}
+                () if is_expired(&of) => over.push((key, of.revision)),
+                () => left.push((key, of)),
+            }
+        }
+        if let Some(pass) = &mut self.pass {
+            let taken = pass.take(&*self.blobs, &*self.consensus, left, &presence, now);
+            let outcome = taken.await?;
+            over.extend(outcome.over);
+            for (parts, refs) in outcome.trimmed {
+                self.trim(refs, ArtifactParts::from_bits_truncate(parts), now)
+                    .await?;
+            }
+            let incomplete = outcome.incomplete.into_iter();
+            let suspects = incomplete.map(|(key, revision, blob)| Suspect {
+                key,
+                revision,
+                blobs: vec![blob],
+            });
+            self.check(suspects.collect()).await?;
+        }
+        self.settle_lost(lost).await?;
+        self.remove_refs(over, OVER, now).await;
+        self.reached = last;
+        Ok(self.reached.is_some())
+    }
+
+    /// Ends a retention pass. From then on what it has not marked may be evicted.
+    async fn end_pass(&self, pass: &Pass, now: u64) {
+        if pass.is_outdated(&self.state.borrow()) {
+            return;
+        }
+        match self.consensus.propose(pass.end(now)).await {
+            Ok(Response::Done { .. }) => tracing::info!("a retention pass has ended"),
+            outcome => tracing::info!(?outcome, "a retention pass has ended without a result"),
+        }
+    }
+
+    /// Deals with those of the refs that have lost a blob for certain.
+    async fn check(&self, suspects: Vec<Suspect>) -> Result<(), Error> {
+        let state = self.state.borrow().clone();
+        // A map: many fetches may have reported the same ref.
+        let mut refs = BTreeMap::new();
+        for Suspect {
+            key,
+            revision,
+            blobs,
+        } in suspects
+        {
+            let found = self.consensus.applied_ref(&key)?;
+            // Whether the bucket has the blob is the archive's to find out.
+            if let Some(found) =
+                found.filter(|it| it.revision == revision && !state.is_archived(it))
+            {
+                refs.entry(key)
+                    .or_insert((found, Vec::new()))
+                    .1
+                    .extend(blobs);
+            }
+        }
+        let blobs = refs.values().flat_map(|(_, blobs)| blobs);
+        let gone = self.blobs.presence(blobs.copied().collect()).await.lost;
+        let lost = refs.into_iter().filter_map(|(key, (found, blobs))| {
+            let blob = blobs.into_iter().find(|blob| gone.contains(blob))?;
+            Some((key, found, blob))
+        });
+        self.settle_lost(lost.collect()).await
+    }
+
+    /// Reports the pinned ones of refs with a lost blob as damaged, and removes the others.
+    async fn settle_lost(&self, refs: Vec<(RefKey, Ref, Digest)>) -> Result<(), Error> {
+        let now = match refs.iter().any(|(_, found, _)| found.has_pins()) {
+            true => self.clock.now(&self.consensus.roles().voters).await?,
+            // Spares every ref that gains a pin meanwhile.
+            false => 0,
+        };
+        let rules = self.rules.rules();
+        let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());
+        for (key, found, blob) in refs {
+            let revision = found.revision;
+            match () {
+                () if found.is_pinned_at(now) => damaged.push((key, Damage { revision, blob })),
+                () if rules.keep_new(&key) => lost.push((key, revision)),
+                () => evicted.push((key, revision)),
+            }
+        }
+        self.remove_refs(lost, LOST, now).await;
+        self.remove_refs(evicted, EVICTED, now).await;
+        report_damage(&*self.consensus, damaged).await
+    }
+
+    /// Removes refs, unless they are pinned at a Unix second.
+    async fn remove_refs(&self, refs: Vec<(RefKey, u64)>, why: &str, now: u64) {
+        for refs in refs.chunks(REFS_AT_ONCE) {
+            let command = self.state.borrow().removal(refs.to_vec(), why, Some(now));
+            match self.consensus.propose(command).await {
+                Ok(Response::Done { .. }) => {
+                    let count = refs.len() as u64;
+                    self.removed.fetch_add(count, Ordering::Relaxed);
+                    tracing::info!(count, why, "refs garbage-collected");
+                }
+                // They are found again.
+                outcome => return tracing::debug!(?outcome, "refs not garbage-collected"),
+            }
+        }
+    }
+
+    /// Has refs go without parts of their artifacts, before the blobs of these may go.
+    async fn trim(
+        &self,
+        refs: Vec<(RefKey, u64)>,
+        parts: ArtifactParts,
+        now: u64,
+    ) -> Result<(), Error> {
+        let unless_pinned_at = self.state.borrow().precondition(now);
+        for refs in refs.chunks(REFS_AT_ONCE) {
+            let refs = refs.to_vec();
+            self.consensus
+                .propose(Command::TrimRefs {
+                    refs,
+                    parts,
+                    unless_pinned_at,
+                })
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,508 @@
+//! Application of commands to the agreed state.
+//!
+//! [`apply()`] is the one function that changes it. Every node applies the same
+//! commands in the same order, so every rule here is a function of state, rows
+//! and command alone: no clock, no randomness, no order of a hash map. A command
+//! that breaks a rule is answered [`Response::Refused`] and changes nothing; it
+//! stays in the log all the same.
+//!
+//! Rules are checked before the first change. That is why there is no undo: an
+//! error (rows that cannot be read) or a refusal leaves the state as it was.
+
+mod join_tokens;
+mod members;
+mod recovery;
+mod retention;
+
+pub use members::is_next_boot;
+pub use retention::MAX_RETENTION_BYTES;
+
+pub use super::pins::MAX_NOTE_BYTES;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weir_core::{ClusterId, Epoch, Error, NodeId};
+
+use super::{
+    ClusterState, ClusterVersion, Command, Document, Effects, EpochPlan, LIVE_EPOCHS, Member,
+    MemberStatus, Ref, RefKey, RefRows, RefValue, Response, Settings, Share,
+};
+
+/// Most rows of the node table: the table travels whole to every watcher.
+pub const MAX_MEMBERS: usize = 1_024;
+
+/// Longest name, zone, host or address of a member, in bytes.
+pub const MAX_LABEL_BYTES: usize = 255;
+
+/// Largest weight in the node table. The ring counts at most [`crate::ring::WEIGHT_LIMIT`].
+pub const MAX_WEIGHT: u32 = 1_000;
+
+/// Most refs that one command writes or removes: they are applied in one step,
+/// and every node waits for it.
+pub const MAX_REFS_PER_COMMAND: usize = 4_096;
+
+/// Longest key of a ref: instance, URI and qualifiers together, in bytes.
+/// Keys are held in pages of the row store; BuildStream's take a few hundred.
+pub const MAX_REF_KEY_BYTES: usize = 16 * 1024;
+
+/// Longest document of access rules, in bytes. It is a part of the cluster state, which
+/// travels whole.
+pub const MAX_ACCESS_BYTES: usize = 256 * 1024;
+
+/// Most join tokens at once.
+pub const MAX_JOIN_TOKENS: usize = 100;
+
+/// Applies one command. `revision` is its log index.
+///
+/// On an error nothing was changed; the only cause is that `rows` cannot be read.
+pub fn apply(
+    state: &mut ClusterState,
+    rows: &dyn RefRows,
+    revision: u64,
+    command: Command,
+) -> Result<Effects, Error> {
+    if state.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
+        return Ok(refused("the cluster is not initialized yet"));
+    }
+    let had_lost_owner = state.retention.damaged.is_unchecked && state.has_lost_owner();
+    let adds_pin = matches!(
+        command,
+        Command::AddPin { .. } | Command::PinRefs { pin: Some(_), .. }
+    );
+    let mut done = match command {
+        Command::InitCluster {
+            cluster,
+            version,
+            settings,
+            access,
+        } => {
+            let access = Document {
+                revision: if access.is_empty() { 0 } else { revision },
+                text: access,
+            };
+            init_cluster(state, cluster, version, settings, access)
+        }
+        Command::SetRefs { keys, value } => {
+            set_refs(rows, keys, &value, value.pushed_at, revision)?
+        }
+        Command::PushRefs { keys, value, now } => set_refs(rows, keys, &value, now, revision)?,
+        Command::RemoveRefs {
+            refs,
+            unless_pinned_at,
+            ..
+        } => remove_refs(rows, refs, unless_pinned_at)?,
+        Command::AddMember { id, member } => members::add(state, id, member),
+        Command::Announce {
+            id,
+            peer_address,
+            client_address,
+            admin_address,
+            boot,
+            known_boots,
+        } => {
+            let addresses = [peer_address, client_address, admin_address];
+            members::announce(state, id, addresses, boot, &known_boots)
+        }
+        Command::Activate { nodes } => activate(state, &nodes),
+        Command::Drain { id, on } => members::drain(state, id, on),
+        Command::Remove { id, force } => members::remove(state, id, force),
+        Command::Replace { old, id, member } => members::replace(state, old, id, member),
+        Command::Relabel {
+            id,
+            zone,
+            host,
+            weight,
+        } => members::relabel(state, id, zone, host, weight),
+        Command::HandedOff { id, epoch } => members::handed_off(state, id, epoch),
+        Command::ChangeSettings { settings, replaces } => {
+            change_settings(state, settings, replaces)
+        }
+        Command::SetAccess { text, replaces } => {
+            let limit = MAX_ACCESS_BYTES;
+            replace(&mut state.access, text, replaces, revision, limit)
+        }
+        Command::CreateJoinToken { name, token, now } => {
+            join_tokens::create(state, name, token, now)
+        }
+        Command::SpendJoinToken { name, id } => join_tokens::spend(state, name, id),
+        Command::RevokeJoinTokens => Ok(join_tokens::revoke(state)),
+        Command::RotateCa { step } => super::authority::apply(state, step).map(|()| CHANGED),
+        Command::RaiseVersion { version } => raise_version(state, version, revision),
+        Command::SetRetention { text, replaces } => {
+            let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
+            replace(rules, text, replaces, revision, limit).inspect(|_| {
+                state.retention.changed = revision;
+            })
+        }
+        Command::PinRefs { refs, pin } => retention::pin(rows, refs, pin)?,
+        Command::AddPin { refs, new, now } => retention::add_pin(rows, refs, &new, now)?,
+        Command::RemovePin { refs, id } => retention::remove_pin(rows, refs, &id)?,
+        Command::TrimRefs {
+            refs,
+            parts,
+            unless_pinned_at,
+        } => retention::trim(rows, refs, parts, unless_pinned_at)?,
+        Command::RequestPass => {
+            state.retention.changed = revision;
+            Ok(CHANGED)
+        }
+        Command::EndPass {
+            pass,
+            changed,
+            nodes,
+            usage,
+        } => retention::end_pass(state, pass, changed, &nodes, usage),
+        Command::PurgeResults { results } => state.purges.add(revision, results).map(|()| CHANGED),
+        Command::PurgeResultsAt { results, at } => {
+            state.purges.add_at(at, results).map(|()| CHANGED)
+        }
+        Command::PurgeBlob { hashes, at } => {
+            let is_small = state.has_deletion_proofs();
+            let added = state.blob_purges.add_sized(&hashes, at, is_small);
+            added.map(|()| CHANGED)
+        }
+        Command::LiftPurges { hashes } => state.blob_purges.lift(&hashes).map(|()| CHANGED),
+        Command::BlobsErased { id, number } => {
+            super::blob_purges::mark_erased(state, id, number).map(|()| CHANGED)
+        }
+        Command::BeginChunkSearch => {
+            state.blob_purges.begin_search(revision);
+            Ok(CHANGED)
+        }
+        Command::EndChunkSearch { search } => {
+            state.blob_purges.end_search(search).map(|()| CHANGED)
+        }
+        Command::PurgeChunkedBlobs {
+            search,
+            blobs,
+            list,
+            at,
+            proof,
+        } => {
+            let added = super::chunk_purges::purge(state, search, &blobs, list, at, proof);
+            added.map(|()| CHANGED)
+        }
+        Command::SetUpstream { name, upstream } => {
+            super::upstreams::set(&mut state.upstreams, name, upstream).map(|()| CHANGED)
+        }
+        Command::MirrorRefs { keys, value, now } => mirror_refs(rows, keys, &value, now, revision)?,
+        Command::ChangeArchive { step } => {
+            super::archive::apply(state, step, revision).map(|()| CHANGED)
+        }
+        Command::ArchiveRefs {
+            refs,
+            archive,
+            round,
+        } => retention::archive(state, rows, refs, archive, round)?,
+        Command::UnarchiveRefs { refs, round, now } => {
+            retention::unarchive(state, rows, refs, round, now)?
+        }
+        Command::ReportDamage { damaged, healed } => {
+            super::damage::report(state, damaged, &healed, revision);
+            Ok(CHANGED)
+        }
+    };
+    if let Ok(change) = &mut done
+        && adds_pin
+    {
+        retention::record_pin(state, change, revision);
+    }
+    if matches!(done, Ok(Change { changed: true, .. })) {
+        // A report, a lifted purge or the removal of a member may end it.
+        super::chunk_purges::end_finished_erasure(state);
+        super::damage::follow_owners(state, had_lost_owner, revision);
+    }
+    Ok(match done {
+        Ok(Change { changed, rows }) => Effects {
+            changed,
+            rows,
+            response: Response::Done { revision },
+        },
+        Err(reason) => refused(reason),
+    })
+}
+
+/// Effects of a command that was not refused.
+struct Change {
+    changed: bool,
+    rows: Vec<(RefKey, Option<Ref>)>,
+}
+
+const UNCHANGED: Change = Change {
+    changed: false,
+    rows: Vec::new(),
+};
+
+const CHANGED: Change = Change {
+    changed: true,
+    rows: Vec::new(),
+};
+
+type Rejection = String;
+
+fn refused(reason: impl Into<String>) -> Effects {
+    Effects {
+        changed: false,
+        rows: Vec::new(),
+        response: Response::Refused {
+            reason: reason.into(),
+        },
+    }
+}
+
+fn init_cluster(
+    state: &mut ClusterState,
+    cluster: ClusterId,
+    version: ClusterVersion,
+    settings: Settings,
+    access: Document,
+) -> Result<Change, Rejection> {
+    if let Some(existing) = state.cluster {
+        return Err(format!("cluster {existing} is already initialized"));
+    }
+    settings.check()?;
+    check_rules(&access.text, MAX_ACCESS_BYTES)?;
+    state.cluster = Some(cluster);
+    state.version = version;
+    state.settings = settings;
+    state.access = access;
+    Ok(CHANGED)
+}
+
+fn raise_version(
+    state: &mut ClusterState,
+    version: ClusterVersion,
+    revision: u64,
+) -> Result<Change, Rejection> {
+    let current = state.version;
+    if version < current {
+        return Err(format!(
+            "the cluster has version {current} and cannot be downgraded to {version}"
+        ));
+    }
+    let had_proofs = state.has_deletion_proofs();
+    state.version = version;
+    if state.has_deletion_proofs() && !had_proofs {
+        // There may be pins that were not recorded, and damage that was not reported.
+        (state.retention.pinned, state.retention.changed) = (revision, revision);
+        if let Some(archive) = &mut state.archive {
+            archive.requested += 1;
+        }
+    }
+    Ok(if version == current {
+        UNCHANGED
+    } else {
+        CHANGED
+    })
+}
+
+/// Sets refs, except for those that are pinned at the Unix second `now`.
+fn set_refs(
+    rows: &dyn RefRows,
+    keys: Vec<RefKey>,
+    value: &RefValue,
+    now: u64,
+    revision: u64,
+) -> Result<Result<Change, Rejection>, Error> {
+    if let Err(reason) = check_keys(&keys) {
+        return Ok(Err(reason));
+    }
+    let row = Ref::new(value.clone(), revision);
+    let mut changed = BTreeMap::new();
+    for key in keys {
+        let held = rows.get(&key)?;
+        if !held.is_some_and(|held| held.is_pinned_at(now)) {
+            changed.insert(key, Some(row.clone()));
+        }
+    }
+    Ok(Ok(Change {
+        changed: false,
+        rows: changed.into_iter().collect(),
+    }))
+}
+
+/// Sets refs to a copy from an upstream, except for those that a client pushed or that are pinned.
+fn mirror_refs(
+    rows: &dyn RefRows,
+    keys: Vec<RefKey>,
+    value: &RefValue,
+    now: u64,
+    revision: u64,
+) -> Result<Result<Change, Rejection>, Error> {
+    if let Err(reason) = check_keys(&keys) {
+        return Ok(Err(reason));
+    }
+    let mut changed = BTreeMap::new();
+    for key in keys {
+        let stays = |held: Ref| held.value.upstream().is_none() || held.is_pinned_at(now);
+        if !rows.get(&key)?.is_some_and(stays) {
+            changed.insert(key, Some(Ref::new(value.clone(), revision)));
+        }
+    }
+    Ok(Ok(Change {
+        changed: false,
+        rows: changed.into_iter().collect(),
+    }))
+}
+
+fn check_keys(keys: &[RefKey]) -> Result<(), Rejection> {
+    if keys.is_empty() {
+        return Err("no keys to set".into());
+    }
+    check_count(keys.len())?;
+    for key in keys {
+        let bytes = key.text_bytes();
+        if bytes > MAX_REF_KEY_BYTES {
+            return Err(format!(
+                "key of {bytes} bytes is longer than {MAX_REF_KEY_BYTES}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Removes refs whose revision is as given. A ref that was written again since has
+/// another revision and stays: a withdrawal never takes away a newer push.
+fn remove_refs(
+    rows: &dyn RefRows,
+    refs: Vec<(RefKey, u64)>,
+    unless_pinned_at: Option<u64>,
+) -> Result<Result<Change, Rejection>, Error> {
+    if let Err(reason) = check_count(refs.len()) {
+        return Ok(Err(reason));
+    }
+    let mut removed = BTreeSet::new();
+    for (key, revision) in refs {
+        let as_seen = |row: Ref| row.revision == revision && !is_spared(&row, unless_pinned_at);
+        if rows.get(&key)?.is_some_and(as_seen) {
+            removed.insert(key);
+        }
+    }
+    Ok(Ok(Change {
+        changed: false,
+        rows: removed.into_iter().map(|key| (key, None)).collect(),
+    }))
+}
+
+/// `true` if a command leaves a ref alone for its pin.
+fn is_spared(row: &Ref, unless_pinned_at: Option<u64>) -> bool {
+    unless_pinned_at.is_some_and(|now| row.is_pinned_at(now))
+}
+
+fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Rejection> {
+    let mut joining = BTreeSet::new();
+    for id in nodes {
+        match state.members.get(id).map(|member| member.status) {
+            Some(MemberStatus::Joining) => {
+                joining.insert(*id);
+            }
+            Some(MemberStatus::Active) => {}
+            Some(MemberStatus::Draining) => {
+                return Err(format!("node {id} is draining"));
+            }
+            None => return Err(format!("node {id} is not a member")),
+        }
+    }
+    if joining.is_empty() {
+        return Ok(UNCHANGED);
+    }
+    check_room_for_epoch(state)?;
+    for id in joining {
+        if let Some(member) = state.members.get_mut(&id) {
+            member.status = MemberStatus::Active;
+        }
+    }
+    begin_epoch(state);
+    Ok(CHANGED)
+}
+
+fn change_settings(
+    state: &mut ClusterState,
+    settings: Settings,
+    replaces: Option<Box<Settings>>,
+) -> Result<Change, Rejection> {
+    settings.check()?;
+    if settings == state.settings {
+        return Ok(UNCHANGED);
+    }
+    if replaces.is_some_and(|old| *old != state.settings) {
+        return Err("the settings were changed meanwhile; review them, and try again".into());
+    }
+    // Before the first epoch there is no placement to replace.
+    let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
+    if moves {
+        check_room_for_epoch(state)?;
+    }
+    state.settings = settings;
+    if moves {
+        begin_epoch(state);
+    }
+    Ok(CHANGED)
+}
+
+/// Replaces a document of rules.
+fn replace(
+    document: &mut Document,
+    text: String,
+    replaces: u64,
+    revision: u64,
+    limit: usize,
+) -> Result<Change, Rejection> {
+    if replaces != document.revision {
+        return Err("the rules were changed meanwhile; review them, and try again".into());
+    }
+    check_rules(&text, limit)?;
+    *document = Document { text, revision };
+    Ok(CHANGED)
+}
+
+fn check_rules(text: &str, limit: usize) -> Result<(), Rejection> {
+    match text.len() {
+        bytes if bytes > limit => Err(format!("rules of {bytes} bytes are longer than {limit}")),
+        _ => Ok(()),
+    }
+}
+
+/// Begins an epoch, with the active members and the current settings.
+fn begin_epoch(state: &mut ClusterState) {
+    let last = state.epochs.last().map_or(Epoch(0), |plan| plan.epoch);
+    let nodes = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.status == MemberStatus::Active)
+        .map(|(id, member)| {
+            let share = Share {
+                zone: member.zone.clone(),
+                host: member.host.clone(),
+                weight: member.weight,
+            };
+            (*id, share)
+        })
+        .collect();
+    state.epochs.push(EpochPlan {
+        epoch: Epoch(last.0 + 1),
+        replicas: state.settings.replicas,
+        nodes,
+        handed_off: BTreeSet::new(),
+    });
+}
+
+fn check_room_for_epoch(state: &ClusterState) -> Result<(), Rejection> {
+    if state.epochs.len() < LIVE_EPOCHS {
+        return Ok(());
+    }
+    let oldest = state.epochs.first().map_or(Epoch(0), |plan| plan.epoch);
+    Err(format!(
+        "{LIVE_EPOCHS} epochs are already in use; a new one can begin when the handoff from epoch \
+         {oldest} has finished"
+    ))
+}
+
+fn check_count(refs: usize) -> Result<(), Rejection> {
+    if refs > MAX_REFS_PER_COMMAND {
+        return Err(format!(
+            "{refs} refs in one command, at most {MAX_REFS_PER_COMMAND} are allowed"
+        ));
+    }
+    Ok(())
+}

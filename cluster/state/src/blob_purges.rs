@@ -1,0 +1,274 @@
+//! Purges of blobs: the hashes that no node may store or serve, and which nodes have erased them.
+//!
+//! A purge names hashes, not digests, so it covers every namespace. It stays in force until it
+//! is lifted: a node that was down, a restored volume or a client may bring the bytes back at any
+//! time.
+//!
+//! Purges have numbers of their own. Log indices would be the obvious choice, but they start
+//! again when a cluster is recovered from a survivor, while this state is kept.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use serde::{Deserialize, Serialize};
+use weir_core::{Digest, DigestFunction, NodeId, types::digest::hex};
+
+use super::{ChunkErasure, ClusterState};
+
+/// Most purges in force. They are part of the cluster state, which travels whole: about 100 KB.
+pub const MAX_BLOB_PURGES: usize = 1_000;
+
+/// Hash of some content by any digest function, in any namespace.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ContentHash(#[serde(with = "serde_bytes")] pub [u8; 32]);
+
+/// The purges in force, and the progress of each node.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BlobPurges {
+    /// Number of the latest purge, even if it was lifted.
+    latest: u64,
+    hashes: BTreeMap<ContentHash, BlobPurge>,
+    /// For each member, the number up to which it has erased all purges from its disk.
+    erased: BTreeMap<NodeId, u64>,
+    /// See [`Self::chunk_search`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) search: Option<u64>,
+    /// See [`Self::chunk_erasure`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) erasure: Option<ChunkErasure>,
+    /// See [`Self::purged_chunks`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) chunks: Option<Digest>,
+}
+
+/// The purge of one blob. The blob's hashes by different digest functions share it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BlobPurge {
+    #[serde(rename = "n")]
+    pub number: u64,
+    /// Unix second, for people.
+    #[serde(rename = "t")]
+    pub at: u64,
+    /// `true` if the blob is known to be too small for chunks.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_small: bool,
+}
+
+impl BlobPurges {
+    /// `true` if no purge is in force.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.hashes.is_empty()
+    }
+
+    #[must_use]
+    pub fn contains(&self, hash: &[u8; 32]) -> bool {
+        self.hashes.contains_key(&ContentHash(*hash))
+    }
+
+    /// The purged hashes, ascending.
+    pub fn hashes(&self) -> impl Iterator<Item = ContentHash> {
+        self.hashes.keys().copied()
+    }
+
+    /// The purges in force with their hashes, oldest first.
+    #[must_use]
+    pub fn list(&self) -> BTreeMap<BlobPurge, BTreeSet<ContentHash>> {
+        let mut list: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (hash, purge) in &self.hashes {
+            list.entry(*purge).or_default().insert(*hash);
+        }
+        list
+    }
+
+    /// These hashes, and all that were purged together with one of them.
+    #[must_use]
+    pub fn with_aliases(&self, hashes: &BTreeSet<ContentHash>) -> BTreeSet<ContentHash> {
+        let known = hashes.iter().filter_map(|hash| self.hashes.get(hash));
+        let known: BTreeSet<_> = known.collect();
+        let aliases = self
+            .hashes
+            .iter()
+            .filter(|(_, purge)| known.contains(purge));
+        aliases
+            .map(|(hash, _)| hash)
+            .chain(hashes)
+            .copied()
+            .collect()
+    }
+
+    /// Number of the latest purge; 0 before the first.
+    #[must_use]
+    pub fn latest(&self) -> u64 {
+        self.latest
+    }
+
+    /// The number up to which a node has erased all purges.
+    #[must_use]
+    pub fn erased_by(&self, node: NodeId) -> u64 {
+        self.erased.get(&node).copied().unwrap_or(0)
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.latest == 0 && self.search.is_none()
+    }
+
+    /// Purges a blob. If it is purged already it gets a new number, so that all nodes search
+    /// their disks again.
+    pub fn add(&mut self, hashes: &BTreeSet<ContentHash>, at: u64) -> Result<(), String> {
+        self.add_sized(hashes, at, false)
+    }
+
+    pub(super) fn add_sized(
+        &mut self,
+        hashes: &BTreeSet<ContentHash>,
+        at: u64,
+        is_small: bool,
+    ) -> Result<(), String> {
+        let functions = DigestFunction::ALL;
+        let hashes = self.with_aliases(hashes);
+        if !(1..=functions.len()).contains(&hashes.len()) {
+            return Err("a purge needs one hash of the blob, or one per digest function".into());
+        }
+        let is_of_nothing =
+            |it: &DigestFunction| hashes.contains(&ContentHash(it.hash_of_nothing()));
+        if functions.iter().any(is_of_nothing) {
+            return Err("the empty blob is never stored and cannot be purged".into());
+        }
+        let is_new = !hashes.iter().any(|hash| self.hashes.contains_key(hash));
+        if is_new && self.list().len() >= MAX_BLOB_PURGES {
+            return Err(format!(
+                "{MAX_BLOB_PURGES} purges are active, which is the limit; list them with `weir \
+                 blob purges`, and lift old ones with `weir blob unpurge`"
+            ));
+        }
+        self.latest += 1;
+        let number = self.latest;
+        let purged = hashes.into_iter().map(|hash| {
+            (
+                hash,
+                BlobPurge {
+                    number,
+                    at,
+                    is_small,
+                },
+            )
+        });
+        self.hashes.extend(purged);
+        Ok(())
+    }
+
+    /// Lifts the purges that have any of these hashes. Each must be purged.
+    pub(super) fn lift(&mut self, hashes: &BTreeSet<ContentHash>) -> Result<(), String> {
+        if let Some(unknown) = hashes.iter().find(|hash| !self.contains(&hash.0)) {
+            return Err(format!("{unknown} is not purged; see `weir blob purges`"));
+        }
+        for hash in self.with_aliases(hashes) {
+            self.hashes.remove(&hash);
+        }
+        if self.hashes.values().all(|purge| purge.is_small) {
+            self.chunks = None;
+        }
+        Ok(())
+    }
+}
+
+/// Records that a member has erased all purges up to a number.
+pub(super) fn mark_erased(state: &mut ClusterState, id: NodeId, number: u64) -> Result<(), String> {
+    let (members, purges) = (&state.members, &mut state.blob_purges);
+    if !members.contains_key(&id) {
+        return Err(format!("node {id} is not a member"));
+    }
+    if !(1..=purges.latest).contains(&number) {
+        return Err(format!("there is no purge {number}"));
+    }
+    purges.erased.retain(|id, _| members.contains_key(id));
+    let erased = purges.erased.entry(id).or_default();
+    *erased = number.max(*erased);
+    Ok(())
+}
+
+impl fmt::Display for ContentHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::member;
+
+    fn hashes(numbers: &[u16]) -> BTreeSet<ContentHash> {
+        let hash = |number: &u16| DigestFunction::Sha256.hash(&number.to_le_bytes());
+        numbers.iter().map(hash).map(ContentHash).collect()
+    }
+
+    #[test]
+    fn the_hashes_of_a_blob_are_renewed_and_lifted_together() {
+        let mut purges = BlobPurges::default();
+        purges.add(&hashes(&[1, 2]), 10).unwrap();
+        purges.add(&hashes(&[3]), 20).unwrap();
+        purges.add(&hashes(&[2]), 30).unwrap();
+        let expected = [
+            (
+                BlobPurge {
+                    number: 2,
+                    at: 20,
+                    is_small: false,
+                },
+                hashes(&[3]),
+            ),
+            (
+                BlobPurge {
+                    number: 3,
+                    at: 30,
+                    is_small: false,
+                },
+                hashes(&[1, 2]),
+            ),
+        ];
+        assert_eq!(purges.list(), expected.into());
+        assert!(purges.lift(&hashes(&[1, 4])).is_err());
+        purges.lift(&hashes(&[1])).unwrap();
+        assert_eq!(BTreeSet::from_iter(purges.hashes()), hashes(&[3]));
+        assert_eq!(purges.latest(), 3);
+    }
+
+    #[test]
+    fn invalid_purges_and_those_over_the_limit_change_nothing() {
+        let mut purges = BlobPurges::default();
+        let empty = ContentHash(DigestFunction::Blake3.hash_of_nothing());
+        for invalid in [hashes(&[]), hashes(&[1, 2, 3]), [empty].into()] {
+            assert!(purges.add(&invalid, 0).is_err());
+        }
+        assert!(purges.is_unused());
+        for number in 1..=MAX_BLOB_PURGES as u16 {
+            purges.add(&hashes(&[number]), 0).unwrap();
+        }
+        let full = purges.clone();
+        let refusal = purges.add(&hashes(&[0]), 0).unwrap_err();
+        assert!(refusal.contains("weir blob unpurge"), "{refusal}");
+        assert_eq!(purges, full);
+        purges.add(&hashes(&[1]), 0).unwrap();
+    }
+
+    #[test]
+    fn only_members_report_erasure_and_only_of_known_purges() {
+        let (mut state, id) = (ClusterState::default(), NodeId(1));
+        state.members.insert(id, member(1));
+        for number in [1, 2] {
+            state.blob_purges.add(&hashes(&[number]), 0).unwrap();
+        }
+        assert!(mark_erased(&mut state, NodeId(2), 1).is_err());
+        assert!(mark_erased(&mut state, id, 3).is_err());
+        mark_erased(&mut state, id, 2).unwrap();
+        mark_erased(&mut state, id, 1).unwrap();
+        assert_eq!(state.blob_purges.erased_by(id), 2);
+    }
+}

@@ -1,0 +1,183 @@
+//! Protects: no pin weakens another, in any cluster version, and a ref has a bounded size.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    ClusterTime,
+    tests::{Machine, key, value},
+};
+
+fn new_pin(name: &str, owner: &str, until: Option<u64>, note: &str) -> NewPin {
+    let (name, owner, note) = (name.into(), owner.into(), note.into());
+    NewPin {
+        id: PinId { name, owner },
+        pin: Pin { until, note },
+        force: false,
+    }
+}
+
+/// A cluster of this version with one ref.
+struct OneRef(Machine);
+
+impl OneRef {
+    fn new(version: ClusterVersion) -> Self {
+        let mut machine = Machine::founded();
+        machine.state.version = version;
+        let (keys, value) = (vec![key("a")], value("released"));
+        machine.done(Command::SetRefs { keys, value });
+        Self(machine)
+    }
+
+    fn get(&self) -> Ref {
+        self.0.rows[&key("a")].clone()
+    }
+
+    fn selected(&self) -> Vec<(RefKey, u64)> {
+        vec![(key("a"), self.get().revision)]
+    }
+
+    fn pin(&mut self, new: &NewPin, now: u64) {
+        for command in self.0.state.pinning(vec![(key("a"), self.get())], new, now) {
+            self.0.state.check_version(&command).unwrap();
+            self.0.done(command);
+        }
+    }
+}
+
+#[test]
+fn a_pin_is_shortened_only_by_force_before_and_after_finalize() {
+    // The pin that is there, the new one, force, and the result.
+    let cases = [
+        ((None, "4.2"), (Some(30), "4.3"), false, (None, "4.2")),
+        ((Some(90), "4.2"), (Some(30), ""), false, (Some(90), "4.2")),
+        ((Some(30), "4.2"), (None, "4.3"), false, (None, "4.3")),
+        ((Some(30), "4.2"), (Some(90), ""), false, (Some(90), "4.2")),
+        ((None, "4.2"), (None, "4.3"), false, (None, "4.3")),
+        ((Some(9), "ended"), (Some(30), ""), false, (Some(30), "")),
+        ((None, "4.2"), (Some(30), ""), true, (Some(30), "")),
+    ];
+    let newest = ClusterVersion::NEWEST;
+    for (version, name) in [(ClusterVersion(5), ""), (newest, ""), (newest, "named")] {
+        for (held, (until, note), force, expected) in cases {
+            let mut one = OneRef::new(version);
+            one.pin(&new_pin(name, "", held.0, held.1), 0);
+            let new = NewPin {
+                force,
+                ..new_pin(name, "", until, note)
+            };
+            one.pin(&new, 10);
+            let found = one.get();
+            let pins: Vec<_> = found.pins().map(|(_, it)| (it.until, &*it.note)).collect();
+            assert_eq!(pins, [expected], "{new:?} over {held:?} in {version}");
+        }
+    }
+}
+
+#[test]
+fn of_two_concurrent_pins_the_longer_stays() {
+    let mut one = OneRef::new(ClusterVersion::NEWEST);
+    let seen = vec![(key("a"), one.get())];
+    for until in [None, Some(30)] {
+        let new = new_pin("", "", until, "");
+        for command in one.0.state.pinning(seen.clone(), &new, 0) {
+            one.0.done(command);
+        }
+    }
+    assert!(one.get().is_pinned_at(31));
+}
+
+#[test]
+fn names_and_owners_wait_for_finalize() {
+    let one = OneRef::new(ClusterVersion(5));
+    for (name, owner) in [("4.2", ""), ("", "token:ci")] {
+        let new = new_pin(name, owner, None, "");
+        let mut commands = one.0.state.pinning(vec![(key("a"), one.get())], &new, 0);
+        commands.push(new.id.removal(one.selected()));
+        assert_eq!(commands.len(), 2);
+        for command in commands {
+            let refusal = one.0.state.check_version(&command).unwrap_err();
+            assert!(refusal.contains("weir finalize"), "{refusal}");
+        }
+    }
+}
+
+#[test]
+fn a_node_whose_clock_is_ahead_drops_no_pin() {
+    let mut one = OneRef::new(ClusterVersion::NEWEST);
+    one.pin(&new_pin("4.2", "", Some(100), ""), 0);
+    let mut command = Command::AddPin {
+        refs: one.selected(),
+        new: new_pin("4.3", "", None, ""),
+        now: 1_000,
+    };
+    let (earliest, latest) = (50, 1_000);
+    command.set_time(ClusterTime { earliest, latest });
+    one.0.done(command);
+    assert_eq!(one.get().pins().count(), 2);
+}
+
+#[test]
+fn clients_leave_room_for_operators_and_ended_pins_make_room() {
+    let (owner, long_note) = ("token:ci", "n".repeat(MAX_NOTE_BYTES));
+    let bytes = 3 + MAX_NOTE_BYTES;
+    let by_bytes = MAX_CLIENT_PIN_BYTES / (bytes + owner.len());
+    let rest = (MAX_PIN_BYTES - by_bytes * (bytes + owner.len())) / bytes;
+    for (note, of_clients, in_all) in [
+        ("", MAX_CLIENT_PINS, MAX_PINS),
+        (&*long_note, by_bytes, by_bytes + rest),
+    ] {
+        let mut found = OneRef::new(ClusterVersion::NEWEST).get();
+        for (owner, expected) in [(owner, of_clients), ("", in_all)] {
+            for number in 0..=MAX_PINS {
+                found.add_pin(&new_pin(&format!("{number:03}"), owner, Some(9), note), 0);
+            }
+            assert_eq!(found.pins().count(), expected);
+        }
+        // On a full ref, a pin can still be extended.
+        found.add_pin(&new_pin("000", owner, None, note), 0);
+        found.add_pin(&new_pin("new", owner, None, note), 9);
+        let names: Vec<_> = found.pins().map(|(id, _)| &*id.name).collect();
+        assert_eq!(names, ["000", "new"]);
+    }
+}
+
+#[test]
+fn a_long_name_or_note_is_refused() {
+    let mut one = OneRef::new(ClusterVersion::NEWEST);
+    for (name, note) in [(MAX_NAME_BYTES + 1, 0), (1, MAX_NOTE_BYTES + 1)] {
+        let new = new_pin(&"n".repeat(name), "", None, &"n".repeat(note));
+        let refs = one.selected();
+        let reason = one.0.refused(Command::AddPin { refs, new, now: 0 });
+        assert!(reason.contains("is longer than"), "{reason}");
+    }
+}
+
+proptest! {
+    /// A ref resists a push and a removal exactly while a pin holds that was not removed.
+    #[test]
+    fn a_ref_stays_while_any_pin_holds(
+        steps in prop::collection::vec((0..3_usize, 0..2_usize, prop::option::of(1..9_u64)), 0..12),
+        now in 0..10_u64,
+    ) {
+        let mut one = OneRef::new(ClusterVersion::NEWEST);
+        let mut ends = BTreeMap::new();
+        for (name, owner, until) in steps {
+            let new = new_pin(["", "4.2", "4.3"][name], ["", "token:ci"][owner], until, "");
+            if until.is_some() {
+                one.pin(&new, 0);
+                let end = ends.entry(new.id).or_insert(until);
+                *end = until.max(*end);
+            } else {
+                ends.remove(&new.id);
+                let removal = new.id.removal(one.selected());
+                one.0.done(removal);
+            }
+        }
+        let holds = ends.values().any(|end| Some(now) < *end);
+        let removal = one.0.state.removal(one.selected(), "", Some(now));
+        prop_assert_eq!(one.0.clone().done(removal).rows.is_empty(), holds);
+        let (keys, value) = (vec![key("a")], value("rebuilt"));
+        prop_assert_eq!(one.0.done(Command::PushRefs { keys, value, now }).rows.is_empty(), holds);
+    }
+}

@@ -1,0 +1,128 @@
+//! Impact of the loss of a node or a zone, by placement alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use weir_core::{NodeId, Slot};
+
+use super::Placement;
+use crate::ClusterState;
+
+/// Impact of the loss of some nodes at once, whether they are up or not.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailureImpact {
+    /// Number of members that are lost.
+    pub nodes: u64,
+    /// Number of Raft voters that are lost.
+    pub voters: u64,
+    /// Slots that lose every copy.
+    pub slots_lost: u64,
+    /// Slots that keep a single copy.
+    pub slots_single: u64,
+    /// `true` if pushes would wait, for want of a majority of voters.
+    pub majority_lost: bool,
+    /// `true` if uploads would be refused, as fewer nodes are left than copies are
+    /// durable before an answer.
+    pub uploads_stop: bool,
+    /// `true` if new blobs would be in fewer zones than otherwise.
+    pub fewer_zones: bool,
+}
+
+/// Impact of losing each zone that has a member or an owner, by name.
+#[must_use]
+pub fn impact_by_zone(
+    state: &ClusterState,
+    placement: &Placement,
+    voters: &BTreeSet<NodeId>,
+) -> BTreeMap<String, FailureImpact> {
+    let owner = |id| Some(placement.zones()[placement.zone(id)?].clone());
+    let member = |id: &NodeId| Some(state.members.get(id)?.zone.clone());
+    impact_by(state, placement, voters, member, owner)
+}
+
+/// Impact of losing each single node.
+#[must_use]
+pub fn impact_by_node(
+    state: &ClusterState,
+    placement: &Placement,
+    voters: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, FailureImpact> {
+    impact_by(state, placement, voters, |id| Some(*id), Some)
+}
+
+/// Impact of losing each group of nodes. A member's zone may be another one than it
+/// has as an owner, until the next epoch.
+fn impact_by<K: Ord + Clone>(
+    state: &ClusterState,
+    placement: &Placement,
+    voters: &BTreeSet<NodeId>,
+    group_of_member: impl Fn(&NodeId) -> Option<K>,
+    group_of_owner: impl Fn(NodeId) -> Option<K>,
+) -> BTreeMap<K, FailureImpact> {
+    let mut impacts: BTreeMap<K, FailureImpact> = BTreeMap::new();
+    for id in state.members.keys() {
+        if let Some(group) = group_of_member(id) {
+            let impact = impacts.entry(group).or_default();
+            impact.nodes += 1;
+            impact.voters += u64::from(voters.contains(id));
+        }
+    }
+    let width = placement.width();
+    let acks = (state.settings.write_quorum as usize).clamp(1, width.max(1));
+    let groups: Vec<K> = placement.nodes().filter_map(&group_of_owner).collect();
+    for group in &groups {
+        let left = || (0..).zip(&groups).filter(|(_, other)| *other != group);
+        let zones: BTreeSet<_> = left()
+            .map(|(number, _): (usize, _)| placement.nodes[number].zone)
+            .collect();
+        let impact = impacts.entry(group.clone()).or_default();
+        impact.uploads_stop = left().count() < acks;
+        impact.fewer_zones = zones.len() < acks.min(placement.zones().len());
+    }
+    for slot in Slot::all() {
+        let owners = placement.owner_numbers(slot);
+        let owners = owners.iter().map(|number| &groups[usize::from(*number)]);
+        for (index, group) in owners.clone().enumerate() {
+            // Each group once: where it comes first.
+            if owners.clone().take(index).any(|earlier| earlier == group) {
+                continue;
+            }
+            let copies = owners.clone().filter(|owner| *owner == group).count();
+            if let Some(impact) = impacts.get_mut(group) {
+                impact.slots_lost += u64::from(copies == width);
+                impact.slots_single += u64::from(copies + 1 == width);
+            }
+        }
+    }
+    let all = voters.len() as u64;
+    for impact in impacts.values_mut() {
+        impact.majority_lost = impact.voters > 0 && 2 * (all - impact.voters) <= all;
+    }
+    impacts
+}
+
+/// Number of slots whose last copies may go with a node: those it owns in a live
+/// epoch, while every other owner of that epoch is among the `gone`. Older epochs
+/// count as well, because blobs may not have moved on from them yet.
+#[must_use]
+pub fn last_copies(placements: &[Arc<Placement>], node: NodeId, gone: &BTreeSet<NodeId>) -> u64 {
+    let lost = |placement: &Placement, slot| {
+        let mut owners = placement.owners(slot);
+        owners.clone().any(|owner| owner == node)
+            && owners.all(|owner| owner == node || gone.contains(&owner))
+    };
+    let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
+    slots.count() as u64
+}
+
+/// Number of slots that none of these nodes owns in some live epoch.
+#[must_use]
+pub fn slots_without(placements: &[Arc<Placement>], nodes: &BTreeSet<NodeId>) -> u64 {
+    let lost = |placement: &Placement, slot| !placement.owners(slot).any(|it| nodes.contains(&it));
+    let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
+    slots.count() as u64
+}

@@ -1,0 +1,250 @@
+//! Removals of action results: agreed rules that readers apply.
+//!
+//! A node that was away may still hold a result that was removed, and a store that is rebuilt
+//! from its files has those back which it had dropped. So nobody looks for the copies: a removal
+//! stays, and results that it covers are misses. It covers none that was written by a node which
+//! knew of it; each result says which removals its writer knew. No clock decides.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use weir_core::types::{digest::hex, glob::Glob};
+
+use super::refs::is_within;
+
+/// Most removals at once.
+pub const MAX_PURGES: usize = 1_000;
+
+/// Most actions that one removal names.
+pub const MAX_PURGED_ACTIONS: usize = 100;
+
+/// Longest name of an instance or identity in a removal, in bytes.
+const MAX_NAME_BYTES: usize = 1_024;
+
+/// Removals of action results, oldest first.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Purges(Vec<Purge>);
+
+/// A removal of action results.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Purge {
+    /// Number of the removal; a later one has a higher number.
+    #[serde(rename = "r")]
+    pub revision: u64,
+    #[serde(rename = "f")]
+    pub results: ResultFilter,
+}
+
+/// Filter for action results. What is left open fits all.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResultFilter {
+    /// This instance and those below it.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
+    /// Identity of the writer, with one `*` for anything.
+    #[serde(rename = "b", default, skip_serializing_if = "String::is_empty")]
+    pub written_by: String,
+    /// Unix seconds of their writes in cluster time, both included.
+    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<u64>,
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
+    /// Hashes of actions, sorted.
+    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
+    pub actions: Vec<ActionHash>,
+}
+
+/// Hash of an action.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ActionHash(#[serde(with = "serde_bytes")] pub [u8; 32]);
+
+impl fmt::Display for ActionHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.0))
+    }
+}
+
+/// Fields of a stored result that a removal compares.
+#[derive(Clone, Copy, Debug)]
+pub struct WrittenResult<'a> {
+    pub instance: &'a str,
+    pub action: ActionHash,
+    /// Unix second.
+    pub written_at: u64,
+    pub written_by: &'a str,
+}
+
+impl Purges {
+    /// The newest removal, 0 before the first: what a writer notes in a result.
+    #[must_use]
+    pub fn newest(&self) -> u64 {
+        self.0.last().map_or(0, |purge| purge.revision)
+    }
+
+    /// `true` if a removal covers a result whose writer knew those up to `known`.
+    #[must_use]
+    pub fn cover(&self, result: WrittenResult<'_>, known: u64) -> bool {
+        let unknown = self.0.iter().rev();
+        let mut unknown = unknown.take_while(|purge| purge.revision > known);
+        unknown.any(|purge| purge.results.fits(result))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds a removal with a number from a Unix second. A log index would start again in a cluster
+    /// that keeps the blobs of a lost one, whose results would seem to know of the removal.
+    pub(crate) fn add_at(&mut self, second: u64, results: ResultFilter) -> Result<(), String> {
+        self.add(second.saturating_mul(1 << 20), results)
+    }
+
+    /// Adds a removal, in the place of those that it includes.
+    #[doc(hidden)]
+    pub fn add(&mut self, revision: u64, mut results: ResultFilter) -> Result<(), String> {
+        results.actions.sort_unstable();
+        results.actions.dedup();
+        let instance = results.instance.as_deref().unwrap_or_default();
+        if instance.len().max(results.written_by.len()) > MAX_NAME_BYTES {
+            return Err(format!("a name is longer than {MAX_NAME_BYTES} bytes"));
+        }
+        if results.actions.len() > MAX_PURGED_ACTIONS {
+            return Err(format!(
+                "more than {MAX_PURGED_ACTIONS} actions; remove them in several steps"
+            ));
+        }
+        let is_left = |purge: &&Purge| !results.includes(&purge.results);
+        let left = self.0.iter().filter(is_left);
+        if left.clone().count() >= MAX_PURGES {
+            return Err(format!(
+                "{MAX_PURGES} removals are active, which is the limit; a broader one, such as \
+                 everything of an instance, replaces those that it includes"
+            ));
+        }
+        let mut left: Vec<_> = left.cloned().collect();
+        let revision = revision.max(self.newest().saturating_add(1));
+        left.push(Purge { revision, results });
+        self.0 = left;
+        Ok(())
+    }
+}
+
+impl ResultFilter {
+    /// `true` if the filter fits a result.
+    #[must_use]
+    pub fn fits(&self, result: WrittenResult<'_>) -> bool {
+        let instance = self.instance.as_deref();
+        let (since, until) = (self.since.unwrap_or(0), self.until.unwrap_or(u64::MAX));
+        instance.is_none_or(|prefix| is_within(result.instance, prefix))
+            && (since..=until).contains(&result.written_at)
+            && (self.written_by.is_empty()
+                || Glob::new(self.written_by.clone()).fits(result.written_by))
+            && (self.actions.is_empty() || self.actions.binary_search(&result.action).is_ok())
+    }
+
+    /// `true` if each result that fits `other` fits this one as well, as far as is easy to see.
+    fn includes(&self, other: &Self) -> bool {
+        let holds_instance = match (&self.instance, &other.instance) {
+            (None, _) => true,
+            (Some(prefix), Some(other)) => is_within(other, prefix),
+            (Some(_), None) => false,
+        };
+        let is_in = |action| self.actions.binary_search(action).is_ok();
+        holds_instance
+            && (self.written_by.is_empty() || self.written_by == other.written_by)
+            && self.since.unwrap_or(0) <= other.since.unwrap_or(0)
+            && self.until.unwrap_or(u64::MAX) >= other.until.unwrap_or(u64::MAX)
+            && (self.actions.is_empty()
+                || !other.actions.is_empty() && other.actions.iter().all(is_in))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NAMES: [&str; 4] = ["", "a", "a/b", "b"];
+
+    fn filters() -> impl Strategy<Value = ResultFilter> {
+        let second = || proptest::option::of(0..4_u64);
+        let action = (0..3_u8).prop_map(|number| ActionHash([number; 32]));
+        (
+            proptest::option::of(proptest::sample::select(&NAMES[..])),
+            proptest::sample::select(&["", "*", "a", "b*"][..]),
+            second(),
+            second(),
+            proptest::collection::btree_set(action, 0..3),
+        )
+            .prop_map(|(instance, by, since, until, actions)| ResultFilter {
+                instance: instance.map(str::to_owned),
+                written_by: by.to_owned(),
+                since,
+                until,
+                actions: actions.into_iter().collect(),
+            })
+    }
+
+    fn results() -> impl Strategy<Value = WrittenResult<'static>> {
+        let name = || proptest::sample::select(&NAMES[..]);
+        (name(), name(), 0..5_u64, 0..3_u8).prop_map(|(instance, written_by, at, action)| {
+            WrittenResult {
+                instance,
+                action: ActionHash([action; 32]),
+                written_at: at,
+                written_by,
+            }
+        })
+    }
+
+    proptest! {
+        /// Removals that others took the place of are not missed, and what is written with
+        /// knowledge of a removal is not covered by it.
+        #[test]
+        fn a_result_is_covered_by_each_later_removal_that_fits(
+            filters in proptest::collection::vec(filters(), 0..8),
+            result in results(),
+            known in 0..9_u64,
+        ) {
+            let mut purges = Purges::default();
+            for (revision, filter) in (1..).zip(&filters) {
+                purges.add(revision, filter.clone()).unwrap();
+                prop_assert_eq!(purges.newest(), revision);
+            }
+            let later = filters.iter().skip(known as usize);
+            let is_covered = later.into_iter().any(|filter| filter.fits(result));
+            prop_assert_eq!(purges.cover(result, known), is_covered);
+        }
+    }
+
+    #[test]
+    fn removals_are_limited_and_a_wide_one_takes_the_place_of_many() {
+        let mut purges = Purges::default();
+        let of = |number: u64| ResultFilter {
+            since: Some(number),
+            until: Some(number),
+            ..ResultFilter::default()
+        };
+        for number in 0..MAX_PURGES as u64 {
+            purges.add(number + 1, of(number)).unwrap();
+        }
+        let refused = purges.add(5_000, of(5_000)).unwrap_err();
+        assert!(
+            refused.contains("replaces those that it includes"),
+            "{refused}"
+        );
+        purges.add(5_001, ResultFilter::default()).unwrap();
+        assert_eq!(purges.0.len(), 1);
+        let many = (0..=MAX_PURGED_ACTIONS as u8).map(|number| ActionHash([number; 32]));
+        let many = ResultFilter {
+            actions: many.collect(),
+            ..ResultFilter::default()
+        };
+        assert!(purges.add(5_002, many).is_err());
+    }
+}

@@ -1,0 +1,120 @@
+//! Conversion between stored refs and the rows of the admin API and of backups.
+
+use weir_core::Digest;
+use weir_proto::cluster::{self as proto, NamedPin, RefRow};
+
+use crate::{
+    Pin, PinId, Ref, RefKey, RefKind, RefValue, archive::ArchiveId, refs::manifest::ArtifactParts,
+};
+
+pub fn row(key: RefKey, found: Ref) -> RefRow {
+    // Older programs read `pin` alone, and must not see less protection than there is.
+    let pin = found.longest_pin().map(|pin| proto::Pin {
+        until: pin.until.unwrap_or_default(),
+        note: pin.note.clone(),
+    });
+    let pins = match found.named_pins.is_empty() {
+        true => Vec::new(),
+        false => found.pins().map(|(id, pin)| named_pin(id, pin)).collect(),
+    };
+    let kind = match key.kind {
+        RefKind::Blob => "blob",
+        RefKind::Directory => "directory",
+        RefKind::BuildStream1 => "buildstream1",
+    };
+    let (value, qualifiers) = (found.value, key.qualifiers.into_iter());
+    RefRow {
+        revision: found.revision,
+        kind: kind.into(),
+        instance: key.instance,
+        uri: key.uri,
+        qualifiers: qualifiers
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect(),
+        digest: value.digest.to_string(),
+        blob: value.digest.key(),
+        manifest: value.manifest.map_or_else(String::new, |blob| blob.key()),
+        index_only: value.index_only,
+        expire_at: value.expire_at.unwrap_or_default(),
+        pushed_at: value.pushed_at,
+        pushed_by: value.pushed_by,
+        pin,
+        pins,
+        without: found.without.names().collect(),
+        kept_by: Vec::new(),
+        lacks: String::new(),
+        archive: found.archive.map_or(0, |id| id.0),
+    }
+}
+
+pub fn named_pin(id: &PinId, pin: &Pin) -> NamedPin {
+    NamedPin {
+        name: id.name.clone(),
+        owner: id.owner.clone(),
+        until: pin.until.unwrap_or_default(),
+        note: pin.note.clone(),
+    }
+}
+
+/// All pins of a row, whichever version wrote it.
+pub fn pins_of_row(row: &RefRow) -> Vec<NamedPin> {
+    match &row.pin {
+        Some(pin) if row.pins.is_empty() => vec![NamedPin {
+            until: pin.until,
+            note: pin.note.clone(),
+            ..NamedPin::default()
+        }],
+        _ => row.pins.clone(),
+    }
+}
+
+/// The key of a row; an error says what is wrong with it.
+fn key_of_row(row: &RefRow) -> Result<RefKey, String> {
+    let kind = match &*row.kind {
+        "blob" => RefKind::Blob,
+        "directory" => RefKind::Directory,
+        "buildstream1" => RefKind::BuildStream1,
+        other => {
+            return Err(format!(
+                "refs of kind {other:?} are unknown to this version"
+            ));
+        }
+    };
+    let qualifiers = row.qualifiers.iter().map(|text| {
+        let (name, value) = text.split_once('=').ok_or("a qualifier has no value")?;
+        Ok((name.to_owned(), value.to_owned()))
+    });
+    let qualifiers: Result<_, String> = qualifiers.collect();
+    Ok(RefKey::new(kind, &row.instance, &row.uri, qualifiers?))
+}
+
+/// The ref of a row, with this revision; an error says what is wrong with it.
+pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
+    let (key, pins) = (key_of_row(&row)?, pins_of_row(&row));
+    let manifest = (!row.manifest.is_empty()).then(|| digest(&row.manifest));
+    let value = RefValue {
+        digest: digest(&row.blob)?,
+        manifest: manifest.transpose()?,
+        index_only: row.index_only,
+        expire_at: Some(row.expire_at).filter(|at| *at > 0),
+        pushed_at: row.pushed_at,
+        pushed_by: row.pushed_by,
+    };
+    let mut found = Ref::new(value, revision);
+    found.archive = (row.archive > 0).then_some(ArchiveId(row.archive));
+    let without = row.without.iter();
+    found.without = without
+        .filter_map(|it| ArtifactParts::of_name(it))
+        .collect();
+    for pin in pins {
+        let (name, owner, note) = (pin.name, pin.owner, pin.note);
+        let until = (pin.until > 0).then_some(pin.until);
+        found.set_pin(PinId { name, owner }, Pin { until, note });
+    }
+    Ok((key, found))
+}
+
+pub fn digest(key: &str) -> Result<Digest, String> {
+    let digest = Digest::parse_key(key).map_err(|error| error.to_string())?;
+    digest.ok_or_else(|| format!("{key:?} names no blob"))
+}

@@ -1,0 +1,102 @@
+//! Settings of the remote downloader.
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use super::{SettingError, allow_list::AllowEntry};
+
+/// Most entries in [`Downloads::allow`]: each download and redirect goes through them.
+pub const MAX_ALLOW_ENTRIES: usize = 128;
+
+/// Values of [`Downloads::max_bytes`]. A file must fit into a node's temporary space.
+pub(super) const MAX_BYTES: RangeInclusive<u64> = 1..=8 << 30;
+
+/// Values of [`Downloads::timeout_seconds`].
+pub(super) const TIMEOUT_SECONDS: RangeInclusive<u32> = 1..=6 * 3_600;
+
+/// The origins that nodes may download from, and the limits of a download.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Downloads {
+    /// Each is an [`AllowEntry`], as the operator wrote it. Empty turns downloads off.
+    pub allow: Vec<String>,
+    pub max_bytes: u64,
+    pub timeout_seconds: u32,
+}
+
+impl Downloads {
+    /// The entries of [`Self::allow`].
+    pub fn entries(&self) -> impl Iterator<Item = AllowEntry> {
+        self.allow.iter().filter_map(|entry| entry.parse().ok())
+    }
+
+    /// Parses `off`, or entries separated by commas or blanks.
+    pub(super) fn set_allow(&mut self, text: &str) -> Result<(), SettingError> {
+        if text == "off" {
+            self.allow.clear();
+            return Ok(());
+        }
+        let entries = text.split(|c: char| c == ',' || c.is_whitespace());
+        let entries = entries.filter(|entry| !entry.is_empty());
+        let entries: Vec<_> = entries.map(str::to_owned).collect();
+        if check_entries(&entries)? == 0 {
+            return Err(SettingError::AllowList(
+                "the list has no origin; expected off, or origins such as https://github.com"
+                    .into(),
+            ));
+        }
+        self.allow = entries;
+        Ok(())
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        check_entries(&self.allow).map_err(|error| format!("downloads.allow: {error}"))?;
+        if !MAX_BYTES.contains(&self.max_bytes) || !TIMEOUT_SECONDS.contains(&self.timeout_seconds)
+        {
+            return Err(format!(
+                "downloads are limited to {} bytes and {} seconds, expected {MAX_BYTES:?} and \
+                 {TIMEOUT_SECONDS:?}",
+                self.max_bytes, self.timeout_seconds
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Validates an allow-list, and returns its number of origins.
+fn check_entries(entries: &[String]) -> Result<usize, SettingError> {
+    if entries.len() > MAX_ALLOW_ENTRIES {
+        return Err(SettingError::AllowList(format!(
+            "the list has {} entries; expected at most {MAX_ALLOW_ENTRIES}",
+            entries.len()
+        )));
+    }
+    let mut origins = 0;
+    for (number, entry) in (1..).zip(entries) {
+        let parsed = entry.parse().map_err(|expected| {
+            // User information and queries may hold secrets.
+            let entry = match entry.contains(['@', '?']) {
+                true => format!("entry {number}"),
+                false => format!("{entry:?}"),
+            };
+            SettingError::AllowList(format!("{entry}: expected {expected}"))
+        })?;
+        origins += usize::from(matches!(parsed, AllowEntry::Origin(_)));
+    }
+    Ok(origins)
+}
+
+impl Default for Downloads {
+    fn default() -> Self {
+        Self {
+            allow: Vec::new(),
+            max_bytes: 2 << 30,
+            timeout_seconds: 600,
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! [`Consensus`] of one node in memory, for tests: the same rules, no disk, no network.
+//!
+//! The quorum can be taken away and given back, to test how a service behaves in a
+//! minority.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use weir_core::{ClusterId, Error, NodeId, types::error::QuorumError};
+
+use crate::{
+    ClusterState, ClusterVersion, Command, Member, MemberStatus, Ref, RefKey, Response, Settings,
+    apply::apply,
+    consensus::{Consensus, Roles},
+};
+
+/// In-memory consensus: one node, one mutex, no log.
+pub struct MemoryConsensus {
+    node: NodeId,
+    // A blocking mutex: applying is short and synchronous, never held across an await.
+    applied: Mutex<Applied>,
+    state: watch::Sender<Arc<ClusterState>>,
+    quorum: AtomicBool,
+    /// `true` if all members are shown as voters, and not this node alone.
+    all_vote: AtomicBool,
+    barriers: AtomicU64,
+}
+
+#[derive(Default)]
+struct Applied {
+    state: ClusterState,
+    rows: BTreeMap<RefKey, Ref>,
+    revision: u64,
+}
+
+/// The command that begins a cluster of the newest version, without access rules.
+#[must_use]
+pub fn init_cluster(cluster: ClusterId, settings: Settings) -> Command {
+    Command::InitCluster {
+        cluster,
+        version: ClusterVersion::NEWEST,
+        settings,
+        access: String::new(),
+    }
+}
+
+/// A member in a zone of its own.
+#[must_use]
+pub fn member(number: u64) -> Member {
+    Member {
+        name: format!("node-{number}"),
+        zone: format!("zone-{number}"),
+        host: format!("host-{number}"),
+        weight: 1,
+        peer_address: "127.0.0.1:1".into(),
+        client_address: "127.0.0.1:2".into(),
+        admin_address: "127.0.0.1:3".into(),
+        status: MemberStatus::Active,
+        boot: 0,
+    }
+}
+
+impl MemoryConsensus {
+    /// A node of no cluster yet.
+    #[must_use]
+    pub fn empty(node: NodeId) -> Self {
+        Self {
+            node,
+            applied: Mutex::default(),
+            state: watch::Sender::new(Arc::default()),
+            quorum: AtomicBool::new(true),
+            all_vote: AtomicBool::new(false),
+            barriers: AtomicU64::new(0),
+        }
+    }
+
+    /// A cluster whose members are all active, in one epoch. The first is this node.
+    pub fn founded(settings: Settings, members: Vec<(NodeId, Member)>) -> Result<Self, Error> {
+        let Some((node, _)) = members.first() else {
+            return Err(Error::Invalid("a cluster has at least one member".into()));
+        };
+        let this = Self::empty(*node);
+        let cluster = ClusterId(1);
+        this.apply(init_cluster(cluster, settings))?;
+        let nodes = members.iter().map(|(id, _)| *id).collect();
+        for (id, member) in members {
+            this.apply(Command::AddMember { id, member })?;
+        }
+        this.apply(Command::Activate { nodes })?;
+        Ok(this)
+    }
+
+    /// Takes the quorum away or gives it back. Without one, proposals and
+    /// barriers answer [`Error::NoQuorum`] at once; applied state stays readable.
+    pub fn set_quorum(&self, there: bool) {
+        self.quorum.store(there, Ordering::SeqCst);
+    }
+
+    /// Shows all members as voters from now on.
+    pub fn promote_all(&self) {
+        self.all_vote.store(true, Ordering::SeqCst);
+    }
+
+    /// Number of read barriers passed, to see which calls use them.
+    #[must_use]
+    pub fn barriers(&self) -> u64 {
+        self.barriers.load(Ordering::SeqCst)
+    }
+
+    fn apply(&self, command: Command) -> Result<Response, Error> {
+        let mut applied = self.applied.lock();
+        let Applied {
+            state,
+            rows,
+            revision,
+        } = &mut *applied;
+        *revision += 1;
+        let effects = apply(state, rows, *revision, command)?;
+        for (key, row) in effects.rows {
+            match row {
+                Some(row) => rows.insert(key, row),
+                None => rows.remove(&key),
+            };
+        }
+        if effects.changed {
+            self.state.send_replace(Arc::new(state.clone()));
+        }
+        Ok(effects.response)
+    }
+
+    fn need_quorum(&self, doing: &'static str) -> Result<(), Error> {
+        if self.quorum.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        Err(Error::NoQuorum(QuorumError {
+            doing,
+            needed: 1,
+            got: 0,
+            causes: vec![(self.node, "its quorum was taken away".into())],
+        }))
+    }
+}
+
+#[async_trait]
+impl Consensus for MemoryConsensus {
+    async fn propose(&self, command: Command) -> Result<Response, Error> {
+        self.need_quorum("agree on a change")?;
+        self.apply(command)
+    }
+
+    async fn barrier(&self) -> Result<(), Error> {
+        self.need_quorum("confirm a read")?;
+        self.barriers.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
+        Ok(self.applied.lock().rows.get(key).cloned())
+    }
+
+    async fn applied_refs(
+        &self,
+        after: Option<&RefKey>,
+        most: usize,
+    ) -> Result<Vec<(RefKey, Ref)>, Error> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let applied = self.applied.lock();
+        let page = applied.rows.range::<RefKey, _>((from, Bound::Unbounded));
+        let page = page.map(|(key, row)| (key.clone(), row.clone()));
+        Ok(page.take(most).collect())
+    }
+
+    fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.state.subscribe()
+    }
+
+    fn roles(&self) -> Roles {
+        let quorum = self.quorum.load(Ordering::SeqCst);
+        let applied = self.applied.lock();
+        let others = applied.state.members.keys().copied();
+        let mut learners: Vec<_> = others.filter(|id| *id != self.node).collect();
+        let mut voters = vec![self.node];
+        if self.all_vote.load(Ordering::SeqCst) {
+            voters.append(&mut learners);
+        }
+        Roles {
+            leader: quorum.then_some(self.node),
+            voters,
+            learners,
+            term: 1,
+            last_applied: applied.revision,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::Digest;
+
+    use super::*;
+    use crate::{RefKind, RefValue, testing::states::joining_member as member};
+
+    #[tokio::test]
+    async fn a_lost_quorum_stops_proposals_and_barriers_but_not_reads() {
+        let members = vec![(NodeId(1), member("one", "a"))];
+        let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
+        let key = RefKey::new(RefKind::Blob, "", "urn:x", vec![]);
+        let set = Command::SetRefs {
+            keys: vec![key.clone()],
+            value: RefValue {
+                digest: Digest::of(b"x"),
+                manifest: None,
+                index_only: false,
+                expire_at: None,
+                pushed_at: 0,
+                pushed_by: String::new(),
+            },
+        };
+        let Response::Done { revision } = consensus.propose(set.clone()).await.unwrap() else {
+            panic!("a push was refused");
+        };
+        consensus.set_quorum(false);
+        let error = consensus.propose(set).await.unwrap_err();
+        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        let error = consensus.barrier().await.unwrap_err();
+        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_eq!(consensus.roles().leader, None);
+        let row = consensus.applied_ref(&key).unwrap().unwrap();
+        assert_eq!(row.revision, revision);
+        consensus.set_quorum(true);
+        consensus.barrier().await.unwrap();
+        assert_eq!(consensus.barriers(), 1);
+    }
+
+    #[tokio::test]
+    async fn watchers_see_each_change_of_state_once_it_is_acknowledged() {
+        let consensus = MemoryConsensus::empty(NodeId(1));
+        let mut state = consensus.state();
+        consensus
+            .propose(init_cluster(ClusterId(7), Settings::default()))
+            .await
+            .unwrap();
+        assert!(state.has_changed().unwrap());
+        assert_eq!(state.borrow_and_update().cluster, Some(ClusterId(7)));
+    }
+}

@@ -1,0 +1,9 @@
+//! Test doubles: consensus without a log ([`MemoryConsensus`]), and ready-made states.
+
+mod archive;
+mod consensus;
+#[doc(hidden)]
+pub mod states;
+
+pub use archive::{archive_config, set_archive};
+pub use consensus::{MemoryConsensus, init_cluster, member};

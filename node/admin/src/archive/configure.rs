@@ -1,0 +1,163 @@
+//! `weir archive set`: checks the bucket, and decides whether this cluster may use it.
+
+use std::ops::RangeInclusive;
+
+use tonic::Status;
+use weir_archive::{
+    backups,
+    bucket::Bucket,
+    marker::{self, Marker},
+};
+use weir_proto::cluster::SetArchiveRequest;
+use weir_state::{
+    ClusterVersion, Command,
+    archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource},
+};
+
+use super::{failure, from_message};
+use crate::{Admin, to_status};
+
+const YEAR_SECONDS: u32 = 366 * 86_400;
+const GRACE_SECONDS: RangeInclusive<u32> = 1..=YEAR_SECONDS;
+const BACKUP_SECONDS: RangeInclusive<u32> = 60..=YEAR_SECONDS;
+
+impl Admin {
+    pub(crate) async fn set_archive(&self, request: SetArchiveRequest) -> Result<String, Status> {
+        let mut config = from_message(request.config.clone().unwrap_or_default());
+        check(&config).map_err(Status::invalid_argument)?;
+        let state = self.fresh_state().await?;
+        if state.version < ClusterVersion::OUTSIDE_SOURCES {
+            return Err(Status::failed_precondition(
+                "an archive needs `weir finalize` after the upgrade",
+            ));
+        }
+        if (request.discard_later_history || config.scrub_bytes.is_some())
+            && !state.has_deletion_proofs()
+        {
+            return Err(Status::failed_precondition(
+                "--discard-later-history and --scrub need `weir finalize` after the upgrade",
+            ));
+        }
+        let bucket = Bucket::open(&config.bucket).await.map_err(failure)?;
+        let found = Marker::read(&bucket).await.map_err(failure)?;
+        let has_packs = marker::has_packs(&bucket).await.map_err(failure)?;
+        let current = state.archive.as_ref().map(|archive| &archive.config);
+        config.id = match (&found, current) {
+            (Some(marker), _) => marker.id,
+            // Its marker was deleted.
+            (None, Some(current))
+                if request.take_over && current.bucket.url == config.bucket.url =>
+            {
+                current.id
+            }
+            (None, _) if has_packs => {
+                return Err(Status::failed_precondition(
+                    "this prefix has packs but no archive.json; choose an empty prefix or, if it \
+                     is this cluster's archive, add --take-over",
+                ));
+            }
+            (None, _) => ArchiveId(rand::random_range(1..=u32::MAX)),
+        };
+        if let Some(current) = current.filter(|current| current.id != config.id)
+            && self.has_refs_in(current.id).await?
+        {
+            return Err(Status::failed_precondition(format!(
+                "refs are archived in {}, and this is not that archive or a copy of it; run `weir \
+                 archive remove` first or, if its archive.json was deleted, add --take-over",
+                current.bucket.url
+            )));
+        }
+        let (cluster, url) = (self.parts.cluster, config.bucket.url.clone());
+        let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
+        let is_known = current.is_some_and(|current| current.id == config.id);
+        let mut discarded = None;
+        let message = match foreign {
+            Some(marker) if !request.take_over && (request.read_only || is_known) => {
+                if request.discard_later_history {
+                    return Err(not_owned(marker, &url));
+                }
+                format!(
+                    "the archive at {url} is read-only here, because it belongs to cluster {}",
+                    marker.owner()
+                )
+            }
+            Some(marker) if !request.take_over => return Err(not_owned(marker, &url)),
+            _ => {
+                if request.discard_later_history {
+                    let backups = backups::list(&bucket).await.map_err(failure)?;
+                    discarded = backups.first().map(|newest| newest.id.sequence);
+                } else if request.take_over || !is_known {
+                    self.check_take_over(&bucket, &config, has_packs).await?;
+                }
+                // Writing the marker also proves the permission to write.
+                let claimed = Marker::claim(&bucket, found.as_ref(), config.id, &state);
+                claimed.await.map_err(failure)?;
+                format!(
+                    "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
+                )
+            }
+        };
+        let configure = ArchiveStep::Configure {
+            config: Box::new(config),
+        };
+        let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
+        let request = discarded.map(|_| ArchiveStep::Request);
+        for step in [configure].into_iter().chain(settle).chain(request) {
+            self.propose(Command::ChangeArchive { step }).await?;
+        }
+        Ok(message)
+    }
+
+    /// Fails if this cluster's garbage collection would delete refs that it has never seen.
+    async fn check_take_over(
+        &self,
+        bucket: &Bucket,
+        config: &ArchiveConfig,
+        has_packs: bool,
+    ) -> Result<(), Status> {
+        let history = self.parts.archive.check_history(bucket, config).await;
+        if history.map_err(failure)?.0.is_empty()
+            && has_packs
+            && !self.has_refs_in(config.id).await?
+        {
+            return Err(Status::failed_precondition(
+                "the bucket has packs but no backup, so it may have later history than this \
+                 cluster; to give up those packs, add --discard-later-history",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn has_refs_in(&self, archive: ArchiveId) -> Result<bool, Status> {
+        let mut pages = self.parts.archive.pages();
+        while let Some(page) = pages.next().await.map_err(to_status)? {
+            if page.iter().any(|(_, found)| found.archive == Some(archive)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn not_owned(marker: &Marker, url: &str) -> Status {
+    Status::failed_precondition(format!(
+        "{url} holds the archive of cluster {}; choose another prefix or, to replace that cluster, \
+         run `weir restore {url}` first and then add --take-over",
+        marker.owner()
+    ))
+}
+
+fn check(config: &ArchiveConfig) -> Result<(), &'static str> {
+    if !GRACE_SECONDS.contains(&config.grace_seconds) {
+        return Err("expected a grace period from 1s to 1y");
+    }
+    if !BACKUP_SECONDS.contains(&config.backup_seconds) {
+        return Err("expected a backup interval from 1min to 1y");
+    }
+    match &config.bucket.credentials {
+        CredentialSource::File { path, .. } if !path.starts_with('/') => Err(
+            "expected the absolute path of a credentials file, environment, or instance-metadata",
+        ),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,234 @@
+//! The long operations on the archive: sync, verify and remove. Each ends when its caller
+//! disconnects.
+
+use std::{mem, sync::Arc};
+
+use parking_lot::Mutex;
+use tonic::Status;
+use weir_archive::verify::{Finding, Repairs};
+use weir_core::types::printable::printable;
+use weir_proto::cluster::{
+    ArchiveUpdate, DamagedObject, IncompleteRef, VerifyArchiveRequest, VerifyArchiveResponse,
+};
+use weir_service::sources::BlobSource;
+use weir_state::{
+    ClusterState, Command, Ref, RefKey,
+    archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
+};
+
+use super::{Updates, failure, with_progress};
+use crate::{Admin, to_status};
+
+/// Most findings in one message: with the longest keys 2 MiB.
+const FINDINGS: usize = 128;
+
+fn update(message: String) -> ArchiveUpdate {
+    ArchiveUpdate { message }
+}
+
+fn progress_of(state: &ClusterState) -> Result<&ArchiveProgress, Status> {
+    let progress = state.archive.as_ref().map(|archive| &archive.progress);
+    progress.ok_or_else(|| Status::failed_precondition(NO_ARCHIVE))
+}
+
+/// The totals so far, and the findings that were not sent yet.
+fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse {
+    let mut found = found.lock();
+    VerifyArchiveResponse {
+        damaged: mem::take(&mut found.damaged),
+        incomplete: mem::take(&mut found.incomplete),
+        ..*found
+    }
+}
+
+/// Adds a finding. `true` if a message is full.
+fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
+    match finding {
+        Finding::Pack { of, bytes } => {
+            (found.packs, found.total_packs) = (found.packs + 1, of);
+            found.bytes += bytes;
+        }
+        Finding::Refs(count) => found.refs += count,
+        Finding::Damaged { name, problem } => found.damaged.push(DamagedObject { name, problem }),
+        Finding::Incomplete { key, missing_blobs } => found.incomplete.push(IncompleteRef {
+            instance: key.instance,
+            uri: key.uri,
+            missing_blobs,
+        }),
+    }
+    found.damaged.len() + found.incomplete.len() >= FINDINGS
+}
+
+impl Admin {
+    pub(crate) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
+        let (admin, state) = (Arc::clone(self), self.parts.consensus.state());
+        let progress = move || {
+            let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
+            update(format!("{waiting} refs are waiting"))
+        };
+        with_progress(progress, |_| async move {
+            let purge = admin.fresh_state().await?.blob_purges.latest();
+            let done = admin.full_round().await?;
+            let problem = match (done.waiting_refs, done.damaged_refs) {
+                (0, 0) if done.erased_purge < purge => {
+                    let why = done.remains_of(purge).unwrap_or("see `weir blob purges`");
+                    format!("purged blobs are not yet erased from the bucket: {why}")
+                }
+                (0, 0) => {
+                    let (refs, packs) = (done.archived_refs, done.packs);
+                    let kept = done.undeleted.map(|why| format!("; garbage stays: {why}"));
+                    let kept = kept.unwrap_or_default();
+                    return Ok(update(format!(
+                        "{refs} refs are archived in {packs} packs{kept}"
+                    )));
+                }
+                (waiting, 0) => {
+                    format!(
+                        "{waiting} refs cannot be archived: a blob is lost, purged or out of reach; see `weir ref verify --pinned`"
+                    )
+                }
+                (_, damaged) => {
+                    format!("{damaged} archived refs are damaged; run `weir archive verify`")
+                }
+            };
+            Err(Status::failed_precondition(problem))
+        })
+    }
+
+    /// Requests a full round, and waits for its end.
+    async fn full_round(&self) -> Result<ArchiveProgress, Status> {
+        let step = ArchiveStep::Request;
+        progress_of(&*self.fresh_state().await?)?;
+        self.propose(Command::ChangeArchive { step }).await?;
+        let mut states = self.parts.consensus.state();
+        let asked = states
+            .borrow()
+            .archive
+            .as_ref()
+            .map(|it| (it.config.id, it.requested));
+        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, asked) {
+            (Some(now), Some((id, request))) => {
+                now.config.id != id || now.progress.covered >= request
+            }
+            _ => true,
+        };
+        let state = states
+            .wait_for(has_ended)
+            .await
+            .map(|state| Arc::clone(&state));
+        let state = state.map_err(|_| Status::unavailable("the node is stopping"))?;
+        let progress = progress_of(&state)?;
+        match &progress.error {
+            Some(error) => Err(Status::failed_precondition(error)),
+            None => Ok(progress.clone()),
+        }
+    }
+
+    pub(crate) fn verify_archive(
+        self: &Arc<Self>,
+        request: VerifyArchiveRequest,
+    ) -> Updates<VerifyArchiveResponse> {
+        let (admin, found) = (Arc::clone(self), Arc::<Mutex<_>>::default());
+        let so_far = Arc::clone(&found);
+        with_progress(
+            move || take_findings(&so_far),
+            |sender| async move {
+                progress_of(&*admin.fresh_state().await?)?;
+                let report = |finding| {
+                    let is_full = add_finding(&mut found.lock(), finding);
+                    let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
+                    async move {
+                        if let Some(message) = message {
+                            let _ = sender.send(Ok(message)).await;
+                        }
+                    }
+                };
+                let damaged = admin.parts.archive.verify(!request.quick, report).await;
+                let repairs = damaged.map_err(failure)?;
+                if request.repair {
+                    let findings = take_findings(&found);
+                    let _ = sender.send(Ok(findings)).await;
+                    admin.retire_damaged(repairs).await?;
+                    admin.full_round().await?;
+                }
+                Ok(take_findings(&found))
+            },
+        )
+    }
+
+    async fn retire_damaged(&self, repairs: Repairs) -> Result<(), Status> {
+        let state = self.fresh_state().await?;
+        // Nobody can tell whether a pack without a table has a purged blob.
+        let is_purging = progress_of(&state)?.erased_purge < state.blob_purges.latest();
+        let unreadable = if is_purging {
+            repairs.unreadable
+        } else {
+            Vec::new()
+        };
+        for (packs, at) in [(repairs.damaged, self.now()), (unreadable, 0)] {
+            if !packs.is_empty() {
+                let step = ArchiveStep::Retire {
+                    round: None,
+                    packs,
+                    at,
+                };
+                self.propose(Command::ChangeArchive { step }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_archive(self: &Arc<Self>, force: bool) -> Updates<ArchiveUpdate> {
+        let (admin, copied) = (Arc::clone(self), Arc::new(Mutex::new(0_u64)));
+        let so_far = Arc::clone(&copied);
+        let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
+        with_progress(progress, |_| async move {
+            let mut pass = None;
+            // Marks last only until the next retention pass has ended.
+            loop {
+                let state = admin.fresh_state().await?;
+                progress_of(&state)?;
+                let next = state.retention.next_pass();
+                if force || pass.replace(next) == Some(next) {
+                    break;
+                }
+                *copied.lock() = 0;
+                let mut pages = admin.parts.archive.pages();
+                while let Some(page) = pages.next().await.map_err(to_status)? {
+                    for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
+                        admin.bring_back(key, found, next).await?;
+                        *copied.lock() += 1;
+                    }
+                }
+            }
+            let step = ArchiveStep::Remove { pass };
+            admin.propose(Command::ChangeArchive { step }).await?;
+            Ok(update(
+                "the archive is turned off; the bucket was not changed".into(),
+            ))
+        })
+    }
+
+    /// Copies the closure of an archived ref to the nodes, and marks it for a retention pass.
+    async fn bring_back(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
+        let archive = &self.parts.archive;
+        let copy = async {
+            let closure = archive.closure(found).await?;
+            let mut closure = closure.ok_or_else(|| anyhow::anyhow!("its manifest is lost"))?;
+            let source: Arc<dyn BlobSource> = archive.reader.clone();
+            source.sort(&mut closure).await;
+            self.parts.transfers.copy(&source, &closure).await?;
+            match self.parts.retention.mark(&closure, pass).await? {
+                Some(blob) => anyhow::bail!("no node has its blob {blob}"),
+                None => Ok(()),
+            }
+        };
+        copy.await.map_err(|error: anyhow::Error| {
+            Status::failed_precondition(format!(
+                "{} cannot be copied back: {error:#}; the archive stays on, unless you add --force \
+                 and lose such refs",
+                printable(&key.uri)
+            ))
+        })
+    }
+}

@@ -1,0 +1,134 @@
+//! The gRPC service behind `weir ref files`, `log`, `get` and `diff`, on the admin port and on the
+//! client ports.
+
+use std::sync::Arc;
+
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status, service::interceptor::InterceptedService};
+use weir_api::{
+    browse::{Browser, Instance, catalog::Selector},
+    grpc::{arguments::connection, with_permit},
+};
+use weir_core::{Digest, types::digest};
+use weir_proto::cluster::{
+    FindArtifactsRequest, FindArtifactsResponse, FoundArtifact, PeekBlobsRequest,
+    ReadBlobsResponse,
+    browse_server::{Browse, BrowseServer},
+};
+use weir_reapi::inspect::{self, BATCH_BLOBS, BATCH_BYTES, Source, Target};
+use weir_server::listen::admission::Limits;
+
+use super::{Admit, service::reject_web_pages, to_status};
+
+const MAX_ARTIFACTS: usize = 1_000;
+
+/// Searches that run at once on one port. Others wait.
+const SEARCHES: usize = 4;
+
+type Pieces = BoxStream<'static, Result<ReadBlobsResponse, Status>>;
+
+pub struct BrowseService {
+    browser: Arc<Browser>,
+    limits: Arc<Limits>,
+    turns: Semaphore,
+}
+
+impl BrowseService {
+    pub fn server(
+        browser: &Arc<Browser>,
+        limits: &Arc<Limits>,
+    ) -> InterceptedService<BrowseServer<Self>, Admit> {
+        let service = Self {
+            browser: Arc::clone(browser),
+            limits: Arc::clone(limits),
+            turns: Semaphore::new(SEARCHES),
+        };
+        BrowseServer::with_interceptor(service, |request| {
+            reject_web_pages(&request).map(|()| request)
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Browse for BrowseService {
+    async fn find_artifacts(
+        &self,
+        request: Request<FindArtifactsRequest>,
+    ) -> Result<Response<FindArtifactsResponse>, Status> {
+        let viewer = connection(request.extensions())?;
+        let FindArtifactsRequest {
+            instance,
+            project,
+            element,
+            key,
+        } = request.into_inner();
+        let instance = self.browser.instance(&viewer, &instance)?;
+        if element.is_empty() && key.is_empty() {
+            return Err(Status::invalid_argument("name an element or a key"));
+        }
+        let selector = Selector {
+            project,
+            element,
+            key,
+        };
+        let _turn = self.turns.acquire().await;
+        let found = instance.select(&selector).await.map_err(to_status)?;
+        if found.is_partial {
+            let text = "too many artifacts match; give the start of a key";
+            return Err(Status::resource_exhausted(text));
+        }
+        let found = found.listed.into_iter().take(MAX_ARTIFACTS);
+        let artifacts = found.map(|mut it| {
+            let (Target::Message(blob) | Target::Directory(blob)) = it.target;
+            FoundArtifact {
+                name: it.names.swap_remove(0),
+                digest: digest::pack(&[blob]).into(),
+                buildstream1: matches!(it.target, Target::Directory(_)),
+            }
+        });
+        let artifacts = artifacts.collect();
+        Ok(Response::new(FindArtifactsResponse { artifacts }))
+    }
+
+    type PeekBlobsStream = Pieces;
+
+    async fn peek_blobs(
+        &self,
+        request: Request<PeekBlobsRequest>,
+    ) -> Result<Response<Pieces>, Status> {
+        let viewer = connection(request.extensions())?;
+        let request = request.into_inner();
+        let instance = self.browser.instance(&viewer, &request.instance)?;
+        let blobs = digest::unpack(&request.digests);
+        let blobs = blobs.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let bytes = blobs.iter().fold(0, |sum, it| it.size.saturating_add(sum));
+        if blobs.len() > 1 && (blobs.len() > BATCH_BLOBS || bytes > BATCH_BYTES) {
+            return Err(Status::invalid_argument(format!(
+                "ask for one blob, or for at most {BATCH_BLOBS} of {BATCH_BYTES} bytes in all"
+            )));
+        }
+        let share = self
+            .limits
+            .answers
+            .share_of(&viewer.caller(instance.name())?);
+        let permit = share.acquire(2 * bytes.min(BATCH_BYTES)).await?;
+        let pieces = pieces(&instance, &blobs).await?;
+        Ok(with_permit(pieces, permit))
+    }
+}
+
+async fn pieces(instance: &Instance, blobs: &[Digest]) -> Result<Pieces, inspect::Error> {
+    let piece = |data, ends| Ok(ReadBlobsResponse { data, ends });
+    if let [blob] = blobs {
+        let content = instance.open(*blob).await?.err_into();
+        let content = content.and_then(move |data| async move { piece(data, false) });
+        let end = stream::iter([piece(Default::default(), true)]);
+        return Ok(content.chain(end).boxed());
+    }
+    let contents = stream::iter(instance.read(blobs).await?);
+    Ok(contents.map(move |data| piece(data, true)).boxed())
+}

@@ -1,0 +1,106 @@
+//! Reachability check of a node that asks to join.
+//!
+//! Without it, a node that no other can connect to would become a member and be down
+//! for everybody from then on. `weir join` serves the node's peer port while it waits for its
+//! response, and says there which node it is; earlier versions only listen.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use weir_net::dial;
+use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
+
+use super::client;
+
+/// Connection attempts: one lost packet must not refuse a node.
+const TRIES: u32 = 3;
+const TRY_LIMIT: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// Deadline of one attempt to ask the new node who it is, with the name lookup.
+const IDENTIFY_LIMIT: Duration = Duration::from_secs(8);
+
+/// Deadline of the name lookup, apart from that of the connection. The new node waits 30 s.
+const LOOKUP_LIMIT: Duration = Duration::from_secs(12);
+
+/// Connects to the peer address that a new node advertises.
+pub(super) async fn check(address: &str) -> Result<(), Status> {
+    let (mut why, mut found) = (String::new(), Vec::new());
+    for _ in 0..TRIES {
+        if found.is_empty() {
+            let Ok(lookup) = timeout(LOOKUP_LIMIT, dial::resolve(address)).await else {
+                why = format!("no response from DNS in {} s", LOOKUP_LIMIT.as_secs());
+                break;
+            };
+            match lookup {
+                Ok(addresses) => found.extend(addresses),
+                Err(error) => {
+                    why = error.to_string();
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            }
+        }
+        match timeout(TRY_LIMIT, dial::tcp(&found)).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => why = error.to_string(),
+            Err(_) => why = format!("no response in {} s", TRY_LIMIT.as_secs()),
+        }
+        sleep(PAUSE).await;
+    }
+    Err(Status::failed_precondition(format!(
+        "cannot connect to the new node at its peer address {address:?}: {why}. Set \
+         advertise.peer in its weir.toml to a name or an address that every node can connect to"
+    )))
+}
+
+/// Checks that the new node itself is at the address, and not some other listener.
+pub(super) async fn check_identity(address: &str, node_id: u64) -> Result<(), Status> {
+    let identify = async || -> anyhow::Result<u64> {
+        let (channel, _) = client::connect(address).await?;
+        let response = JoiningClient::new(channel)
+            .identify(IdentifyRequest {})
+            .await;
+        Ok(response?.into_inner().node_id)
+    };
+    let mut outcome = timeout(IDENTIFY_LIMIT, identify()).await;
+    if !matches!(outcome, Ok(Ok(_))) {
+        sleep(PAUSE).await;
+        outcome = timeout(IDENTIFY_LIMIT, identify()).await;
+    }
+    let what = match outcome {
+        Ok(Ok(found)) if found == node_id => return Ok(()),
+        Ok(Ok(found)) => format!("another node ({found:016x})"),
+        Ok(Err(_)) | Err(_) => "another program".to_owned(),
+    };
+    Err(Status::failed_precondition(format!(
+        "from here, the new node's peer address {address:?} leads to {what}. Set advertise.peer \
+         in its weir.toml to a name or an address that leads to it from every node"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // Nobody accepts: that the port is open is enough.
+        check(&address).await.unwrap();
+        drop(listener);
+        for wrong in [&*address, "rack1-box3", ""] {
+            let refused = check(wrong).await.unwrap_err();
+            assert_eq!(refused.code(), Code::FailedPrecondition);
+            for part in [wrong, "advertise.peer"] {
+                assert!(refused.message().contains(part), "{refused}");
+            }
+        }
+    }
+}

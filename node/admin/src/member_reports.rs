@@ -1,0 +1,185 @@
+//! Reports of all members, collected at one moment.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::time::timeout;
+use weir_core::{
+    Error, NodeId,
+    report::{CompressionRatio, Report, VolumeState},
+};
+use weir_state::{Member, consensus::Roles, placement::view::View};
+
+use super::AdminParts;
+
+/// Deadline for a member's report. A member that exceeds it counts as down.
+pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Time after its start in which a node of a healthy cluster may know no leader, or be
+/// unreachable for peers that are still backing off.
+const STARTING_SECONDS: u64 = 5;
+
+/// The reports of all members, beside the placement view and the Raft roles.
+pub(super) struct MemberReports {
+    pub(super) view: Arc<View>,
+    pub(super) roles: Roles,
+    /// The report of each member, or why there is none.
+    pub(super) by_node: BTreeMap<NodeId, Result<Report, String>>,
+}
+
+/// Bytes that owners still have to fetch, and their transfer rate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct PendingTransfer {
+    pub(super) bytes: u64,
+    pub(super) bytes_per_second: u64,
+}
+
+impl PendingTransfer {
+    /// Estimated seconds until the transfer ends; none while nothing is fetched.
+    pub(super) fn seconds(self) -> Option<u64> {
+        (self.bytes > 0 && self.bytes_per_second > 0)
+            .then(|| self.bytes.div_ceil(self.bytes_per_second))
+    }
+}
+
+impl MemberReports {
+    pub(super) async fn collect(parts: &AdminParts) -> Self {
+        // The watched view follows a change a moment later, and an operator who
+        // has just made a change wants to see it.
+        let state = parts.consensus.state().borrow().clone();
+        let known = parts.view.borrow().clone();
+        let view = Arc::new(View::from_state(parts.me, &state, Some(&known)));
+        let members: Vec<_> = view.state().members.keys().copied().collect();
+        let asked: FuturesUnordered<_> = members
+            .into_iter()
+            .map(|id| async move { (id, fetch_report(parts, id).await) })
+            .collect();
+        let mut reports = Self {
+            by_node: asked.collect().await,
+            // After the reports, which may have taken long enough for an election.
+            roles: parts.consensus.roles(),
+            view,
+        };
+        reports.estimate_lacking_bytes();
+        reports
+    }
+
+    /// A node knows how many blobs it lacks before it knows their sizes: assumes the mean size
+    /// in the cluster for those. Repair counts uncompressed bytes.
+    fn estimate_lacking_bytes(&mut self) {
+        let bytes = self.sum(|report| report.bytes.max(report.uncompressed_bytes));
+        let mean = bytes / self.sum(|report| report.blobs).max(1);
+        for Report { repair, .. } in self.by_node.values_mut().flatten() {
+            if repair.lacking_bytes == 0 {
+                repair.lacking_bytes = repair.lacking_blobs.saturating_mul(mean.max(1));
+            }
+        }
+    }
+
+    /// The leader, if this node can reach it. One that only sends heartbeats takes no pushes
+    /// from here.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.roles.leader.filter(|id| self.is_up(*id))
+    }
+
+    pub(super) fn members(&self) -> &BTreeMap<NodeId, Member> {
+        &self.view.state().members
+    }
+
+    pub(super) fn report(&self, id: NodeId) -> Option<&Report> {
+        self.by_node.get(&id)?.as_ref().ok()
+    }
+
+    /// Reports of the members that answer.
+    pub(super) fn answers(&self) -> impl Iterator<Item = (NodeId, &Report)> {
+        let reports = self.by_node.iter();
+        reports.filter_map(|(id, report)| Some((*id, report.as_ref().ok()?)))
+    }
+
+    /// The sum of a figure over the members that respond.
+    pub(super) fn sum(&self, of: fn(&Report) -> u64) -> u64 {
+        let figures = self.answers().map(|(_, report)| of(report));
+        figures.fold(0, u64::saturating_add)
+    }
+
+    /// The mean compression on the members that respond.
+    pub(super) fn compression(&self) -> CompressionRatio {
+        CompressionRatio::of(self.answers().map(|(_, report)| report))
+    }
+
+    pub(super) fn is_up(&self, id: NodeId) -> bool {
+        self.report(id).is_some()
+    }
+
+    /// `true` if a node answers and has only just started.
+    pub(super) fn is_starting(&self, id: NodeId) -> bool {
+        self.report(id).is_some_and(is_starting)
+    }
+
+    /// `true` if a node answers and its volume works, so that its copies count.
+    pub(super) fn serves(&self, id: NodeId) -> bool {
+        self.report(id)
+            .is_some_and(|report| report.volume.is_working())
+    }
+
+    /// `true` if a node accepts new blobs now.
+    pub(super) fn takes_blobs(&self, id: NodeId) -> bool {
+        self.report(id)
+            .is_some_and(|report| report.volume == VolumeState::Ok)
+    }
+
+    /// Bytes that all nodes together hold before they evict.
+    pub(super) fn high_water_bytes(&self) -> u64 {
+        let reports = self.answers().map(|(_, report)| report);
+        reports.map(|report| report.usage.high_water_bytes).sum()
+    }
+
+    pub(super) fn pending_transfer(&self) -> PendingTransfer {
+        self.answers()
+            .fold(PendingTransfer::default(), |left, (_, report)| {
+                PendingTransfer {
+                    bytes: left.bytes + report.repair.lacking_bytes,
+                    bytes_per_second: left.bytes_per_second + report.repair.bytes_per_second,
+                }
+            })
+    }
+
+    /// A member's name; of a node that left, its id.
+    pub(super) fn name(&self, id: NodeId) -> String {
+        let member = self.members().get(&id);
+        member.map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    /// Names of the owners in the current epoch whose handoff is not done: they may
+    /// lack blobs that they own.
+    pub(super) fn owners_not_done(&self) -> Vec<String> {
+        let Some(current) = self.view.state().epochs.last() else {
+            return Vec::new();
+        };
+        let owners = current.nodes.keys();
+        let open = owners.filter(|id| !current.handed_off.contains(id));
+        let mut names: Vec<_> = open
+            .filter_map(|id| Some(self.members().get(id)?.name.clone()))
+            .collect();
+        names.sort_unstable();
+        names
+    }
+}
+
+/// `true` if a node has only just started.
+pub(super) fn is_starting(report: &Report) -> bool {
+    report.up_seconds < STARTING_SECONDS
+}
+
+/// Asks one member for its report; the reason as text if there is none.
+pub(super) async fn fetch_report(parts: &AdminParts, id: NodeId) -> Result<Report, String> {
+    if id == parts.me {
+        return Ok((parts.report)());
+    }
+    match timeout(REPORT_DEADLINE, parts.peers.report(id)).await {
+        Ok(Ok(report)) => Ok(report),
+        Ok(Err(Error::Unreachable { cause, .. })) => Err(cause),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("it does not respond".into()),
+    }
+}

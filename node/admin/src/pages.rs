@@ -1,0 +1,48 @@
+//! The HTTP routes of the admin listener: probes, status, metrics and the dashboard.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    http::StatusCode,
+    middleware::{self, Next},
+    response::{IntoResponse, Response as AxumResponse},
+    routing::get,
+};
+use weir_api::http::error_status::Rejection;
+use weir_auth::access::Permission;
+use weir_server::listen::caller::Connection;
+
+use super::{Admin, dashboard, metrics};
+use crate::status::ClusterStatus;
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route("/status", get(status_page))
+        .route("/metrics", get(metrics_page))
+        .route_layer(middleware::from_fn(check_pull))
+        .merge(dashboard::routes())
+        .route("/healthz", get(|| async { "ok\n" }))
+}
+
+/// Lets those pass who may look at the cluster. A browser asks others for a token.
+pub(super) async fn check_pull(request: Request, next: Next) -> AxumResponse {
+    let connection = request.extensions().get::<Connection>();
+    match connection.map(|connection| connection.check_operator(Permission::Pull)) {
+        Some(Ok(())) => next.run(request).await,
+        Some(Err(denied)) => Rejection::from(denied).into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatus> {
+    axum::Json(admin.status().await)
+}
+
+async fn metrics_page(
+    State(admin): State<Arc<Admin>>,
+) -> ([(&'static str, &'static str); 1], String) {
+    let text = admin.metrics_text().await;
+    ([("content-type", metrics::CONTENT_TYPE)], text)
+}

@@ -1,0 +1,108 @@
+//! Who acts on pins, and which refs and pins it may see and change.
+
+use tokio::sync::SemaphorePermit;
+use tonic::Status;
+use weir_auth::access::{Identity, Permission, Permit};
+use weir_server::listen::{Port, caller::Connection};
+use weir_state::Ref;
+
+use crate::Admin;
+
+/// Pages of refs, or lists of blobs, that are read for clients at once. Each of their calls goes
+/// through all refs, and must not crowd out builds.
+pub(crate) const CLIENT_TURNS: usize = 8;
+
+pub(crate) enum Actor {
+    /// Sees and changes everything.
+    Operator,
+    /// On the admin port, sees all pins in the instances in which it may pull.
+    Observer(Connection),
+    /// Sees and changes its own pins in the instances in which it may push.
+    Client(Connection),
+}
+
+impl Actor {
+    /// The actor of a change. Client ports never make an operator, whatever the caller's
+    /// permission: a cluster without access rules gives everybody all of them.
+    pub(super) fn changing(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
+        match connection.port == Port::Admin && connection.check_operator(Permission::Admin).is_ok()
+        {
+            true => Ok(Self::Operator),
+            false => Self::client(connection, instance),
+        }
+    }
+
+    /// The actor of a request that changes nothing.
+    pub(super) fn reading(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
+        match connection.port == Port::Admin && connection.check_operator(Permission::Pull).is_ok()
+        {
+            true => Ok(Self::Observer(connection)),
+            false => Self::client(connection, instance),
+        }
+    }
+
+    /// Fails unless the caller may push in the instance, or in any if it names none.
+    fn client(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
+        let caller = connection.caller(instance.unwrap_or_default())?;
+        if instance.is_none() && may_push_somewhere(&connection) {
+            return Ok(Self::Client(connection));
+        }
+        match caller.check(Permission::Push)? {
+            Permit::Keep => Ok(Self::Client(connection)),
+            // A push may be dropped silently, since it only costs a rebuild.
+            Permit::Skip => Err(Status::permission_denied(format!(
+                "{} needs permission to push in order to pin",
+                connection.identity
+            ))),
+        }
+    }
+
+    /// The owner of the pins that it adds; empty for operators.
+    pub(super) fn owner(&self) -> String {
+        match self {
+            Self::Operator | Self::Observer(_) => String::new(),
+            Self::Client(connection) => connection.identity.to_string(),
+        }
+    }
+
+    pub(super) fn is_client(&self) -> bool {
+        matches!(self, Self::Client(_))
+    }
+
+    pub(crate) fn sees_instance(&self, instance: &str) -> bool {
+        match self {
+            Self::Operator => true,
+            Self::Observer(connection) => connection.may_see(instance),
+            Self::Client(connection) => connection
+                .verdict(instance)
+                .is_ok_and(|verdict| verdict.may >= Some(Permission::Push)),
+        }
+    }
+
+    pub(crate) fn hide_foreign_pins(&self, found: &mut Ref) {
+        if self.is_client() && found.has_pins() {
+            let owner = self.owner();
+            found.retain_pins(|id, _| id.owner == owner);
+        }
+    }
+}
+
+impl Admin {
+    /// Waits for one of the [`CLIENT_TURNS`] if the actor is a client. It is not to be held while
+    /// waiting for the client.
+    pub(crate) async fn client_turn(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
+        match actor.is_client() {
+            true => self.client_turns.acquire().await.ok(),
+            false => None,
+        }
+    }
+}
+
+fn may_push_somewhere(connection: &Connection) -> bool {
+    let rules = connection.access.as_ref().map(|access| &access.rules);
+    let identity = &connection.identity;
+    let highest = rules.and_then(|rules| rules.highest_right(identity, connection.local_port));
+    highest >= Some(Permission::Push)
+        && connection.is_secure
+        && !matches!(identity, Identity::Rejected(_))
+}

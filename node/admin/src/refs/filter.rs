@@ -1,0 +1,95 @@
+//! Which refs a request selects.
+
+use tonic::Status;
+use weir_core::types::glob::Glob;
+use weir_proto::cluster::RefFilter;
+use weir_state::{
+    Ref, RefKey,
+    refs::{
+        artifact_name::{ArtifactName, normal_element},
+        is_within,
+    },
+};
+
+use super::keys::{ArtifactKeys, MAX_KEYS};
+
+/// The conditions of a [`RefFilter`]. One that it leaves out matches all refs.
+pub(crate) struct Filter {
+    uri: Option<Glob>,
+    pushed_by: Option<Glob>,
+    pushed_since: u64,
+    /// This instance and those below it.
+    instance: Option<String>,
+    project: Option<Glob>,
+    element: Option<Glob>,
+    pub(super) keys: ArtifactKeys,
+    pinned: Option<bool>,
+    pin: Option<Glob>,
+    /// Unix second of the request: a pin that has ended by then counts as none.
+    pub(crate) now: u64,
+}
+
+impl Filter {
+    pub(super) fn new(filter: RefFilter, now: u64) -> Result<Self, Status> {
+        if filter.keys.len() > MAX_KEYS {
+            return Err(Status::invalid_argument(format!(
+                "there are {} keys, and one command takes at most {MAX_KEYS}",
+                filter.keys.len()
+            )));
+        }
+        let glob = |text: String| (!text.is_empty()).then(|| Glob::new(text));
+        Ok(Self {
+            uri: glob(filter.uri),
+            pushed_by: glob(filter.pushed_by),
+            pushed_since: filter.pushed_since,
+            instance: filter.instance,
+            project: glob(filter.project),
+            element: glob(normal_element(&filter.element)),
+            keys: ArtifactKeys::new(filter.keys),
+            pinned: filter.pinned,
+            pin: glob(filter.pin),
+            now,
+        })
+    }
+
+    pub(super) fn matches(&self, key: &RefKey, found: &Ref) -> bool {
+        let value = &found.value;
+        let pushed_by = self.pushed_by.as_ref();
+        let mut pins = found.pins();
+        value.pushed_at >= self.pushed_since
+            && pushed_by.is_none_or(|glob| glob.fits(&value.pushed_by))
+            && self
+                .pinned
+                .is_none_or(|is| is == found.is_pinned_at(self.now))
+            && (self.pin.is_none() || pins.any(|(id, pin)| self.matches_pin(&id.name, &pin.note)))
+            && self.matches_key(key)
+    }
+
+    pub(crate) fn matches_pin(&self, name: &str, note: &str) -> bool {
+        let glob = self.pin.as_ref();
+        glob.is_none_or(|glob| glob.fits(pin_label(name, note)))
+    }
+
+    /// `true` if the conditions on names match.
+    pub(super) fn matches_key(&self, key: &RefKey) -> bool {
+        let instance = self.instance.as_deref();
+        instance.is_none_or(|prefix| is_within(&key.instance, prefix))
+            && self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
+            && self.matches_artifact(ArtifactName::of(key))
+    }
+
+    fn matches_artifact(&self, name: Option<ArtifactName<'_>>) -> bool {
+        let Some(name) = name else {
+            return self.project.is_none() && self.element.is_none() && self.keys.is_empty();
+        };
+        let fits = |glob: &Option<Glob>, text: &str| glob.as_ref().is_none_or(|it| it.fits(text));
+        fits(&self.project, name.project)
+            && fits(&self.element, name.element)
+            && (self.keys.is_empty() || !self.keys.matching(name).is_empty())
+    }
+}
+
+/// What a pin is listed and filtered by: its name, or else its note.
+pub fn pin_label<'a>(name: &'a str, note: &'a str) -> &'a str {
+    if name.is_empty() { note } else { name }
+}

@@ -1,0 +1,162 @@
+//! Results of the action cache for operators: find, remove, and say why one is missing.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures::{Stream, TryStreamExt, stream};
+use tonic::Status;
+use weir_auth::access::Access;
+use weir_core::{BlobHash, DigestFunction, Error, NodeId, types::key::ActionKey};
+use weir_proto::cluster::{
+    ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
+};
+use weir_service::result_finder::Finding;
+use weir_state::{
+    Command,
+    action_records::{
+        ResultEvent,
+        codec::{event_messages, filter_of},
+        written,
+    },
+};
+
+use super::{Admin, to_status};
+
+impl Admin {
+    /// The results that fit a filter. Members that do not answer are named among them.
+    pub(super) async fn results(
+        self: &Arc<Self>,
+        filter: ResultFilter,
+    ) -> Result<impl Stream<Item = Result<ResultRow, Status>> + use<>, Status> {
+        let filter = filter_of(filter).map_err(to_status)?;
+        self.fresh_state().await?;
+        let (admin, filter) = (Arc::clone(self), Arc::new(filter));
+        let begin = Some((None, BTreeSet::new()));
+        let pages = stream::try_unfold(begin, move |at: Option<(_, BTreeSet<NodeId>)>| {
+            let (admin, filter) = (Arc::clone(&admin), Arc::clone(&filter));
+            async move {
+                let Some((after, mut silent)) = at else {
+                    return Ok(None);
+                };
+                let results = &admin.parts.results;
+                let found = results.cache.find(&filter, after).await;
+                let records = found.page.found.into_values().map(|found| found.record);
+                let records = records.filter(|record| !results.is_removed(record));
+                let mut rows: Vec<_> = records.map(|record| Ok(row(record))).collect();
+                let silent_now = found.silent.into_iter();
+                rows.extend(silent_now.filter(|node| silent.insert(*node)).map(|node| {
+                    Ok(ResultRow {
+                        silent: admin.name_of(node),
+                        ..ResultRow::default()
+                    })
+                }));
+                let next = found.page.next.map(|next| (Some(next), silent));
+                Ok::<_, Status>(Some((stream::iter(rows), next)))
+            }
+        });
+        Ok(pages.try_flatten())
+    }
+
+    /// Removes the results that fit a filter and were written by now.
+    pub(super) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
+        let results = filter_of(filter).map_err(to_status)?;
+        let purge = match self.fresh_state().await?.has_deletion_proofs() {
+            true => Command::PurgeResultsAt {
+                results,
+                at: self.now(),
+            },
+            false => Command::PurgeResults { results },
+        };
+        self.propose(purge).await?;
+        Ok("the results are removed: clients run these actions again".into())
+    }
+
+    /// Says what clients get that ask for the result of an action, and why.
+    pub(super) async fn explain_result(
+        &self,
+        request: ExplainResultRequest,
+    ) -> Result<ExplainResultResponse, Status> {
+        let state = self.fresh_state().await?;
+        let access = Access::parse(&state.access.text);
+        let access = access.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let ExplainResultRequest { instance, action } = request;
+        let action = BlobHash::parse(&action);
+        let action = action.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // Nobody says by which function the client has hashed: probably by that of the instance.
+        let space = access.keyspace(&instance);
+        let (mut events, mut found) = self.look_up(&instance, action.within(space)).await;
+        for function in DigestFunction::ALL {
+            let is_unknown = events.is_empty() && matches!(found, Ok(Finding::Absent));
+            if is_unknown && function != space.function {
+                let action = action.within(space.hashed_by(function));
+                (events, found) = self.look_up(&instance, action).await;
+            }
+        }
+        let is_found = matches!(found, Ok(Finding::Complete { .. }));
+        let (why, record) = match found {
+            Ok(Finding::Complete { record, .. }) => {
+                let why = "a hit: all blobs that it names are present";
+                (why.into(), Some(record))
+            }
+            Ok(Finding::Removed { record }) => {
+                let why = "a miss: an operator has removed it (weir ac rm, weir ac purge, weir blob purge)";
+                (why.into(), Some(record))
+            }
+            Ok(Finding::Incomplete { record, blob }) => {
+                let why = format!("a miss: no node has blob {blob}, which it names");
+                (why, Some(record))
+            }
+            Ok(Finding::Absent) => {
+                let why = match events.last().map(|event| event.refused.is_some()) {
+                    None => "a miss: no node has a result of this action, or remembers one",
+                    Some(false) => {
+                        "a miss: it was evicted to free space for more recently used data"
+                    }
+                    Some(true) => {
+                        "a miss: the client that had it has no permission to store results"
+                    }
+                };
+                (why.into(), None)
+            }
+            Err(error) => (
+                format!("a miss, while too few nodes respond: {error}"),
+                None,
+            ),
+        };
+        Ok(ExplainResultResponse {
+            result: record.map(row),
+            found: is_found,
+            why,
+            events: event_messages(events),
+        })
+    }
+
+    /// Looks up the result of an action on all nodes, with the events that they remember.
+    async fn look_up(
+        &self,
+        instance: &str,
+        action: BlobHash,
+    ) -> (Vec<ResultEvent>, Result<Finding, Error>) {
+        let results = &self.parts.results;
+        let events = results.cache.events(ActionKey::of(instance, action)).await;
+        (events, results.find(instance, action).await)
+    }
+
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        let state = self.parts.consensus.state().borrow().clone();
+        let member = state.members.get(&node);
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+}
+
+fn row(record: ActionRecord) -> ResultRow {
+    let action = written(&record).map(|written| written.action.to_string());
+    ResultRow {
+        action: action.unwrap_or_default(),
+        instance: record.instance,
+        written_at: record.written_at,
+        written_by: record.written_by,
+        tool: record.tool,
+        silent: String::new(),
+        value_bytes: record.value.map(|value| value.size),
+    }
+}

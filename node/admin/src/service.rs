@@ -1,0 +1,538 @@
+//! The gRPC admin service: decodes requests and calls [`Admin`].
+
+use std::{pin::Pin, sync::Arc};
+
+use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
+use http::header::ORIGIN;
+use serde::Serialize;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+use weir_api::grpc::arguments::connection;
+use weir_auth::{access::Permission, tls::IssuedNames};
+use weir_proto::cluster::{
+    AddPinRequest, AddUpstreamRequest, ArchiveUpdate, ChangeResponse, CreateJoinTokenRequest,
+    CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse, DrainRequest,
+    ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
+    GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, LiftPurgesRequest,
+    ListPurgesRequest, ListPurgesResponse, ListUpstreamsRequest, ListUpstreamsResponse, NamedPin,
+    PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse,
+    PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow,
+    RelabelRequest, RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest,
+    RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
+    RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest, SetArchiveRequest,
+    SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest, VerifyArchiveRequest,
+    VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse, admin_server::Admin as AdminApi,
+};
+use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
+
+use super::{
+    Admin,
+    archive::{self, Updates},
+    pins::Actor,
+    refs::Action,
+};
+
+pub(super) struct AdminService {
+    admin: Arc<Admin>,
+}
+
+impl AdminService {
+    pub(super) fn new(admin: Arc<Admin>) -> Self {
+        Self { admin }
+    }
+}
+
+type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
+
+/// Refuses callers that may call no method, before their message takes memory.
+pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
+    reject_web_pages(&request)?;
+    operator(&request, Permission::Pull)?;
+    Ok(request)
+}
+
+/// A browser posts any bytes for any page, also to this machine, which needs no credentials.
+pub(super) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
+    let headers = request.metadata().as_ref();
+    if !is_grpc(headers) || headers.contains_key(ORIGIN) {
+        return Err(Status::permission_denied(
+            "this is for gRPC clients, not for web pages",
+        ));
+    }
+    Ok(())
+}
+
+/// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
+fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
+    let connection = connection(request.extensions())?;
+    connection.check_operator(right)?;
+    Ok(connection)
+}
+
+/// Logs a change and the operator who made it, and answers with its description.
+fn done(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
+    move |message| {
+        tracing::info!(%operator, message, "an operator changed the cluster");
+        Response::new(ChangeResponse { message })
+    }
+}
+
+fn json(document: &impl Serialize) -> Result<String, Status> {
+    serde_json::to_string_pretty(document).map_err(|error| Status::internal(error.to_string()))
+}
+
+#[tonic::async_trait]
+impl AdminApi for AdminService {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        operator(&request, Permission::Pull)?;
+        let json = json(&self.admin.status().await)?;
+        let mut response = StatusResponse {
+            json,
+            cluster_time: self.admin.now(),
+            ..StatusResponse::default()
+        };
+        let ca = &self.admin.parts.ca;
+        let bundle = ca.client_bundle().unwrap_or_default();
+        match ca.issued_names() {
+            IssuedNames::All => response.client_ca = bundle,
+            IssuedNames::Only(names) => {
+                (response.inside_ca, response.inside_names) = (bundle, names)
+            }
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn diagnostics(
+        &self,
+        request: Request<DiagnosticsRequest>,
+    ) -> Result<Response<DiagnosticsResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        let state = self.admin.parts.consensus.state().borrow().clone();
+        Ok(Response::new(DiagnosticsResponse {
+            metrics: self.admin.metrics_text().await,
+            access_rules: state.access.text.clone(),
+            retention_rules: state.retention.rules.text.clone(),
+        }))
+    }
+
+    async fn add_upstream(
+        &self,
+        request: Request<AddUpstreamRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let added = self.admin.add_upstream(request.into_inner()).await;
+        added.map(done(operator))
+    }
+
+    async fn remove_upstream(
+        &self,
+        request: Request<RemoveUpstreamRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let removed = self.admin.remove_upstream(request.into_inner().name).await;
+        removed.map(done(operator))
+    }
+
+    async fn list_upstreams(
+        &self,
+        request: Request<ListUpstreamsRequest>,
+    ) -> Result<Response<ListUpstreamsResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        let check = request.into_inner().check;
+        Ok(Response::new(self.admin.list_upstreams(check).await))
+    }
+
+    async fn get_archive(
+        &self,
+        request: Request<GetArchiveRequest>,
+    ) -> Result<Response<GetArchiveResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        let state = self.admin.parts.consensus.state().borrow().clone();
+        let config = state
+            .archive
+            .as_ref()
+            .map(|it| archive::to_message(it.config.clone()));
+        Ok(Response::new(GetArchiveResponse { config }))
+    }
+
+    async fn set_archive(
+        &self,
+        request: Request<SetArchiveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let set = self.admin.set_archive(request.into_inner()).await;
+        set.map(done(operator))
+    }
+
+    type RemoveArchiveStream = Updates<ArchiveUpdate>;
+
+    async fn remove_archive(
+        &self,
+        request: Request<RemoveArchiveRequest>,
+    ) -> Result<Response<Self::RemoveArchiveStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let force = request.into_inner().force;
+        tracing::info!(%operator, force, "an operator is removing the archive");
+        Ok(Response::new(self.admin.remove_archive(force)))
+    }
+
+    type SyncArchiveStream = Updates<ArchiveUpdate>;
+
+    async fn sync_archive(
+        &self,
+        request: Request<SyncArchiveRequest>,
+    ) -> Result<Response<Self::SyncArchiveStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(self.admin.sync_archive()))
+    }
+
+    type VerifyArchiveStream = Updates<VerifyArchiveResponse>;
+
+    async fn verify_archive(
+        &self,
+        request: Request<VerifyArchiveRequest>,
+    ) -> Result<Response<Self::VerifyArchiveStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(
+            self.admin.verify_archive(request.into_inner()),
+        ))
+    }
+
+    type TailStream = Pin<Box<dyn Stream<Item = Result<RequestRow, Status>> + Send>>;
+
+    async fn tail(
+        &self,
+        request: Request<RequestFilter>,
+    ) -> Result<Response<Self::TailStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(Box::pin(
+            self.admin.tail(request.into_inner()).map(Ok),
+        )))
+    }
+
+    async fn create_join_token(
+        &self,
+        request: Request<CreateJoinTokenRequest>,
+    ) -> Result<Response<CreateJoinTokenResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let CreateJoinTokenRequest { uses, seconds } = request.into_inner();
+        let token = self.admin.create_join_token(uses, seconds).await?;
+        tracing::info!(%operator, uses, seconds, "an operator created a join token");
+        Ok(Response::new(CreateJoinTokenResponse { token }))
+    }
+
+    async fn revoke_join_tokens(
+        &self,
+        request: Request<RevokeJoinTokensRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        self.admin.revoke_join_tokens().await.map(done(operator))
+    }
+
+    type RotateCaStream = super::rotate_ca::Progress;
+
+    async fn rotate_ca(
+        &self,
+        request: Request<RotateCaRequest>,
+    ) -> Result<Response<Self::RotateCaStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        tracing::info!(%operator, "an operator rotates the cluster CA");
+        let progress = self.admin.rotate_ca(request.into_inner()).await?;
+        Ok(Response::new(progress))
+    }
+
+    async fn drain(
+        &self,
+        request: Request<DrainRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let DrainRequest { node, cancel } = request.into_inner();
+        let drained = self.admin.drain(&node, cancel).await;
+        drained.map(done(operator))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let removed = self.admin.remove(request.get_ref()).await;
+        removed.map(done(operator))
+    }
+
+    async fn relabel(
+        &self,
+        request: Request<RelabelRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let relabelled = self.admin.relabel(request.into_inner()).await;
+        relabelled.map(done(operator))
+    }
+
+    async fn settle(
+        &self,
+        request: Request<SettleRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let settings = &request.get_ref().settings;
+        let changed = self.admin.change_settings(settings).await;
+        changed.map(done(operator))
+    }
+
+    type ListRefsStream = RefRows;
+
+    async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
+        let operator = operator(&request, Permission::Pull)?;
+        let rows = self.admin.refs(request.into_inner(), Action::List).await?;
+        let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
+        Ok(Response::new(Box::pin(rows)))
+    }
+
+    type VerifyRefsStream = Updates<VerifyRefsResponse>;
+
+    async fn verify_refs(
+        &self,
+        request: Request<VerifyRefsRequest>,
+    ) -> Result<Response<Self::VerifyRefsStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let may_see = move |instance: &str| operator.may_see(instance);
+        let results = self
+            .admin
+            .verify_refs(request.into_inner(), may_see)
+            .await?;
+        Ok(Response::new(results))
+    }
+
+    type RemoveRefsStream = RefRows;
+
+    async fn remove_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let filter = request.into_inner();
+        tracing::info!(%operator, ?filter, "an operator removes refs");
+        let why = format!("an operator removed it: {operator}");
+        let rows = self.admin.refs(filter, Action::Remove { why }).await?;
+        Ok(Response::new(Box::pin(rows)))
+    }
+
+    type ListRemovedStream = Pin<Box<dyn Stream<Item = Result<RemovedRef, Status>> + Send>>;
+
+    async fn list_removed(
+        &self,
+        request: Request<RefFilter>,
+    ) -> Result<Response<Self::ListRemovedStream>, Status> {
+        let operator = operator(&request, Permission::Pull)?;
+        let mut removed = self.admin.removed_refs(request.into_inner()).await?;
+        removed.retain(|row| operator.may_see(&row.instance));
+        let removed = stream::iter(removed.into_iter().map(Ok));
+        Ok(Response::new(Box::pin(removed)))
+    }
+
+    type ListResultsStream = Pin<Box<dyn Stream<Item = Result<ResultRow, Status>> + Send>>;
+
+    async fn list_results(
+        &self,
+        request: Request<ResultFilter>,
+    ) -> Result<Response<Self::ListResultsStream>, Status> {
+        let operator = operator(&request, Permission::Pull)?;
+        let rows = self.admin.results(request.into_inner()).await?;
+        let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
+        Ok(Response::new(Box::pin(rows)))
+    }
+
+    async fn purge_results(
+        &self,
+        request: Request<ResultFilter>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let filter = request.into_inner();
+        tracing::info!(%operator, ?filter, "an operator removes action results");
+        self.admin.purge_results(filter).await.map(done(operator))
+    }
+
+    async fn explain_result(
+        &self,
+        request: Request<ExplainResultRequest>,
+    ) -> Result<Response<ExplainResultResponse>, Status> {
+        if !operator(&request, Permission::Pull)?.may_see(&request.get_ref().instance) {
+            return Err(Status::permission_denied(
+                "this needs permission to pull in that instance",
+            ));
+        }
+        let explained = self.admin.explain_result(request.into_inner()).await?;
+        Ok(Response::new(explained))
+    }
+
+    type ReadBlobsStream = Pin<Box<dyn Stream<Item = Result<ReadBlobsResponse, Status>> + Send>>;
+
+    async fn read_blobs(
+        &self,
+        request: Request<ReadBlobsRequest>,
+    ) -> Result<Response<Self::ReadBlobsStream>, Status> {
+        operator(&request, Permission::Admin)?;
+        let read = self.admin.read_blobs(request.into_inner().blobs)?;
+        Ok(Response::new(Box::pin(read)))
+    }
+
+    type PurgeBlobsStream = ReceiverStream<Result<PurgeBlobsResponse, Status>>;
+
+    async fn purge_blobs(
+        &self,
+        request: Request<PurgeBlobsRequest>,
+    ) -> Result<Response<Self::PurgeBlobsStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let events = self
+            .admin
+            .purge_blobs(request.into_inner(), operator.to_string());
+        events.await.map(Response::new)
+    }
+
+    async fn list_purges(
+        &self,
+        request: Request<ListPurgesRequest>,
+    ) -> Result<Response<ListPurgesResponse>, Status> {
+        // The hash of a short secret is enough to guess it.
+        operator(&request, Permission::Admin)?;
+        Ok(Response::new(self.admin.list_purges().await))
+    }
+
+    async fn lift_purges(
+        &self,
+        request: Request<LiftPurgesRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let lifted = self.admin.lift_purges(&request.get_ref().blobs).await;
+        lifted.map(done(operator))
+    }
+
+    type PinRefsStream = RefRows;
+
+    async fn pin_refs(
+        &self,
+        request: Request<PinRefsRequest>,
+    ) -> Result<Response<RefRows>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let PinRefsRequest { filter, pin } = request.into_inner();
+        tracing::info!(%operator, ?pin, "an operator pins refs");
+        let is_removal = pin.is_none();
+        let outcomes = match pin {
+            None => {
+                let request = RemovePinsRequest {
+                    filter,
+                    ..RemovePinsRequest::default()
+                };
+                self.admin.remove_pins(request, Actor::Operator).await?
+            }
+            Some(pin) => {
+                let request = AddPinRequest {
+                    filter,
+                    until: pin.until,
+                    note: pin.note,
+                    ..AddPinRequest::default()
+                };
+                self.admin.add_pin(request, Actor::Operator).await?
+            }
+        };
+        let rows = outcomes.map_ok(move |mut outcome| {
+            let mut row = outcome.row.unwrap_or_default();
+            // Callers of this method expect the pin that was removed.
+            if is_removal && let Some(NamedPin { until, note, .. }) = outcome.removed.pop() {
+                row.pin = Some(weir_proto::cluster::Pin { until, note });
+            }
+            row
+        });
+        Ok(Response::new(Box::pin(rows)))
+    }
+
+    async fn restore_refs(
+        &self,
+        request: Request<Streaming<RefRow>>,
+    ) -> Result<Response<RestoreRefsResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        tracing::info!(%operator, "an operator restores refs");
+        let restored = self.admin.restore_refs(request.into_inner()).await;
+        restored.map(Response::new)
+    }
+
+    async fn get_access(
+        &self,
+        request: Request<GetAccessRequest>,
+    ) -> Result<Response<Rules>, Status> {
+        operator(&request, Permission::Admin)?;
+        let state = self.admin.fresh_state().await?;
+        Ok(Response::new(Rules {
+            text: state.access.text.clone(),
+            revision: state.access.revision,
+        }))
+    }
+
+    async fn set_access(
+        &self,
+        request: Request<Rules>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let changed = self.admin.set_access(request.into_inner()).await;
+        changed.map(done(operator))
+    }
+
+    async fn get_retention(
+        &self,
+        request: Request<GetRetentionRequest>,
+    ) -> Result<Response<Rules>, Status> {
+        operator(&request, Permission::Pull)?;
+        let state = self.admin.fresh_state().await?;
+        let rules = &state.retention.rules;
+        Ok(Response::new(Rules {
+            text: rules.text.clone(),
+            revision: rules.revision,
+        }))
+    }
+
+    async fn set_retention(
+        &self,
+        request: Request<Rules>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let rules = request.into_inner();
+        self.admin.check_rule_syntax(&rules.text).await?;
+        let changed = self.admin.set_retention(rules).await;
+        changed.map(done(operator))
+    }
+
+    type PlanRetentionStream = ReceiverStream<Result<PlanRetentionResponse, Status>>;
+
+    async fn plan_retention(
+        &self,
+        request: Request<PlanRetentionRequest>,
+    ) -> Result<Response<Self::PlanRetentionStream>, Status> {
+        // What rules of one's choice match tells the names of refs in every instance.
+        operator(&request, Permission::Admin)?;
+        let planned = self.admin.plan_retention(&request.get_ref().rules).await?;
+        Ok(Response::new(planned))
+    }
+
+    async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanResponse>, Status> {
+        operator(&request, Permission::Pull)?;
+        let json = json(&self.admin.plan(request.get_ref()).await?)?;
+        Ok(Response::new(PlanResponse { json }))
+    }
+
+    async fn finalize(
+        &self,
+        request: Request<FinalizeRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        self.admin.finalize().await.map(done(operator))
+    }
+
+    async fn scrub(
+        &self,
+        request: Request<ScrubNodesRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let begun = self.admin.scrub(&request.get_ref().node).await;
+        begun.map(done(operator))
+    }
+}

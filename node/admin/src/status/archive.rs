@@ -1,0 +1,186 @@
+//! The archive in the status document (`weir archive status --json`).
+
+use serde::{Deserialize, Serialize};
+use weir_core::types::printable::printable;
+use weir_state::{
+    ClusterState,
+    archive::{CredentialSource, DEFAULT_SCRUB_BYTES},
+};
+
+use super::{bytes_text, duration_text, summary::count_text};
+
+/// Time after which a waiting ref or a late backup is a problem, rather than work in progress.
+const OVERDUE_SECONDS: u64 = 15 * 60;
+
+/// The archive's options, and the latest report of the node that writes it. Times are Unix
+/// seconds, 0 for never.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ArchiveStatus {
+    pub url: String,
+    /// None for Amazon S3.
+    pub endpoint: Option<String>,
+    pub region: String,
+    /// `environment`, `instance-metadata`, or the path of a file.
+    pub credentials: String,
+    /// The profile in that file.
+    pub profile: Option<String>,
+    pub grace_seconds: u64,
+    pub backup_seconds: u64,
+    pub archived_refs: u64,
+    /// Refs that should be archived and are not yet.
+    pub waiting_refs: u64,
+    pub waiting_since: u64,
+    /// Time from `waiting_since` until now.
+    pub waiting_seconds: u64,
+    /// Archived refs with a blob that is neither in the bucket nor on the nodes.
+    pub damaged_refs: u64,
+    /// Packs in the bucket, retired ones included, and their size.
+    pub packs: u64,
+    pub pack_bytes: u64,
+    /// Packs that are deleted after the grace period.
+    pub retired_packs: u64,
+    pub backup_at: u64,
+    /// Time from `backup_at` until now.
+    pub backup_age_seconds: Option<u64>,
+    /// Time of the last garbage collection.
+    pub collected_at: u64,
+    /// Number of the last purge whose blobs are gone from the bucket.
+    pub erased_purge: u64,
+    /// `true` if the blobs of a later purge may still be there.
+    pub purge_pending: bool,
+    /// Number of the last request for a full round that has been served.
+    pub covered: u64,
+    /// The reason why the last round failed, if it did.
+    pub error: Option<String>,
+    /// What the bucket still holds of purged blobs, and why.
+    pub purge_remains: Option<String>,
+    /// Why the bucket has refused to delete garbage in the last collection, if it has.
+    pub undeleted: Option<String>,
+    /// Bytes that the scrub reads per day.
+    pub scrub_bytes: u64,
+    /// Time at which it has last read a pack.
+    pub scrubbed_at: u64,
+}
+
+impl ArchiveStatus {
+    /// The status at the Unix second `now`; none without an archive.
+    pub(crate) fn of(state: &ClusterState, now: u64) -> Option<Self> {
+        let archive = state.archive.as_ref()?;
+        let (bucket, progress) = (&archive.config.bucket, &archive.progress);
+        let age = |at: u64| (at > 0).then(|| now.saturating_sub(at));
+        let (credentials, profile) = match &bucket.credentials {
+            CredentialSource::File { path, profile } => (&**path, Some(profile.clone())),
+            CredentialSource::Environment => ("environment", None),
+            CredentialSource::InstanceMetadata => ("instance-metadata", None),
+        };
+        Some(Self {
+            url: bucket.url.clone(),
+            endpoint: bucket.endpoint.clone(),
+            region: bucket.region.clone(),
+            credentials: credentials.into(),
+            profile,
+            grace_seconds: archive.config.grace_seconds.into(),
+            backup_seconds: archive.config.backup_seconds.into(),
+            archived_refs: progress.archived_refs,
+            waiting_refs: progress.waiting_refs,
+            waiting_since: progress.waiting_since,
+            waiting_seconds: age(progress.waiting_since).unwrap_or_default(),
+            damaged_refs: progress.damaged_refs,
+            packs: progress.packs,
+            pack_bytes: progress.pack_bytes,
+            retired_packs: archive.retired.len() as u64,
+            backup_at: progress.backup_at,
+            backup_age_seconds: age(progress.backup_at),
+            collected_at: progress.collected_at,
+            erased_purge: progress.erased_purge,
+            purge_pending: progress.erased_purge < state.blob_purges.latest(),
+            covered: progress.covered,
+            error: progress.error.clone(),
+            purge_remains: progress
+                .remains_of(state.blob_purges.latest())
+                .map(String::from),
+            undeleted: progress.undeleted.clone(),
+            scrub_bytes: archive.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES),
+            scrubbed_at: archive.scrubbed.map_or(0, |position| position.at),
+        })
+    }
+
+    /// Its line in `weir status`.
+    pub(super) fn line(&self) -> String {
+        format!("archive {} · {}", self.url, self.facts().join(" · "))
+    }
+
+    pub(crate) fn facts(&self) -> Vec<String> {
+        let archived = format!("{} archived", refs_text(self.archived_refs));
+        let waiting = (self.waiting_refs > 0).then(|| self.waiting_text());
+        let backup = match self.backup_age_seconds {
+            Some(age) => format!("last backup {} ago", duration_text(age)),
+            None => "no backup yet".into(),
+        };
+        let rest = [bytes_text(self.pack_bytes), backup];
+        [archived].into_iter().chain(waiting).chain(rest).collect()
+    }
+
+    /// Problems that need an operator. They degrade the cluster, but it keeps serving.
+    #[doc(hidden)]
+    pub fn troubles(&self) -> Vec<String> {
+        let error = self.error.as_deref().map(printable);
+        let mut lines = Vec::from_iter(error.map(String::from));
+        if self.damaged_refs > 0 {
+            let refs = refs_text(self.damaged_refs);
+            lines.push(format!(
+                "blobs of {refs} are lost; see `weir archive verify`"
+            ));
+        }
+        if self.waiting_refs > 0 && self.waiting_seconds >= OVERDUE_SECONDS {
+            lines.push(self.waiting_text());
+        }
+        let late = self.backup_seconds.saturating_add(OVERDUE_SECONDS);
+        if let Some(age) = self.backup_age_seconds.filter(|age| *age >= late) {
+            lines.push(format!("the last backup is {} old", duration_text(age)));
+        }
+        if self.purge_pending {
+            let why = self
+                .purge_remains
+                .as_deref()
+                .map(|why| format!(": {}", printable(why)));
+            let why = why.unwrap_or_default();
+            lines.push(format!(
+                "purged blobs are not yet erased from the bucket{why}"
+            ));
+        }
+        lines.iter().map(|it| format!("archive: {it}")).collect()
+    }
+
+    fn waiting_text(&self) -> String {
+        let time = duration_text(self.waiting_seconds);
+        format!("{} waiting for {time}", refs_text(self.waiting_refs))
+    }
+}
+
+fn refs_text(count: u64) -> String {
+    count_text(count as usize, "ref")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_in_progress_is_a_problem_only_once_it_is_overdue() {
+        let after = |seconds| ArchiveStatus {
+            waiting_refs: 2,
+            waiting_seconds: seconds,
+            backup_seconds: 3_600,
+            backup_age_seconds: Some(3_600 + seconds),
+            ..ArchiveStatus::default()
+        };
+        assert_eq!(after(OVERDUE_SECONDS - 1).troubles(), [""; 0]);
+        let expected = [
+            "archive: 2 refs waiting for 15m",
+            "archive: the last backup is 1h 15m old",
+        ];
+        assert_eq!(after(OVERDUE_SECONDS).troubles(), expected);
+    }
+}

@@ -1,0 +1,68 @@
+//! Names of the promises P1 to P14, as `docs/guarantees.md` has them.
+
+/// Number and name of each promise.
+pub const GUARANTEES: [(&str, &str); 14] = [
+    ("P1", "durable blobs"),
+    ("P2", "fault tolerance"),
+    ("P3", "durable refs"),
+    ("P4", "ref consistency"),
+    ("P5", "verified bytes"),
+    ("P6", "present means readable"),
+    ("P7", "complete or absent"),
+    ("P8", "minority reads"),
+    ("P9", "safe membership changes"),
+    ("P10", "fail stop"),
+    ("P11", "bounded resources"),
+    ("P12", "honest answers"),
+    ("P13", "access control"),
+    ("P14", "clock independence"),
+];
+
+/// The name of a promise by its number: `durable blobs` for `P1`.
+#[must_use]
+pub fn guarantee_name(number: &str) -> Option<&'static str> {
+    let promise = GUARANTEES.iter().find(|(known, _)| *known == number);
+    promise.map(|(_, name)| *name)
+}
+
+/// A list of promises with their names: `P1 durable blobs, P2 fault tolerance` for
+/// `P1, P2`. A number that this version does not know stays alone.
+#[must_use]
+pub fn guarantees_text(numbers: &str) -> String {
+    let named = numbers
+        .split(", ")
+        .map(|number| match guarantee_name(number) {
+            Some(name) => format!("{number} {name}"),
+            None => number.to_owned(),
+        });
+    named.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_are_those_of_the_guarantees() {
+        let document = include_str!("../../../../docs/guarantees.md");
+        // Each promise begins as `**P1 Durable blobs.**`, alone or in a list.
+        let headings = document.lines().filter_map(|line| {
+            let heading = line.trim_start_matches("- ").strip_prefix("**P")?;
+            let (number, name) = heading.split_once(".**")?.0.split_once(' ')?;
+            Some((format!("P{number}"), name.to_lowercase()))
+        });
+        let mut documented: Vec<_> = headings.collect();
+        documented.sort_by_key(|(number, _)| number[1..].parse::<u32>().unwrap());
+        let known = GUARANTEES.map(|(number, name)| (number.to_owned(), name.to_owned()));
+        assert_eq!(documented, known);
+    }
+
+    #[test]
+    fn numbers_are_followed_by_names() {
+        assert_eq!(
+            guarantees_text("P1, P2"),
+            "P1 durable blobs, P2 fault tolerance"
+        );
+        assert_eq!(guarantees_text("P99"), "P99");
+    }
+}

@@ -1,0 +1,193 @@
+//! Usage by retention rule, and retention plans, as document and as text.
+
+use std::{collections::BTreeMap, fmt::Write};
+
+use serde::{Deserialize, Serialize};
+use weir_core::types::printable::printable;
+use weir_replication::retention::rules::NO_RULE;
+use weir_state::retention::{Retention, Usage, UsageRow};
+
+use super::{NodeStatus, bytes_text, duration_text, table};
+
+/// Effects of retention rules before they are set. Bytes are estimates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionPlan {
+    #[serde(flatten)]
+    pub usage: Usage,
+    /// Logical bytes of all that is kept, each blob once.
+    pub kept_bytes: u64,
+    /// Disk space of the cluster for one copy.
+    pub capacity_bytes: u64,
+    /// Days after which what is kept would fill the disks, if as much is pushed as in the last
+    /// week; none if that is more than ten years.
+    pub full_in_days: Option<u32>,
+    /// None from a node of a release that stores every blob whole and uncompressed.
+    #[serde(default)]
+    pub stored: Option<StoredEstimate>,
+}
+
+/// Disk space for one copy of what is kept. It assumes the cluster's mean compression.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredEstimate {
+    /// The logical bytes less both savings.
+    pub kept_bytes: u64,
+    pub compression_saved_bytes: u64,
+    pub deduplication_saved_bytes: u64,
+    /// By the name of each rule.
+    pub rules: BTreeMap<String, u64>,
+}
+
+impl RetentionPlan {
+    /// The document as text for people.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        let stored = self.stored.as_ref();
+        let mut out = tables(&self.usage, stored);
+        let kept = bytes_text(stored.map_or(self.kept_bytes, |stored| stored.kept_bytes));
+        let capacity = bytes_text(self.capacity_bytes);
+        let outlook = match self.full_in_days {
+            None => "At last week's growth rate, that is enough for more than ten years.".into(),
+            Some(0) => "The disks are too small: retain less, or add nodes.".into(),
+            Some(days) => {
+                format!("At last week's growth rate, retained data fills the disks in {days} days.")
+            }
+        };
+        // Writing to a string does not fail.
+        let _ = writeln!(out, "\nRetained: {kept} of {capacity}. {outlook}");
+        if let Some(stored) = stored.filter(|stored| stored.kept_bytes < self.kept_bytes) {
+            let _ = writeln!(
+                out,
+                "Its logical size is {}: deduplication saves {}, and compression about {}.",
+                bytes_text(self.kept_bytes),
+                bytes_text(stored.deduplication_saved_bytes),
+                bytes_text(stored.compression_saved_bytes),
+            );
+        }
+        out
+    }
+}
+
+/// Evictions of all nodes in the last day, in a sentence.
+#[must_use]
+pub fn evicted_text(nodes: &[NodeStatus]) -> String {
+    let bytes: u64 = nodes.iter().map(|node| node.usage.evicted_bytes_day).sum();
+    let idle = nodes
+        .iter()
+        .filter_map(|node| node.usage.evicted_idle_seconds);
+    match idle.min().filter(|_| bytes > 0) {
+        None => "\nNothing was evicted in the last day.".into(),
+        Some(idle) => format!(
+            "\nIn the last day {} were evicted to free space; the last blob had been idle for {}.",
+            bytes_text(bytes),
+            duration_text(idle)
+        ),
+    }
+}
+
+/// Rules that a message names.
+const NAMED: usize = 3;
+
+/// The rules that keep most, in a few words: `month 1.5 TiB, pins 20 GiB logical`. Empty if
+/// nothing can be kept.
+#[must_use]
+pub fn kept_text(retention: &Retention) -> String {
+    let mut rows: Vec<_> = retention.usage.rules.iter().collect();
+    rows.retain(|row| row.name != NO_RULE && row.refs > 0);
+    if rows.is_empty() && !retention.rules.text.is_empty() {
+        return "pushes since the last retention pass".into();
+    }
+    rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
+    let rows = rows.iter().take(NAMED);
+    let rows: Vec<_> = rows
+        .map(|row| format!("{} {}", printable(&row.name), bytes_text(row.bytes)))
+        .collect();
+    match rows.is_empty() {
+        true => String::new(),
+        false => rows.join(", ") + " logical",
+    }
+}
+
+/// Figures of a survey, as tables.
+#[must_use]
+pub fn usage_text(usage: &Usage) -> String {
+    tables(usage, None)
+}
+
+fn tables(usage: &Usage, stored: Option<&StoredEstimate>) -> String {
+    let rows = |rows: &[UsageRow]| {
+        let rows = rows.iter();
+        let rows = rows.map(|row| {
+            [
+                printable(&row.name).into_owned(),
+                row.refs.to_string(),
+                bytes_text(row.bytes),
+            ]
+        });
+        rows.collect::<Vec<_>>()
+    };
+    let parts = usage.parts.iter();
+    let parts = parts.map(|row| [row.name.clone(), bytes_text(row.bytes)]);
+    let rules = match stored {
+        None => table(
+            ["KEPT BY", "REFS", "BYTES"].map(str::to_owned),
+            rows(&usage.rules),
+        ),
+        Some(stored) => {
+            let rows = rows(&usage.rules).into_iter().zip(&usage.rules);
+            let rows = rows.map(|([name, refs, bytes], row)| {
+                let stored = stored.rules.get(&row.name).copied();
+                [name, refs, bytes, stored.map_or("?".into(), bytes_text)]
+            });
+            let head = ["KEPT BY", "REFS", "BYTES", "STORED"];
+            table(head.map(str::to_owned), rows.collect())
+        }
+    };
+    [
+        rules,
+        table(
+            ["INSTANCE", "REFS", "BYTES"].map(str::to_owned),
+            rows(&usage.instances),
+        ),
+        table(["PART", "BYTES"].map(str::to_owned), parts.collect()),
+    ]
+    .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As a node of the previous release writes it.
+    const PLAN: &str = r#"{"at": 1, "rules": [{"name": "all", "refs": 2, "bytes": 9216}],
+        "instances": [], "parts": [], "kept_bytes": 9216, "capacity_bytes": 4096,
+        "full_in_days": 5}"#;
+
+    #[test]
+    fn a_plan_compares_stored_bytes_with_the_disks_if_it_has_them() {
+        let mut plan: RetentionPlan = serde_json::from_str(PLAN).unwrap();
+        let text = plan.to_text();
+        assert!(text.contains("Retained: 9.0 KiB of 4.0 KiB."), "{text}");
+        assert!(
+            !text.contains("STORED") && !text.contains("saves"),
+            "{text}"
+        );
+
+        plan.stored = Some(StoredEstimate {
+            kept_bytes: 1_024,
+            compression_saved_bytes: 2_048,
+            deduplication_saved_bytes: 6_144,
+            rules: BTreeMap::from([("all".into(), 1_024)]),
+        });
+        let text = plan.to_text();
+        for part in [
+            "KEPT BY  REFS  BYTES    STORED\nall      2     9.0 KiB  1.0 KiB\n",
+            "Retained: 1.0 KiB of 4.0 KiB.",
+            "logical size is 9.0 KiB: deduplication saves 6.0 KiB, and compression about 2.0 KiB.",
+        ] {
+            assert!(text.contains(part), "{part} in {text}");
+        }
+        let json = serde_json::to_string(&plan).unwrap();
+        assert_eq!(serde_json::from_str::<RetentionPlan>(&json).unwrap(), plan);
+    }
+}

@@ -1,0 +1,234 @@
+//! Protects: what `/metrics` and `weir status` say of copies is true, and the page of metrics
+//! stays small.
+
+use std::{collections::BTreeSet, convert::Infallible};
+
+use tower::{Layer, ServiceExt, service_fn};
+use weir_core::report::{CertificateReport, StoreUsage};
+use weir_server::telemetry::{
+    metrics::{Cache, Lookup},
+    requests::{Callers, RequestLayer},
+};
+use weir_state::{
+    archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
+    upstreams::Upstream,
+};
+
+use super::*;
+use crate::{metrics, safe_to_stop, status::SlotCopies};
+
+pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
+    let reports = MemberReports::collect(&cluster.admin.parts).await;
+    metrics::text(NodeId(1), &cluster.admin.parts.metrics, own, &reports)
+        + &metrics::upstreams_text(&cluster.admin.parts.upstreams)
+}
+
+#[tokio::test]
+async fn metrics_are_numbers_with_bounded_labels() {
+    let cluster = Cluster::of(3, 3, 2);
+    cluster.down(3);
+    let own = Report {
+        blobs: 5,
+        bytes: 100,
+        usage: StoreUsage {
+            used_bytes: 130,
+            ..StoreUsage::default()
+        },
+        version: "1.2.3".into(),
+        ..Report::default()
+    };
+    cluster
+        .admin
+        .parts
+        .metrics
+        .lookups
+        .count(Cache::Refs, Lookup::Hit);
+    let page = page(&cluster, &own).await;
+    for line in [
+        "weir_build_info{version=\"1.2.3\"} 1",
+        "weir_store_blobs 5",
+        "weir_store_bytes{kind=\"blobs\"} 100",
+        "weir_store_bytes{kind=\"overhead\"} 30",
+        "weir_evicted_bytes_total 0",
+        "weir_volume_ok 1",
+        "weir_repair_bytes_remaining 0",
+        "weir_epoch 1",
+        "weir_leader 1",
+        "weir_term 1",
+        "weir_slots{copies=\"full\"} 0",
+        "weir_slots{copies=\"quorum\"} 16384",
+        "weir_members{state=\"down\"} 1",
+        "weir_promise_weaker{promise=\"P2\",name=\"fault tolerance\"} 1",
+        "weir_promise_weaker{promise=\"P1\",name=\"durable blobs\"} 0",
+        "weir_cache_lookups_total{service=\"refs\",result=\"hit\"} 1",
+        "weir_cache_lookups_total{service=\"refs\",result=\"unreachable\"} 0",
+        "weir_requests_seconds_count{service=\"ByteStream\",method=\"Write\",code=\"UNAVAILABLE\"} 0",
+    ] {
+        assert!(page.lines().any(|known| known == line), "{line} in\n{page}");
+    }
+    let values = page.lines().filter(|line| !line.starts_with('#'));
+    for line in values {
+        let (name, value) = line.rsplit_once(' ').unwrap();
+        assert!(
+            name.starts_with("weir_") && value.parse::<f64>().is_ok(),
+            "{line}"
+        );
+        assert!(!name.contains("n3"), "{line}");
+    }
+}
+
+/// A cluster with an upstream and an archive, neither of which is ever contacted.
+async fn with_sources() -> Cluster {
+    let cluster = Cluster::of(3, 3, 2);
+    let (name, upstream) = (
+        "a".into(),
+        Some(Box::new(Upstream::new("http://a.invalid"))),
+    );
+    let bucket = BucketConfig {
+        url: "s3://a/b".into(),
+        endpoint: Some("http://b.invalid".into()),
+        region: "a".into(),
+        ca: None,
+        credentials: CredentialSource::Environment,
+    };
+    let config = Box::new(ArchiveConfig {
+        scrub_bytes: None,
+        id: ArchiveId(1),
+        bucket,
+        grace_seconds: 60,
+        backup_seconds: 60,
+    });
+    let step = ArchiveStep::Configure { config };
+    for command in [
+        Command::SetUpstream { name, upstream },
+        Command::ChangeArchive { step },
+    ] {
+        cluster.admin.propose(command).await.unwrap();
+    }
+    // The reports take the state from the view, which a task updates.
+    let mut view = cluster.admin.parts.view.clone();
+    view.wait_for(|view| view.state().archive.is_some())
+        .await
+        .unwrap();
+    cluster
+}
+
+#[tokio::test]
+async fn every_metric_is_documented() {
+    let own = Report {
+        usage: StoreUsage {
+            evicted_idle_seconds: Some(1),
+            full_in_seconds: Some(1),
+            ..StoreUsage::default()
+        },
+        certificate: Some(CertificateReport::default()),
+        ..Report::default()
+    };
+    let page = page(&with_sources().await, &own).await;
+    let values = page.lines().filter(|line| !line.starts_with('#'));
+    let exported: BTreeSet<_> = values
+        .filter_map(|line| line.split(['{', ' ']).next())
+        .map(|name| {
+            let parts_of_histograms = ["_bucket", "_count", "_sum"];
+            let mut ends = parts_of_histograms.iter();
+            ends.find_map(|end| name.strip_suffix(end)).unwrap_or(name)
+        })
+        .collect();
+    let document = include_str!("../../../../docs/metrics.md");
+    let rows = document.lines().filter(|line| line.starts_with("| `weir_"));
+    let documented: BTreeSet<_> = rows
+        .filter_map(|row| row.split('|').nth(1))
+        .flat_map(|names| names.split(','))
+        .map(|name| name.trim().trim_matches('`'))
+        .collect();
+    assert_eq!(documented, exported);
+}
+
+#[tokio::test]
+async fn a_page_of_metrics_leaves_room_for_the_codes_of_a_busy_node() {
+    let cluster = Cluster::of(3, 3, 2);
+    let lines = page(&cluster, &Report::default()).await.lines().count();
+    assert!(lines < 600, "{lines} lines");
+}
+
+#[tokio::test]
+async fn no_requests_make_a_page_of_a_thousand_lines() {
+    let cluster = Cluster::of(3, 3, 2);
+    let layer = RequestLayer::new(&cluster.admin.parts.metrics, Callers::Clients);
+    for path in ["/", "/cas/0", "/ac/0", "/kv/a/b"] {
+        for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
+            for status in [200, 304, 400, 404, 503] {
+                let service = layer.layer(service_fn(async |_: http::Request<()>| {
+                    let answer = http::Response::builder().status(status);
+                    Ok::<_, Infallible>(answer.body(()).unwrap())
+                }));
+                let request = http::Request::builder().method(method).uri(path);
+                drop(service.oneshot(request.body(()).unwrap()).await);
+            }
+        }
+    }
+    let page = page(&cluster, &Report::default()).await;
+    // Of 64 retention rules and the pins, and of four metrics that this node lacks.
+    let lines = page.lines().count() + 65 * 2 + 4 * 3;
+    assert!(lines < 1_000, "{lines} lines");
+    let counts = page.lines().filter_map(|line| {
+        let series = line.strip_prefix("weir_requests_seconds_count")?;
+        series.rsplit_once(' ')?.1.parse::<u64>().ok()
+    });
+    assert_eq!(counts.sum::<u64>(), 100, "each request is counted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_are_those_on_nodes_that_answer() {
+    let cluster = Cluster::of(3, 3, 2);
+    let all = 16_384;
+    let copies = async || cluster.admin.status().await.copies;
+    let none = SlotCopies::default();
+    assert_eq!(copies().await, SlotCopies { full: all, ..none });
+    cluster.down(3);
+    assert_eq!(
+        copies().await,
+        SlotCopies {
+            quorum: all,
+            ..none
+        }
+    );
+    cluster.report.lock().unwrap().volume = VolumeState::Fenced;
+    assert_eq!(copies().await, SlotCopies { one: all, ..none });
+    cluster.down(2);
+    assert_eq!(copies().await, SlotCopies { none: all, ..none });
+    // While blobs move, those count that have not moved yet.
+    let growing = Cluster::of(4, 1, 1);
+    growing.admin.drain("n4", false).await.unwrap();
+    growing.down(4);
+    let copies = growing.admin.status().await.copies;
+    assert!(
+        copies.none > 3_000 && copies.none + copies.full == all,
+        "{copies:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_safe_to_stop_if_nobody_notices() {
+    let safe = async |cluster: &Cluster| {
+        let mut reports = MemberReports::collect(&cluster.admin.parts).await;
+        reports.roles.voters = reports.members().keys().copied().collect();
+        safe_to_stop::names(&reports)
+    };
+    let cluster = Cluster::of(3, 3, 2);
+    assert_eq!(safe(&cluster).await, ["n1", "n2", "n3"]);
+    // Without n2 or n3 a single node would take uploads.
+    cluster.report.lock().unwrap().volume = VolumeState::Refusing;
+    assert_eq!(safe(&cluster).await, ["n1"]);
+    cluster.report.lock().unwrap().volume = VolumeState::Ok;
+    cluster.down(3);
+    assert_eq!(
+        safe(&cluster).await,
+        [""; 0],
+        "two of three voters are left"
+    );
+    // What n1 still has to fetch may be on one of the others alone.
+    let lacking = Cluster::of(4, 2, 1);
+    lacking.report.lock().unwrap().repair.lacking_blobs = 1;
+    assert_eq!(safe(&lacking).await, ["n1"]);
+}

@@ -1,0 +1,133 @@
+//! Protects: after a leaked key its refs are found and removed, and no others.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_core::Digest;
+use weir_proto::cluster::RefFilter;
+use weir_state::{
+    Command, RefKey, RefKind, RefValue, consensus::Consensus, refs::manifest::ArtifactParts,
+};
+
+use super::Cluster;
+use crate::refs::Action;
+
+pub(super) async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, uri: &str) {
+    let key = RefKey {
+        kind: RefKind::Blob,
+        instance: instance.into(),
+        uri: uri.into(),
+        qualifiers: Vec::new(),
+    };
+    let value = RefValue {
+        digest: Digest::of(b"built"),
+        manifest: None,
+        index_only: false,
+        expire_at: None,
+        pushed_at: at,
+        pushed_by: by.into(),
+    };
+    let keys = vec![key];
+    let pushed = cluster.consensus.propose(Command::SetRefs { keys, value });
+    pushed.await.unwrap();
+}
+
+async fn uris(cluster: &Cluster, filter: RefFilter, remove: bool) -> Vec<String> {
+    let why = "a test".into();
+    let action = if remove {
+        Action::Remove { why }
+    } else {
+        Action::List
+    };
+    let rows = cluster.admin.refs(filter, action).await.unwrap();
+    rows.map_ok(|row| row.uri).try_collect().await.unwrap()
+}
+
+#[tokio::test]
+async fn refs_are_selected_by_who_pushed_them_where_and_when() {
+    let cluster = Cluster::of(1, 1, 1);
+    push(&cluster, "token:ci", 100, "", "urn:old").await;
+    push(&cluster, "token:ci", 200, "", "urn:new").await;
+    push(&cluster, "token:ci", 200, "team/a", "urn:team").await;
+    push(&cluster, "certificate:me", 300, "teams", "urn:mine").await;
+
+    let all = RefFilter::default;
+    let instance = Some("team".to_owned());
+    let cases = [
+        (all(), &["urn:new", "urn:old", "urn:team", "urn:mine"][..]),
+        (RefFilter { instance, ..all() }, &["urn:team"]),
+        (
+            RefFilter {
+                pushed_by: "certificate:*".into(),
+                ..all()
+            },
+            &["urn:mine"],
+        ),
+        (
+            RefFilter {
+                uri: "urn:*e*w".into(),
+                ..all()
+            },
+            &[],
+        ),
+        (
+            RefFilter {
+                uri: "urn:n*".into(),
+                ..all()
+            },
+            &["urn:new"],
+        ),
+    ];
+    for (filter, expected) in cases {
+        let found = uris(&cluster, filter.clone(), false).await;
+        assert_eq!(found, expected, "{filter:?}");
+    }
+
+    let leaked = RefFilter {
+        pushed_by: "token:ci".into(),
+        pushed_since: 200,
+        ..all()
+    };
+    let removed = uris(&cluster, leaked.clone(), true).await;
+    assert_eq!(removed, ["urn:new", "urn:team"]);
+    assert!(uris(&cluster, leaked, false).await.is_empty());
+    assert_eq!(uris(&cluster, all(), false).await, ["urn:old", "urn:mine"]);
+}
+
+#[tokio::test]
+async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
+    let cluster = Cluster::of(1, 1, 1);
+    let list = async || -> Vec<_> {
+        let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+        rows.unwrap().try_collect().await.unwrap()
+    };
+    // The first one has set these, and neither trimmed nor pinned them.
+    push(&cluster, "token:ci", 100, "", "urn:a").await;
+    push(&cluster, "token:ci", 100, "", "urn:b").await;
+    let mut backup = list().await;
+    for row in &mut backup {
+        row.pin = Some(Default::default());
+        row.without = ArtifactParts::BUILD_TREE.names().collect();
+    }
+    push(&cluster, "token:ci", 200, "", "urn:b").await;
+    // The later push has the same content, and gets the pin.
+    let mut expected = [backup[0].clone(), list().await.remove(1)];
+    expected[1].pin.clone_from(&backup[1].pin);
+
+    let rows = stream::iter(backup.into_iter().map(Ok));
+    cluster.admin.restore_refs(rows).await.unwrap();
+    assert_eq!(list().await, expected);
+}
+
+#[tokio::test]
+async fn a_retention_pass_is_due_when_pins_are_restored() {
+    let cluster = Cluster::of(1, 1, 1);
+    push(&cluster, "token:ci", 100, "", "urn:a").await;
+    let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+    let mut backup: Vec<_> = rows.unwrap().try_collect().await.unwrap();
+    for is_pinned in [false, true] {
+        backup[0].pin = is_pinned.then(Default::default);
+        let rows = stream::iter(backup.clone()).map(Ok);
+        cluster.admin.restore_refs(rows).await.unwrap();
+        let retention = &cluster.state().retention;
+        assert_eq!(retention.changed != retention.covered, is_pinned);
+    }
+}

@@ -1,0 +1,36 @@
+//! End of an upgrade, and nodes of other versions.
+
+use tonic::Code;
+use weir_proto::cluster::JoinRequest;
+use weir_state::ClusterVersion;
+
+use super::{Cluster, refused};
+
+/// A node that is down may run an older weir, and could not come back.
+#[tokio::test(start_paused = true)]
+async fn an_upgrade_is_finalized_only_while_all_nodes_answer() {
+    let cluster = Cluster::of(3, 3, 2);
+    let said = cluster.admin.finalize().await.unwrap();
+    assert!(said.contains("nothing changes"), "{said}");
+    cluster.down(2);
+    let finalized = cluster.admin.finalize().await;
+    refused(finalized, Code::FailedPrecondition, "n2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_joins_only_with_a_version_that_the_cluster_has() {
+    let cluster = Cluster::of(1, 1, 1);
+    let next = ClusterVersion::NEWEST.0 + 1;
+    for (oldest_version, newest_version) in [(0, 0), (next, next + 1)] {
+        let request = JoinRequest {
+            node_id: 9,
+            name: "n9".into(),
+            oldest_version,
+            newest_version,
+            ..JoinRequest::default()
+        };
+        let joined = cluster.admin.join(request).await;
+        refused(joined, Code::FailedPrecondition, "the cluster has version");
+    }
+    assert_eq!(cluster.state().members.len(), 1);
+}

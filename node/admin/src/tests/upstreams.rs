@@ -1,0 +1,64 @@
+//! Protects: only valid upstreams reach the agreed state, and none is replaced by accident.
+
+use tonic::{Code, Status};
+use weir_proto::cluster::AddUpstreamRequest;
+use weir_state::upstreams::Upstream;
+
+use super::{Cluster, refused};
+use crate::upstreams::to_message;
+
+type Edit = fn(&mut Upstream);
+
+/// Adds an upstream without contacting it.
+async fn add(cluster: &Cluster, edit: Edit, replace: bool) -> Result<String, Status> {
+    let mut upstream = Upstream::new("http://a.invalid");
+    edit(&mut upstream);
+    let request = AddUpstreamRequest {
+        upstream: Some(to_message("a".into(), upstream)),
+        replace,
+        skip_check: true,
+    };
+    cluster.admin.add_upstream(request).await
+}
+
+#[tokio::test]
+async fn invalid_options_are_rejected_by_their_flag() {
+    let cluster = Cluster::of(1, 1, 1);
+    let cases: [(Edit, &str); 9] = [
+        (|it| it.url = "https://a:b@c".into(), "credentials"),
+        (|it| it.storage_url = Some("c".into()), "--storage-url"),
+        (|it| it.instance = "a//b".into(), "--instance"),
+        (|it| it.ca = Some("text".into()), "--upstream-ca"),
+        (|it| it.token_file = Some("token".into()), "absolute"),
+        (|it| it.cert_file = Some("/a.pem".into()), "https://"),
+        (|it| it.refresh_seconds = 0, "--refresh"),
+        (|it| it.timeout_ms = 0, "--lookup-timeout"),
+        (|it| it.bytes_per_second = 100, "--rate"),
+    ];
+    for (edit, advice) in cases {
+        refused(
+            add(&cluster, edit, false).await,
+            Code::InvalidArgument,
+            advice,
+        );
+    }
+    assert!(cluster.state().upstreams.is_empty());
+}
+
+#[tokio::test]
+async fn an_upstream_is_replaced_only_on_request() {
+    let cluster = Cluster::of(1, 1, 1);
+    add(&cluster, |_| {}, false).await.unwrap();
+    let with_token: Edit = |it| it.token_file = Some("/token".into());
+    refused(
+        add(&cluster, with_token, false).await,
+        Code::AlreadyExists,
+        "--replace",
+    );
+    let message = add(&cluster, with_token, true).await.unwrap();
+    assert!(message.contains("without encryption"), "{message}");
+    assert_eq!(cluster.admin.list_upstreams(false).await.rows.len(), 1);
+    let remove = || cluster.admin.remove_upstream("a".into());
+    remove().await.unwrap();
+    refused(remove().await, Code::NotFound, "no upstream named a");
+}

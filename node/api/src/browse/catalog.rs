@@ -1,0 +1,305 @@
+//! Projects, elements and artifacts, as the refs of an instance name them.
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    future::ready,
+    time::{Duration, Instant},
+};
+
+use weir_core::{Digest, Error};
+use weir_reapi::inspect::Target;
+use weir_replication::retention::RulesSource;
+use weir_state::{
+    Ref, RefKey, RefKind,
+    refs::artifact_name::{ArtifactName, FORMATS, SHORT_KEY_DIGITS, normal_element},
+};
+
+use super::{Instance, names::Names};
+
+/// Most refs of one element that are sorted by date.
+pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
+
+/// Refs that are read at once. Reads start small, since most elements have few.
+const FIRST_READ: usize = 8;
+const LARGEST_READ: usize = 2_048;
+
+/// A search returns what it has found by then, and where to go on.
+const SEARCH_TIME: Duration = Duration::from_millis(120);
+
+/// The ref of an artifact.
+#[derive(Clone)]
+pub(crate) struct ArtifactRef {
+    pub(crate) key: RefKey,
+    pub(crate) found: Ref,
+}
+
+/// An artifact with all its keys: BuildStream pushes it under a strong and a weak one.
+pub struct Listed {
+    /// Each is `PROJECT/ELEMENT/KEY`.
+    pub names: Vec<String>,
+    pub target: Target,
+    pub(crate) pushed_at: u64,
+    pub(crate) pushed_by: String,
+    pub(crate) is_pinned: bool,
+    revision: u64,
+}
+
+/// Artifacts, newest first.
+#[derive(Default)]
+pub struct Artifacts {
+    pub listed: Vec<Listed>,
+    /// `true` if there are more refs than were read.
+    pub is_partial: bool,
+}
+
+/// Some names, and the one behind which the list goes on.
+#[derive(Default)]
+pub(crate) struct NamePage {
+    pub(crate) names: Vec<String>,
+    pub(crate) next: Option<String>,
+}
+
+/// What a person or a command asks for. Empty fields match everything.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub struct Selector {
+    pub project: String,
+    pub element: String,
+    /// Or its start.
+    pub key: String,
+}
+
+impl Selector {
+    /// Reads the name or URI of an artifact, a key, or the name of an element.
+    pub fn parse(text: &str) -> Self {
+        let text = text.trim();
+        let is_key = |text: &str| {
+            text.len() >= SHORT_KEY_DIGITS && text.bytes().all(|digit| digit.is_ascii_hexdigit())
+        };
+        match ArtifactName::parse(text).filter(|_| !text.ends_with(".bst")) {
+            Some(name) => Self {
+                project: name.project.into(),
+                element: name.element.into(),
+                key: name.key.into(),
+            },
+            None if is_key(text) => Self {
+                key: text.to_ascii_lowercase(),
+                ..Self::default()
+            },
+            None => Self {
+                element: normal_element(text),
+                ..Self::default()
+            },
+        }
+    }
+}
+
+impl ArtifactRef {
+    pub(crate) fn target(&self) -> Target {
+        target(self.key.kind, self.found.value.digest)
+    }
+}
+
+fn target(kind: RefKind, digest: Digest) -> Target {
+    match kind {
+        RefKind::Blob => Target::Message(digest),
+        RefKind::Directory | RefKind::BuildStream1 => Target::Directory(digest),
+    }
+}
+
+impl Instance {
+    pub(crate) async fn projects(&self, after: &str, most: usize) -> Result<NamePage, Error> {
+        page(Names::new(self, String::new(), 1, after), most, |_| {
+            ready(Ok(true))
+        })
+        .await
+    }
+
+    /// Elements as `PROJECT/ELEMENT`, of which `element` is a part, and which have an artifact with
+    /// the selector's key.
+    pub(crate) async fn elements(
+        &self,
+        selector: &Selector,
+        after: &str,
+        most: usize,
+    ) -> Result<NamePage, Error> {
+        let wanted = &selector.element.to_lowercase();
+        let matches = |name: String| async move {
+            let element = name.split_once('/').map_or("", |(_, element)| element);
+            Ok(element.to_lowercase().contains(wanted)
+                && (selector.key.is_empty() || self.has_key(&name, &selector.key).await?))
+        };
+        page(self.elements_of(&selector.project, after), most, matches).await
+    }
+
+    /// The artifacts that a selector names exactly, apart from abbreviating their keys.
+    pub async fn select(&self, selector: &Selector) -> Result<Artifacts, Error> {
+        let Selector {
+            project,
+            element,
+            key,
+        } = selector;
+        let (mut all, mut names) = (
+            Artifacts::default(),
+            match &**element {
+                "" => self.elements_of(project, ""),
+                _ => Names::new(self, prefix_of(project), 1, ""),
+            },
+        );
+        while !all.is_partial
+            && let Some(name) = names.next().await?
+        {
+            let start = match &**element {
+                "" => format!("{name}/{key}"),
+                _ => format!("{name}/{element}/{key}"),
+            };
+            let found = self.artifacts(&start, MAX_ELEMENT_REFS).await?;
+            all.listed.extend(found.listed);
+            all.is_partial = found.is_partial || all.listed.len() > MAX_ELEMENT_REFS;
+        }
+        Ok(all.sorted())
+    }
+
+    /// The artifacts whose names start with this, from up to `most` refs.
+    pub(crate) async fn artifacts(&self, start: &str, most: usize) -> Result<Artifacts, Error> {
+        let (mut artifacts, mut places) = (Artifacts::default(), HashMap::new());
+        let (now, mut count) = (self.browser.now(), 0);
+        for format in FORMATS {
+            let first = self.key(format, start);
+            let exact = self.parts().consensus.applied_ref(&first)?;
+            let mut refs = Vec::from_iter(exact.map(|found| (first.clone(), found)));
+            let (mut after, mut size) = (Some(first.clone()), FIRST_READ);
+            while let Some(key) = after.take() {
+                let mut page = self
+                    .parts()
+                    .consensus
+                    .applied_refs(Some(&key), size)
+                    .await?;
+                page.retain(|(key, _)| {
+                    (key.kind, &key.instance) == (first.kind, &first.instance)
+                        && key.uri.starts_with(&first.uri)
+                });
+                after = page.get(size - 1).map(|(key, _)| key.clone());
+                refs.append(&mut page);
+                for (key, found) in refs.drain(..) {
+                    if count == most {
+                        artifacts.is_partial = true;
+                        return Ok(artifacts.sorted());
+                    }
+                    count += 1;
+                    artifacts.add(&mut places, &key, found, now);
+                }
+                size = (size * 4).min(LARGEST_READ).min(most - count + 1);
+            }
+        }
+        Ok(artifacts.sorted())
+    }
+
+    /// The ref of the artifact with this name, `PROJECT/ELEMENT/KEY`.
+    pub(crate) fn artifact_ref(&self, name: &str) -> Result<Option<ArtifactRef>, Error> {
+        for key in FORMATS.map(|format| self.key(format, name)) {
+            let found = self.parts().consensus.applied_ref(&key)?;
+            if let Some(found) = found.filter(|_| ArtifactName::of(&key).is_some()) {
+                return Ok(Some(ArtifactRef { key, found }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The retention rules that keep a ref.
+    pub(crate) async fn rules_keeping(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
+        let parts = self.parts();
+        let rules = RulesSource::new(parts.consensus.state()).rules();
+        // Without its pins, which would count as a rule.
+        let mut page = [(it.key.clone(), it.found.clone())];
+        page[0].1.retain_pins(|_, _| false);
+        let kept = (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
+        let by = kept.await?.into_iter().flat_map(|kept| kept.by.iter());
+        Ok(by.map(|index| rules.name(index).to_owned()).collect())
+    }
+
+    fn elements_of(&self, project: &str, after: &str) -> Names<'_> {
+        Names::new(self, prefix_of(project), 2, after)
+    }
+
+    async fn has_key(&self, element: &str, key: &str) -> Result<bool, Error> {
+        let found = self.artifacts(&format!("{element}/{key}"), 1).await?;
+        Ok(!found.listed.is_empty())
+    }
+}
+
+fn prefix_of(project: &str) -> String {
+    match project {
+        "" => String::new(),
+        _ => format!("{project}/"),
+    }
+}
+
+async fn page<F: Future<Output = Result<bool, Error>>>(
+    mut names: Names<'_>,
+    most: usize,
+    matches: impl Fn(String) -> F,
+) -> Result<NamePage, Error> {
+    let (mut page, begun, mut last) = (NamePage::default(), Instant::now(), None);
+    while let Some(name) = names.next().await? {
+        if last.is_some() && (page.names.len() == most || begun.elapsed() > SEARCH_TIME) {
+            page.next = last;
+            break;
+        }
+        if matches(name.clone()).await? {
+            page.names.push(name.clone());
+        }
+        last = Some(name);
+    }
+    Ok(page)
+}
+
+impl Artifacts {
+    fn add(&mut self, places: &mut HashMap<Digest, usize>, key: &RefKey, found: Ref, now: u64) {
+        let Some(name) = ArtifactName::of(key).filter(|_| key.qualifiers.is_empty()) else {
+            return;
+        };
+        let (is_pinned, value) = (found.is_pinned_at(now), found.value);
+        let place = *places.entry(value.digest).or_insert(self.listed.len());
+        if place == self.listed.len() {
+            self.listed.push(Listed {
+                names: Vec::new(),
+                target: target(key.kind, value.digest),
+                pushed_at: value.pushed_at,
+                pushed_by: value.pushed_by,
+                is_pinned: false,
+                revision: found.revision,
+            });
+        }
+        self.listed[place].names.push(name.to_string());
+        self.listed[place].is_pinned |= is_pinned;
+    }
+
+    fn sorted(mut self) -> Self {
+        (self.listed).sort_by_key(|it| Reverse((it.pushed_at, it.revision)));
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_selector_is_a_name_a_key_or_an_element() {
+        let uri = "urn:fdc:buildstream.build:2020:artifact:os/app/0f";
+        for (text, [project, element, key]) in [
+            (" os/app/0f ", ["os", "app", "0f"]),
+            (uri, ["os", "app", "0f"]),
+            ("0123ABCD", ["", "", "0123abcd"]),
+            ("sdk.bst:core/base/gcc.bst", ["", "core-base-gcc", ""]),
+            ("cafe", ["", "cafe", ""]),
+        ] {
+            let parsed = Selector::parse(text);
+            assert_eq!(
+                [parsed.project, parsed.element, parsed.key],
+                [project, element, key]
+            );
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! A read-only view of the cache for people: its artifacts, results, builds and space.
+//!
+//! All but the list of builds is reached through an [`Instance`], which proves that the viewer may pull in it. Refs
+//! come from this node's applied state, so browsing needs no quorum. Reading a blob does not count
+//! as a use, or looking at an artifact would keep it.
+
+pub mod builds;
+pub mod catalog;
+mod names;
+pub(crate) mod recount;
+pub(crate) mod releases;
+pub(crate) mod results;
+mod sizes;
+mod source;
+pub(crate) mod space;
+
+use std::sync::Arc;
+
+use weir_core::{Keyspace, blob::ClusterBlobs};
+use weir_replication::retention::RetentionAdmin;
+use weir_server::listen::caller::Connection;
+use weir_service::{removals::RemovalLog, result_finder::ResultFinder, sources::BlobSource};
+use weir_state::{
+    ClusterState,
+    consensus::{Consensus, cluster_now},
+};
+
+use self::{
+    builds::BuildLogs, recount::Recount, releases::Releases, sizes::TreeSizes, space::Space,
+};
+
+/// Dependencies of the browser.
+pub struct BrowserParts {
+    pub consensus: Arc<dyn Consensus>,
+    pub blobs: Arc<dyn ClusterBlobs>,
+    pub retention: RetentionAdmin,
+    pub archive: Arc<dyn BlobSource>,
+    pub results: ResultFinder,
+    pub removals: RemovalLog,
+    pub builds: Arc<dyn BuildLogs>,
+}
+
+/// See the [module](self).
+pub struct Browser {
+    parts: BrowserParts,
+    sizes: TreeSizes,
+    space: Recount<Space>,
+    releases: Recount<Releases>,
+}
+
+/// An instance that the viewer may see. Cheap to clone.
+#[derive(Clone)]
+pub struct Instance {
+    browser: Arc<Browser>,
+    name: Arc<str>,
+    space: Keyspace,
+}
+
+impl Browser {
+    pub fn new(parts: BrowserParts) -> Arc<Self> {
+        Arc::new(Self {
+            parts,
+            sizes: TreeSizes::default(),
+            space: Recount::default(),
+            releases: Recount::default(),
+        })
+    }
+
+    /// Checks the name of an instance, and the viewer's permission in it.
+    pub fn instance(
+        self: &Arc<Self>,
+        viewer: &Connection,
+        name: &str,
+    ) -> Result<Instance, weir_service::Error> {
+        let caller = viewer.caller(name);
+        let caller = caller.map_err(|error| weir_service::Error::invalid(error.to_string()))?;
+        if !viewer.may_see(name) {
+            caller.check_pull()?;
+        }
+        Ok(Instance {
+            browser: Arc::clone(self),
+            name: name.into(),
+            space: caller.keyspace(),
+        })
+    }
+
+    pub(crate) fn state(&self) -> Arc<ClusterState> {
+        self.parts.consensus.state().borrow().clone()
+    }
+
+    pub(crate) fn now(&self) -> u64 {
+        cluster_now(&*self.parts.consensus)
+    }
+}
+
+impl Instance {
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn parts(&self) -> &BrowserParts {
+        &self.browser.parts
+    }
+}

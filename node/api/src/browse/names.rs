@@ -1,0 +1,119 @@
+//! Lists of instances, projects and elements. Refs are sorted by exactly these, so each name takes
+//! one seek however many refs it has, and no index is needed.
+
+use weir_core::Error;
+use weir_server::listen::caller::Connection;
+use weir_state::{
+    Ref, RefKey, RefKind,
+    consensus::Consensus,
+    refs::artifact_name::{ArtifactName, FORMATS},
+};
+
+use super::{Browser, Instance};
+
+/// Most instances that are examined for one list.
+const MAX_INSTANCES: usize = 500;
+
+/// The distinct starts of artifact names: `PROJECT`, or `PROJECT/ELEMENT`.
+pub(super) struct Names<'a> {
+    instance: &'a Instance,
+    /// What all of them start with.
+    prefix: String,
+    segments: usize,
+    /// Sorts before the artifacts of the next name.
+    after: String,
+    /// Whether each of [`FORMATS`] may have more.
+    has_more: [bool; FORMATS.len()],
+}
+
+impl<'a> Names<'a> {
+    /// Starts behind the name `after`, or at the first if that is empty.
+    pub(super) fn new(
+        instance: &'a Instance,
+        prefix: String,
+        segments: usize,
+        after: &str,
+    ) -> Self {
+        let behind = Some(after).filter(|it| !it.is_empty()).map(behind);
+        Self {
+            instance,
+            after: behind.unwrap_or_default().max(prefix.clone()),
+            prefix,
+            segments,
+            has_more: [true; FORMATS.len()],
+        }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<String>, Error> {
+        let mut names = Vec::new();
+        for (format, has_more) in FORMATS.into_iter().zip(&mut self.has_more) {
+            if *has_more {
+                let name = self.instance.first_artifact(format, &self.after).await?;
+                let name = name.filter(|name| name.starts_with(&self.prefix));
+                *has_more = name.is_some();
+                names.extend(name);
+            }
+        }
+        let Some(first) = names.into_iter().min() else {
+            return Ok(None);
+        };
+        let name = Vec::from_iter(first.split('/').take(self.segments)).join("/");
+        self.after = behind(&name);
+        Ok(Some(name))
+    }
+}
+
+/// Sorts behind every `NAME/…`, since `0` follows `/`.
+fn behind(name: &str) -> String {
+    format!("{name}0")
+}
+
+async fn first_after(
+    consensus: &dyn Consensus,
+    key: &RefKey,
+) -> Result<Option<(RefKey, Ref)>, Error> {
+    Ok(consensus.applied_refs(Some(key), 1).await?.pop())
+}
+
+impl Instance {
+    pub(super) fn key(&self, (kind, prefix): (RefKind, &str), name: &str) -> RefKey {
+        RefKey::new(kind, &*self.name, [prefix, name].concat(), Vec::new())
+    }
+
+    /// The name of the first artifact of a format that sorts behind `after`.
+    async fn first_artifact(
+        &self,
+        format: (RefKind, &str),
+        after: &str,
+    ) -> Result<Option<String>, Error> {
+        let mut after = self.key(format, after);
+        while let Some((key, _)) = first_after(&*self.parts().consensus, &after).await?
+            && (key.kind, &*key.instance) == (format.0, self.name())
+            && key.uri.starts_with(format.1)
+        {
+            match ArtifactName::of(&key).filter(|_| key.qualifiers.is_empty()) {
+                Some(name) => return Ok(Some(name.to_string())),
+                None => after = key,
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Browser {
+    /// The instances with refs that a viewer may see, sorted.
+    pub(crate) async fn instances(&self, viewer: &Connection) -> Result<Vec<String>, Error> {
+        let mut after = RefKey::new(RefKind::Blob, "", "", Vec::new());
+        let mut names = Vec::new();
+        while names.len() < MAX_INSTANCES
+            && let Some((key, _)) = first_after(&*self.parts.consensus, &after).await?
+        {
+            after = RefKey::new(key.kind, format!("{}\0", key.instance), "", Vec::new());
+            names.push(key.instance);
+        }
+        names.retain(|name| viewer.may_see(name));
+        names.sort();
+        names.dedup();
+        Ok(names)
+    }
+}

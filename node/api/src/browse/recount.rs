@@ -1,0 +1,136 @@
+//! Figures that take a pass over all refs. They are counted in the background when somebody asks,
+//! slowly enough for builds not to notice; meanwhile the last result is shown.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use weir_core::{Error, task::spawn};
+
+use super::Browser;
+
+/// Time for which a request waits for a count, and for which that works without rests.
+const PATIENCE: Duration = Duration::from_millis(80);
+
+/// Rest for each unit of work. The pause after a count is as long as the count.
+const REST_FACTOR: u32 = 9;
+/// A slower step has waited for a node that does not respond.
+const LONGEST_REST: Duration = Duration::from_secs(10);
+
+/// Pins end and weeks pass even if the refs stay as they are.
+const MAX_AGE_SECONDS: u64 = 600;
+
+/// The last result of a count, and the state of the next.
+pub(crate) struct Latest<T> {
+    /// With the Unix second at which its count began.
+    pub(crate) result: Option<(Arc<T>, u64)>,
+    /// The refs so far, while a count runs.
+    pub(crate) progress: Option<u64>,
+    /// Of the last count.
+    pub(crate) error: Option<String>,
+}
+
+pub(super) struct Recount<T>(watch::Sender<State<T>>);
+
+struct State<T> {
+    latest: Latest<T>,
+    /// The log index that the result is of.
+    applied: u64,
+    not_before: Instant,
+}
+
+/// Slows a count down, and reports its progress.
+pub(super) struct Pace {
+    step_begun: Instant,
+    report: Box<dyn Fn(u64) + Send + Sync>,
+}
+
+impl<T> Clone for Latest<T> {
+    fn clone(&self) -> Self {
+        Self {
+            result: self.result.clone(),
+            progress: self.progress,
+            error: self.error.clone(),
+        }
+    }
+}
+
+impl<T> Default for Recount<T> {
+    fn default() -> Self {
+        let latest = Latest {
+            result: None,
+            progress: None,
+            error: None,
+        };
+        Self(watch::Sender::new(State {
+            latest,
+            applied: 0,
+            not_before: Instant::now(),
+        }))
+    }
+}
+
+impl<T: Send + Sync + 'static> Recount<T> {
+    /// Starts a count if the result is outdated, and waits a moment for it.
+    pub(super) async fn get<F>(&self, browser: &Browser, count: impl FnOnce(Pace) -> F) -> Latest<T>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let (applied, now) = (browser.parts.consensus.roles().last_applied, browser.now());
+        if self.0.send_if_modified(|state| state.begin(applied, now)) {
+            let (state, reported, begun) = (self.0.clone(), self.0.clone(), Instant::now());
+            let counting = count(Pace {
+                step_begun: begun + PATIENCE,
+                report: Box::new(move |refs| {
+                    reported.send_modify(|it| it.latest.progress = Some(refs))
+                }),
+            });
+            spawn(async move {
+                let counted = counting.await;
+                state.send_modify(|state| {
+                    state.not_before = Instant::now() + begun.elapsed();
+                    state.latest.progress = None;
+                    state.latest.error = counted.as_ref().err().map(Error::to_string);
+                    if let Ok(result) = counted {
+                        (state.latest.result, state.applied) =
+                            (Some((Arc::new(result), now)), applied);
+                    }
+                });
+            });
+            let mut changes = self.0.subscribe();
+            let has_ended =
+                async { drop(changes.wait_for(|it| it.latest.progress.is_none()).await) };
+            let _ = timeout(PATIENCE, has_ended).await;
+        }
+        self.0.borrow().latest.clone()
+    }
+}
+
+impl<T> State<T> {
+    /// `true` if a count is due, which then counts as running.
+    fn begin(&mut self, applied: u64, now: u64) -> bool {
+        let is_current = |(_, at): &(_, u64)| self.applied == applied && now < at + MAX_AGE_SECONDS;
+        let is_due = self.latest.progress.is_none()
+            && Instant::now() >= self.not_before
+            && !self.latest.result.as_ref().is_some_and(is_current);
+        if is_due {
+            self.latest.progress = Some(0);
+        }
+        is_due
+    }
+}
+
+impl Pace {
+    /// Ends a step, after which this many refs are counted.
+    pub(super) async fn rest(&mut self, refs: u64) {
+        (self.report)(refs);
+        // Timers are too coarse for shorter steps.
+        let worked = self.step_begun.elapsed();
+        if worked >= Duration::from_millis(1) {
+            sleep((worked * REST_FACTOR).min(LONGEST_REST)).await;
+            self.step_begun = Instant::now();
+        }
+    }
+}

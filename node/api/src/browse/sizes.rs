@@ -1,0 +1,84 @@
+//! Sizes of trees, cached: a digest names the same tree forever.
+
+use std::{num::NonZeroUsize, sync::Arc};
+
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use weir_core::{Digest, task::spawn};
+use weir_reapi::inspect::{
+    Error, Source,
+    totals::{Totals, count},
+};
+
+use super::Instance;
+
+/// They take 7 MB.
+const CACHED_DIRECTORIES: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
+
+/// Counts that may wait for the one that runs.
+const WAITING_COUNTS: usize = 16;
+
+pub(super) struct TreeSizes {
+    known: Mutex<LruCache<Digest, Totals>>,
+    queue: Arc<Semaphore>,
+    turn: Semaphore,
+}
+
+impl Default for TreeSizes {
+    fn default() -> Self {
+        Self {
+            known: Mutex::new(LruCache::sparse(CACHED_DIRECTORIES)),
+            queue: Arc::new(Semaphore::new(WAITING_COUNTS)),
+            turn: Semaphore::new(1),
+        }
+    }
+}
+
+impl TreeSizes {
+    fn cached(&self, roots: &[Digest]) -> Option<Vec<Totals>> {
+        let mut known = self.known.lock();
+        roots.iter().map(|root| known.get(root).copied()).collect()
+    }
+
+    async fn count(&self, source: &dyn Source, roots: &[Digest]) -> Result<Vec<Totals>, Error> {
+        let _turn = self.turn.acquire().await;
+        if let Some(totals) = self.cached(roots) {
+            return Ok(totals);
+        }
+        let all = count(source, roots).await?;
+        let mut known = self.known.lock();
+        // The roots last, so that they stay.
+        for directory in all.keys().chain(roots) {
+            known.put(*directory, all[directory]);
+        }
+        Ok(roots.iter().map(|root| all[root]).collect())
+    }
+}
+
+impl Instance {
+    /// The totals of trees in a source of this instance. The count goes on if the caller stops
+    /// waiting, so that the next call finds its result.
+    pub(crate) async fn totals(
+        &self,
+        source: Arc<dyn Source>,
+        roots: &[Digest],
+    ) -> Result<Vec<Totals>, Error> {
+        let own = |root: &Digest| root.within(self.space.hashed_by(root.space.function));
+        let (browser, roots) = (
+            Arc::clone(&self.browser),
+            Vec::from_iter(roots.iter().map(own)),
+        );
+        if let Some(totals) = browser.sizes.cached(&roots) {
+            return Ok(totals);
+        }
+        let busy = || Error::Unavailable("this node is counting many trees; try again".into());
+        let place = Arc::clone(&browser.sizes.queue).try_acquire_owned();
+        let place = place.map_err(|_| busy())?;
+        let counting = spawn(async move {
+            let _place = place;
+            browser.sizes.count(&*source, &roots).await
+        });
+        counting.await.map_err(|_| busy())?
+    }
+}

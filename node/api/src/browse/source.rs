@@ -1,0 +1,80 @@
+//! The refs and blobs of an instance, on the nodes or else in the archive.
+
+use std::collections::HashMap;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
+use weir_reapi::inspect::{Content, Error, Source, Target};
+
+use super::Instance;
+
+impl Instance {
+    /// The blob within the instance's keyspace, whichever one the viewer named.
+    fn own(&self, blob: Digest) -> Result<Digest, Error> {
+        // A node that lags behind may still have a purged blob.
+        match self.browser.state().blob_purges.contains(&blob.hash) {
+            true => Err(Error::Missing(blob)),
+            false => Ok(blob.within(self.space.hashed_by(blob.space.function))),
+        }
+    }
+
+    fn has_archive(&self) -> bool {
+        self.browser.state().archive.is_some()
+    }
+
+    /// Adds those of the blobs that are small, not yet read, and in the archive.
+    async fn read_archived(&self, blobs: &[Digest], read: &mut HashMap<Digest, Bytes>) {
+        let mut wanted = blobs.to_vec();
+        wanted.retain(|it| (1..=SMALL_BLOB_BYTES).contains(&it.size) && !read.contains_key(it));
+        if !wanted.is_empty() && self.has_archive() {
+            let archived = self.parts().archive.read_batch(&wanted).await;
+            for (blob, bytes) in wanted.into_iter().zip(archived) {
+                read.extend(bytes.ok().filter(|it| blob.is_of(it)).map(|it| (blob, it)));
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Source for Instance {
+    async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
+        Ok(self.artifact_ref(name)?.map(|it| it.target()))
+    }
+
+    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
+        let blobs = blobs.iter().map(|blob| self.own(*blob));
+        let blobs = blobs.collect::<Result<Vec<_>, _>>()?;
+        let mut stored = blobs.clone();
+        stored.retain(|blob| blob.size > 0);
+        let mut read = self.parts().blobs.peek_batch(&stored).await;
+        self.read_archived(&stored, &mut read).await;
+        let mut contents = Vec::with_capacity(blobs.len());
+        for blob in blobs {
+            contents.push(match read.get(&blob) {
+                Some(bytes) => bytes.clone(),
+                // A batch asks only the owners, and does not say why it omits a blob.
+                None => {
+                    let pieces: Vec<_> = self.open(blob).await?.try_collect().await?;
+                    pieces.concat().into()
+                }
+            });
+        }
+        Ok(contents)
+    }
+
+    async fn open(&self, blob: Digest) -> Result<Content, Error> {
+        let blob = self.own(blob)?;
+        if blob.size == 0 {
+            return Ok(stream::empty().boxed());
+        }
+        match self.parts().blobs.peek(blob).await {
+            Err(weir_core::Error::NotFound(_)) if self.has_archive() => {
+                let archived = self.parts().archive.read(blob).await?;
+                Ok(archived.err_into().boxed())
+            }
+            stored => Ok(stored?.err_into().boxed()),
+        }
+    }
+}

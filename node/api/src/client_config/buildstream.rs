@@ -1,0 +1,154 @@
+//! The user configuration of BuildStream 2.
+
+use std::fmt::Write;
+
+use weir_service::publish::index_setting;
+
+use super::client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path};
+
+/// Seconds of silence after which a client pings Weir, to notice a node that has lost its network.
+const KEEPALIVE_SECONDS: u32 = 10;
+/// The same for other servers, most of which close a connection that pings so often.
+const OTHER_KEEPALIVE_SECONDS: u32 = 60;
+
+const PUSH: &str = "    push: true\n";
+
+/// BuildStream drops an entry whose push probe fails, for pulls too (docs/adr/0017).
+const PULL_ONLY: &str =
+    "  # The same without push: pulls continue while the cache cannot accept pushes.\n";
+
+/// BuildStream 2.0 to 2.8 crash with a TypeError when the upload of a source is rejected.
+const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:
+    # push: true
+";
+
+/// One entry of a `servers` list.
+struct Server<'a> {
+    url: &'a str,
+    /// `index` or `storage` if the server has only one of these roles.
+    kind: Option<&'static str>,
+    auth: String,
+    keepalive_seconds: u32,
+}
+
+/// The sections `artifacts` and `source-caches`.
+pub(super) fn config(client: &Client) -> String {
+    let servers = servers(client);
+    let entry = |server: &Server<'_>, push: &str| {
+        let mut entry = format!("  - url: {}\n", server.url);
+        if let Some(kind) = server.kind {
+            let _ = writeln!(entry, "    type: {kind}");
+        }
+        entry + &instance(client) + push + &server.auth + &connection(server.keepalive_seconds)
+    };
+    let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
+    let (artifacts, sources) = match client.pushes() {
+        // BuildStream probes only the server that keeps the refs.
+        true => (
+            entries(PUSH) + PULL_ONLY + &entry(&servers[0], ""),
+            entries(PUSH_SOURCES),
+        ),
+        false => (entries(""), entries("")),
+    };
+    let mut out = String::new();
+    if let [index, storage] = &servers[..] {
+        out = format!(
+            "# {} keeps the refs of blobs that {} keeps.\n\
+             # The cluster of the first has to know that, once:\n\
+             #   weir settings set refs.index_only='{}'\n",
+            index.url,
+            storage.url,
+            index_setting(&client.instance)
+        );
+    }
+    out + &format!("artifacts:\n  servers:\n{artifacts}source-caches:\n  servers:\n{sources}")
+}
+
+/// The section `remote-execution`, commented out. Empty if blobs and refs are on two servers.
+pub(super) fn sandboxes(client: &Client) -> String {
+    if client.other.is_some() {
+        return String::new();
+    }
+    let url = &client.url;
+    let service = format!("    url: {url}\n")
+        + &instance(client)
+        + &auth(client)
+        + &connection(KEEPALIVE_SECONDS);
+    let push = if client.pushes() { PUSH } else { "" };
+    let section = format!(
+        "remote-execution:\n  storage-service:\n{service}  action-cache-service:\n{service}{push}"
+    );
+    let mut out = String::from(
+        "# The action cache, for recc and others in elements with a `remote-apis-socket`, from\n\
+         # BuildStream 2.6 on. Then nothing is built while this server is down.\n",
+    );
+    let is_setting = |line: &&str| !line.trim_start().starts_with('#');
+    for line in section.lines().filter(is_setting) {
+        let _ = writeln!(out, "# {line}");
+    }
+    out
+}
+
+/// The servers, beginning with the one that keeps the refs.
+fn servers(client: &Client) -> Vec<Server<'_>> {
+    let own = |kind| Server {
+        url: &client.url,
+        kind,
+        auth: auth(client),
+        keepalive_seconds: KEEPALIVE_SECONDS,
+    };
+    let other = |url, kind| Server {
+        url,
+        kind: Some(kind),
+        auth: String::new(),
+        keepalive_seconds: OTHER_KEEPALIVE_SECONDS,
+    };
+    match &client.other {
+        None => vec![own(None)],
+        Some(OtherServer::Index(url)) => vec![other(url.as_str(), "index"), own(Some("storage"))],
+        Some(OtherServer::Storage(url)) => vec![own(Some("index")), other(url.as_str(), "storage")],
+    }
+}
+
+/// BuildStream does not retry by default, so the first network error would end a pull.
+fn connection(keepalive_seconds: u32) -> String {
+    format!(
+        "    # From BuildStream 2.5 on.
+    connection-config:
+      keepalive-time: {keepalive_seconds}
+      retry-limit: 5
+      retry-delay: 1000
+"
+    )
+}
+
+fn instance(client: &Client) -> String {
+    match client.instance.as_str() {
+        "" => String::new(),
+        name => format!("    instance-name: {}\n", quoted(name)),
+    }
+}
+
+fn auth(client: &Client) -> String {
+    let line = |key, file| format!("      {key}: {}\n", yaml_path(&client.file(file)));
+    let mut keys = String::new();
+    if client.private_ca {
+        keys += &line("server-cert", CA);
+    }
+    match client.auth {
+        Auth::None => {}
+        Auth::Token => {
+            keys += &line("access-token", TOKEN);
+            // BuildStream otherwise reads the file once, and CI tokens expire within minutes.
+            keys += "      access-token-reload-interval: 1  # minute\n";
+        }
+        Auth::Certificate => {
+            keys += &line("client-cert", CERTIFICATE);
+            keys += &line("client-key", KEY);
+        }
+    }
+    match keys.is_empty() {
+        true => keys,
+        false => format!("    auth:\n{keys}"),
+    }
+}

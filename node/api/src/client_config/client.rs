@@ -1,0 +1,135 @@
+//! The settings of a client, independent of its build tool, and quoting for file formats.
+
+use clap::ValueEnum;
+use serde::Serialize;
+
+/// Where a client keeps its CA, token and certificate.
+pub const DEFAULT_DIR: &str = "~/.config/weir";
+
+/// The same relative to the workspace, for tools that cannot refer to the home directory.
+pub const WORKSPACE_DIR: &str = ".weir";
+
+pub(crate) const CA: &str = "ca.pem";
+pub(crate) const TOKEN: &str = "token";
+pub(crate) const CERTIFICATE: &str = "client.crt";
+pub(crate) const KEY: &str = "client.key";
+/// The certificate and the key in one PEM file.
+pub(crate) const IDENTITY_PEM: &str = "client.pem";
+/// The certificate and the key in a Java key store.
+pub(crate) const IDENTITY_PKCS12: &str = "client.p12";
+
+/// What a client does with the cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    ReadOnly,
+    Push,
+}
+
+/// How a client authenticates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Auth {
+    None,
+    Token,
+    #[value(alias = "cert")]
+    Certificate,
+}
+
+/// A second server in BuildStream's configuration. It never gets the client's credentials.
+#[derive(Clone, Debug)]
+pub enum OtherServer {
+    /// The URL of the server that keeps the refs.
+    Index(String),
+    /// The URL of the server that keeps the blobs.
+    Storage(String),
+}
+
+/// Everything that a printed configuration depends on.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// `http://` or `https://`, a host and a port.
+    pub url: String,
+    /// `true` if the client needs the file [`CA`] to trust the server.
+    pub private_ca: bool,
+    pub role: Role,
+    pub auth: Auth,
+    /// The instance name, or the space of the key-value cache. Empty for the default.
+    pub instance: String,
+    /// The directory of the credential files. It may start with `~/`.
+    pub dir: String,
+    pub other: Option<OtherServer>,
+}
+
+impl Client {
+    pub fn has_tls(&self) -> bool {
+        self.url.starts_with("https://")
+    }
+
+    pub(crate) fn pushes(&self) -> bool {
+        self.role == Role::Push
+    }
+
+    /// The host and the port.
+    pub(crate) fn address(&self) -> &str {
+        let url = &self.url;
+        url.split_once("://").map_or(url, |(_, address)| address)
+    }
+
+    /// The host; an IPv6 address keeps its brackets.
+    pub fn host(&self) -> &str {
+        let address = self.address();
+        address.rsplit_once(':').map_or(address, |(host, _)| host)
+    }
+
+    /// The URL with the scheme `grpc` or `grpcs`.
+    pub(crate) fn grpc_url(&self) -> String {
+        self.url.replacen("http", "grpc", 1)
+    }
+
+    /// The path of a credential file.
+    pub(crate) fn file(&self, name: &str) -> String {
+        format!("{}/{name}", self.dir)
+    }
+
+    /// The same with a tool's own notation for the home directory.
+    pub(crate) fn file_with_home(&self, name: &str, home: &str) -> String {
+        let path = self.file(name);
+        match path.strip_prefix("~/") {
+            Some(below) => format!("{home}/{below}"),
+            None => path,
+        }
+    }
+
+    /// The same as one word for a shell.
+    pub(crate) fn shell_file(&self, name: &str) -> String {
+        let path = self.file(name);
+        match path.strip_prefix("~/") {
+            Some(below) => format!("\"$HOME\"/{}", shell_word(below)),
+            None => shell_word(&path),
+        }
+    }
+}
+
+/// Quotes one word for a POSIX shell or a `.bazelrc`, if it needs quotes.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:%@+,".contains(c);
+    match text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// A string in double quotes, valid in JSON, YAML and TOML.
+pub(crate) fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// A YAML string, without quotes if it is a simple path.
+pub(crate) fn yaml_path(path: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./~".contains(c);
+    match path.chars().all(is_plain) {
+        true => path.to_owned(),
+        false => quoted(path),
+    }
+}

@@ -1,0 +1,229 @@
+//! Remote Asset API: argument validation for [`fetch`] and [`push`], and the answer to
+//! pushes.
+
+use tonic::{Response, Status, metadata::MetadataValue};
+use weir_core::Digest;
+use weir_proto::asset::Qualifier;
+use weir_server::listen::instance::{InstanceScope, is_unprintable};
+use weir_service::{
+    downloads::{CANONICAL_ID, is_header},
+    publish::Published,
+    refs::{Hit, RefLookup, RefNames},
+};
+use weir_state::RefKind;
+
+pub(crate) mod fetch;
+pub(crate) mod push;
+
+/// Limit of URIs in one call. BuildStream sends two, mirrors make a few more.
+const URIS: usize = 64;
+
+/// Longest URI. It is part of a ref key, which every node stores.
+const URI_BYTES: usize = 4_096;
+
+/// Limit of qualifiers in one call; they are part of each ref key.
+const QUALIFIERS: usize = 32;
+
+/// Longest name or value of a qualifier.
+const QUALIFIER_BYTES: usize = 1_024;
+
+/// Limit of header qualifiers in one call: Bazel repeats them for each URI.
+const HEADERS: usize = 4 * URIS;
+
+/// Limit of their names and values together. One token may have several KiB.
+const HEADER_BYTES: usize = 128 << 10;
+
+/// Response metadata key with the reason why a push was not kept.
+const NOT_KEPT: &str = "weir-not-kept";
+
+/// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
+const UNCONFIRMED: &str = "weir-unconfirmed";
+
+/// Checks the arguments of a call that name refs. Header qualifiers are no part of the names.
+///
+/// BuildStream probes for this service with a call without URIs, and expects
+/// INVALID_ARGUMENT.
+fn ref_names<'a>(
+    kind: RefKind,
+    instance: String,
+    uris: &'a [String],
+    qualifiers: &[Qualifier],
+) -> Result<(InstanceScope, RefNames<'a>), Status> {
+    if uris.is_empty() {
+        return Err(Status::invalid_argument("uris is empty; name at least one"));
+    }
+    if uris.len() > URIS {
+        return Err(Status::invalid_argument(format!("more than {URIS} uris")));
+    }
+    let scope = InstanceScope::new(instance)?;
+    for uri in uris {
+        check_uri(uri)?;
+    }
+    let names = RefNames {
+        kind,
+        uris,
+        qualifiers: check_qualifiers(qualifiers)?,
+    };
+    Ok((scope, names))
+}
+
+/// The hit of a lookup, or NOT_FOUND with this message.
+pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
+    match found {
+        RefLookup::Hit(hit) => Ok(hit),
+        RefLookup::Miss => Err(Status::not_found(miss)),
+        RefLookup::Unconfirmed(reason) => {
+            let reason = reason.name();
+            let message = format!("{miss} that can be served now ({reason}); see `weir status`");
+            let mut status = Status::not_found(message);
+            let reason = MetadataValue::from_static(reason);
+            status.metadata_mut().insert(UNCONFIRMED, reason);
+            Err(status)
+        }
+    }
+}
+
+/// The answer to a push.
+pub(super) fn answer<T>(published: Published, message: T) -> Response<T> {
+    let mut answer = Response::new(message);
+    if let Published::NotKept(why) = published {
+        let why = MetadataValue::from_static(why);
+        answer.metadata_mut().insert(NOT_KEPT, why);
+    }
+    answer
+}
+
+/// Checks a URI, or a key of BuildStream 1.
+pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
+    if uri.is_empty() || uri.len() > URI_BYTES || uri.chars().any(is_unprintable) {
+        return Err(Status::invalid_argument(format!(
+            "uri must have 1 to {URI_BYTES} bytes and no control characters"
+        )));
+    }
+    Ok(())
+}
+
+fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, Status> {
+    let (headers, qualifiers): (Vec<_>, Vec<_>) =
+        qualifiers.iter().partition(|it| is_header(&it.name));
+    let header_bytes: usize = headers
+        .iter()
+        .map(|it| it.name.len() + it.value.len())
+        .sum();
+    if headers.len() > HEADERS || header_bytes > HEADER_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "more than {HEADERS} header qualifiers, or more than {HEADER_BYTES} bytes in them"
+        )));
+    }
+    if qualifiers.len() > QUALIFIERS {
+        return Err(Status::invalid_argument(format!(
+            "more than {QUALIFIERS} qualifiers"
+        )));
+    }
+    let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
+    for Qualifier { name, value } in qualifiers {
+        // Bazel's id lists every mirror of a file.
+        let value = match name == CANONICAL_ID && value.len() > QUALIFIER_BYTES {
+            true => &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex()),
+            false => value,
+        };
+        // Backups and exports write `name=value`, and split it at the first '='.
+        let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');
+        if name.is_empty() || !is_plain || name.len().max(value.len()) > QUALIFIER_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "qualifiers must have a printable name without '=', and at most \
+                 {QUALIFIER_BYTES} bytes in name and value each"
+            )));
+        }
+        if checked.iter().any(|(other, _)| other == name) {
+            return Err(Status::invalid_argument("qualifier names must be unique"));
+        }
+        checked.push((name.clone(), value.clone()));
+    }
+    Ok(checked)
+}
+
+/// Converts a timestamp to Unix seconds, rounded up: content that expires within a
+/// second is there until its end.
+fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
+    Ok(whole_seconds(timestamp, field)? + u64::from(timestamp.nanos > 0))
+}
+
+/// Converts a timestamp to Unix seconds, rounded down as the time of a push is.
+fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
+    let refuse = || Status::invalid_argument(format!("{field} is not a time after 1970"));
+    if !(0..1_000_000_000).contains(&timestamp.nanos) {
+        return Err(refuse());
+    }
+    u64::try_from(timestamp.seconds).map_err(|_| refuse())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn qualifier(name: &str, value: &str) -> Qualifier {
+        Qualifier {
+            name: name.into(),
+            value: value.into(),
+        }
+    }
+
+    #[test]
+    fn arguments_are_bounded_and_printable() {
+        let (good, long) = (qualifier("a", "b"), "x".repeat(URI_BYTES + 1));
+        let header = qualifier("http_header_url:0:Authorization", &long);
+        for (instance, uris, qualifiers, expected) in [
+            ("", vec!["urn:x"], vec![good.clone()], true),
+            ("a/b", vec!["urn:x", "urn:y"], vec![], true),
+            ("", vec![], vec![], false),
+            ("", vec![""], vec![], false),
+            ("", vec!["urn:x", ""], vec![], false),
+            ("", vec!["urn:\n"], vec![], false),
+            ("", vec![&long], vec![], false),
+            ("", vec!["urn:x"; URIS + 1], vec![], false),
+            ("..", vec!["urn:x"], vec![], false),
+            ("", vec!["urn:x"], vec![good.clone(), good.clone()], false),
+            ("", vec!["urn:x"], vec![qualifier("", "b")], false),
+            ("", vec!["urn:x"], vec![qualifier("a=b", "c")], false),
+            ("", vec!["urn:x"], vec![qualifier("a", "b=c")], true),
+            ("", vec!["urn:x"], vec![qualifier("a", &long)], false),
+            (
+                "",
+                vec!["urn:x"],
+                vec![qualifier(CANONICAL_ID, &long)],
+                true,
+            ),
+            ("", vec!["urn:x"], vec![header.clone(); 8], true),
+            ("", vec!["urn:x"], vec![header.clone(); 32], false),
+            (
+                "",
+                vec!["urn:x"],
+                vec![qualifier("http_header:A", ""); HEADERS + 1],
+                false,
+            ),
+        ] {
+            let uris: Vec<_> = uris.into_iter().map(String::from).collect();
+            let names = ref_names(RefKind::Blob, instance.into(), &uris, &qualifiers);
+            assert_eq!(names.is_ok(), expected, "{instance:?} {qualifiers:?}");
+        }
+    }
+
+    #[test]
+    fn times_are_rounded_up_and_checked() {
+        for (seconds_in, nanos, expected) in [
+            (5, 0, Some(5)),
+            (5, 1, Some(6)),
+            (0, 0, Some(0)),
+            (-1, 0, None),
+            (1, -1, None),
+            (1, 1_000_000_000, None),
+        ] {
+            let timestamp = prost_types::Timestamp {
+                seconds: seconds_in,
+                nanos,
+            };
+            assert_eq!(seconds(&timestamp, "expire_at").ok(), expected);
+        }
+    }
+}

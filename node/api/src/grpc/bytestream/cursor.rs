@@ -1,0 +1,145 @@
+//! Message checks of ByteStream.Write: resource name, offset and size. No IO.
+
+use tonic::Status;
+use weir_core::Digest;
+
+use super::messages::Head;
+
+/// The position of an upload.
+pub(super) struct Cursor {
+    name: String,
+    digest: Digest,
+    /// The decoder checks the size of a blob that comes compressed.
+    is_compressed: bool,
+    /// Bytes before the next message, as the client sends them: those of the blob, or the
+    /// compressed ones.
+    offset: u64,
+}
+
+impl Cursor {
+    /// Starts at the offset of the first message, as a resumed upload has one.
+    pub(super) fn begin(digest: Digest, is_compressed: bool, first: &Head) -> Result<Self, Status> {
+        let offset = u64::try_from(first.write_offset).map_err(|_| {
+            Status::invalid_argument(format!("write_offset {} is negative", first.write_offset))
+        })?;
+        if offset > digest.size {
+            return Err(Status::invalid_argument(format!(
+                "write_offset {offset} is past the end of blob {digest}"
+            )));
+        }
+        Ok(Self {
+            name: first.resource_name.clone(),
+            digest,
+            is_compressed,
+            offset,
+        })
+    }
+
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Checks a message and advances past its data. Call it before the data are used.
+    pub(super) fn accept(&mut self, message: &Head) -> Result<(), Status> {
+        if !message.resource_name.is_empty() && message.resource_name != self.name {
+            return Err(Status::invalid_argument(
+                "resource_name changed in the middle of an upload; start a new call",
+            ));
+        }
+        if u64::try_from(message.write_offset) != Ok(self.offset) {
+            return Err(Status::invalid_argument(format!(
+                "write_offset is {}, but {} bytes were received",
+                message.write_offset, self.offset
+            )));
+        }
+        let end = self.offset + message.data_bytes as u64;
+        if !self.is_compressed {
+            self.check_end(end, message.finish_write)?;
+        }
+        self.offset = end;
+        Ok(())
+    }
+
+    fn check_end(&self, end: u64, is_last: bool) -> Result<(), Status> {
+        if end > self.digest.size {
+            return Err(Status::invalid_argument(format!(
+                "upload goes beyond the size of blob {}",
+                self.digest
+            )));
+        }
+        if is_last && end < self.digest.size {
+            return Err(Status::invalid_argument(format!(
+                "upload finished after {end} bytes of blob {}",
+                self.digest
+            )));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(name: &str, offset: i64, data: usize, finish: bool) -> Head {
+        Head {
+            resource_name: name.into(),
+            write_offset: offset,
+            finish_write: finish,
+            data_bytes: data,
+        }
+    }
+
+    /// Feeds the messages of an upload of ten bytes; the index of the first refused one as
+    /// an error.
+    fn check(is_compressed: bool, messages: &[Head]) -> Result<(), usize> {
+        let digest = Digest::of(&[0; 10]);
+        let cursor = Cursor::begin(digest, is_compressed, &messages[0]);
+        let mut cursor = cursor.map_err(|_| 0usize)?;
+        for (index, message) in messages.iter().enumerate() {
+            cursor.accept(message).map_err(|_| index)?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn messages_follow_each_other() {
+        let m = message;
+        for (messages, expected) in [
+            (vec![m("n", 0, 10, true)], Ok(())),
+            (
+                vec![m("n", 0, 4, false), m("", 4, 0, false), m("n", 4, 6, true)],
+                Ok(()),
+            ),
+            (vec![m("n", 0, 10, false), m("", 10, 0, true)], Ok(())),
+            (vec![m("n", 7, 3, true)], Ok(())),
+            (vec![m("n", 0, 4, false), m("other", 4, 6, true)], Err(1)),
+            (vec![m("n", 0, 4, false), m("", 0, 6, true)], Err(1)),
+            (vec![m("n", 0, 4, false), m("", 5, 5, true)], Err(1)),
+            (vec![m("n", 0, 11, true)], Err(0)),
+            (vec![m("n", 0, 9, true)], Err(0)),
+            (vec![m("n", 0, 9, false), m("", 9, 2, false)], Err(1)),
+            (vec![m("n", -1, 10, true)], Err(0)),
+            (vec![m("n", 11, 0, true)], Err(0)),
+            (vec![m("n", i64::MAX, 1, true)], Err(0)),
+            (vec![m("n", i64::MIN, 1, true)], Err(0)),
+        ] {
+            assert_eq!(check(false, &messages), expected, "{messages:?}");
+        }
+    }
+
+    /// The decoder says where a compressed blob ends.
+    #[test]
+    fn compressed_messages_may_be_of_any_length() {
+        let m = message;
+        for (messages, expected) in [
+            (vec![m("n", 0, 5, true)], Ok(())),
+            (vec![m("n", 0, 30, false), m("", 30, 1, true)], Ok(())),
+            (vec![m("n", 4, 5, false), m("", 9, 5, true)], Ok(())),
+            (vec![m("n", 0, 5, false), m("", 6, 5, true)], Err(1)),
+            (vec![m("n", 11, 5, true)], Err(0)),
+        ] {
+            assert_eq!(check(true, &messages), expected, "{messages:?}");
+        }
+    }
+}

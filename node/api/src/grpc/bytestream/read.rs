@@ -1,0 +1,262 @@
+//! ByteStream.Read: streams a blob without copying it.
+//!
+//! gRPC messages are framed by hand: a short head, then the bytes as the store gave
+//! them, then the trailers. The generated codec would copy every byte once more into
+//! its own buffer. On the wire it is the ordinary stream. A few bytes are copied behind their
+//! head, which costs less than a frame of their own.
+//!
+//! The offset of a compressed read counts uncompressed bytes, too.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
+use http_body::Frame;
+use prost::encoding::{encode_varint, encoded_len_varint};
+use tonic::{Status, Streaming, body::Body, codec::Codec, metadata::GRPC_CONTENT_TYPE};
+use weir_core::blob::{BlobStream, ByteRange, STREAM_BUFFER_BYTES};
+use weir_proto::{
+    bytestream::{ReadRequest, ReadResponse},
+    codec::ReservingCodec,
+};
+use weir_server::listen::admission::{
+    memory_budget::{MemoryPermit, PendingPermit, Share},
+    response::hold_permit,
+};
+use weir_service::grpc_status::from_error;
+
+use crate::grpc::{
+    arguments::connection,
+    bytestream::{ByteStream, MESSAGE_BYTES},
+    method::ResponseFuture,
+    resource_name,
+};
+
+/// Longest data that is copied into the frame of its head.
+const COPIED_BYTES: usize = 8 << 10;
+
+/// Answers a Read call.
+pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
+    Box::pin(async move {
+        Ok(match open(&service, request).await {
+            Ok((stream, bytes, share)) => answer(stream, bytes, share),
+            Err(status) => status.into_http(),
+        })
+    })
+}
+
+/// Opens the requested range of a blob; returns its stream and length, and the caller's share of
+/// the memory for answers.
+async fn open(
+    service: &ByteStream,
+    request: Request<Body>,
+) -> Result<(BlobStream, u64, Share), Status> {
+    let connection = connection(request.extensions())?;
+    let body = request.into_body();
+    let decoder = ReservingCodec::<ReadResponse, ReadRequest>::default().decoder();
+    let mut messages = Streaming::new_request(decoder, body, None, Some(MESSAGE_BYTES));
+    let Some(request) = messages.message().await? else {
+        return Err(Status::invalid_argument("read has no request message"));
+    };
+    let name = resource_name::read(&request.resource_name)?;
+    let caller = connection.within(name.scope).hashing_by(name.function);
+    let digest = name.digest;
+    let range = range(digest.size, &request)?;
+    let bytes = (digest.size - range.offset).min(range.length);
+    let share = service.limits.answers.share_of(&caller);
+    if name.is_compressed {
+        if request.read_limit != 0 {
+            return Err(Status::invalid_argument(
+                "read_limit is for uncompressed reads; leave it out, or use blobs/",
+            ));
+        }
+        let read = service.blobs.read_compressed(&caller, digest, range.offset);
+        return Ok((read.await?, bytes, share));
+    }
+    let stream = service.blobs.read(&caller, digest, range).await?;
+    Ok((stream, bytes, share))
+}
+
+/// Reads the range from a request for a blob of `size` bytes.
+fn range(size: u64, request: &ReadRequest) -> Result<ByteRange, Status> {
+    let offset = u64::try_from(request.read_offset)
+        .ok()
+        .filter(|offset| *offset <= size)
+        .ok_or_else(|| {
+            Status::out_of_range(format!(
+                "read_offset {} is not within the {size} bytes of the blob",
+                request.read_offset
+            ))
+        })?;
+    let length = match u64::try_from(request.read_limit) {
+        Ok(0) => u64::MAX,
+        Ok(limit) => limit,
+        Err(_) => {
+            return Err(Status::invalid_argument(format!(
+                "read_limit {} is negative",
+                request.read_limit
+            )));
+        }
+    };
+    Ok(ByteRange { offset, length })
+}
+
+fn answer(stream: BlobStream, bytes: u64, share: Share) -> Response<Body> {
+    let mut response = Response::new(Body::new(Messages {
+        share,
+        chunk_bytes: bytes.min(STREAM_BUFFER_BYTES as u64),
+        stream,
+        state: State::Next,
+    }));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
+}
+
+/// The response body: encoded `ReadResponse` messages.
+struct Messages {
+    share: Share,
+    /// Most bytes of data in one message.
+    chunk_bytes: u64,
+    stream: BlobStream,
+    state: State,
+}
+
+enum State {
+    /// The next message needs memory first.
+    Next,
+    Waiting(PendingPermit),
+    /// The memory is there; the store has to deliver the bytes.
+    Head(MemoryPermit),
+    /// The head is sent.
+    Data(Bytes),
+    Over,
+}
+
+impl http_body::Body for Messages {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            let (state, frame) = match std::mem::replace(&mut self.state, State::Over) {
+                State::Next => match self.share.try_acquire(self.chunk_bytes) {
+                    Ok(permit) => (State::Head(permit), None),
+                    Err(wait) => (State::Waiting(wait), None),
+                },
+                State::Waiting(mut wait) => match wait.as_mut().poll(context) {
+                    Poll::Ready(Ok(permit)) => (State::Head(permit), None),
+                    Poll::Ready(Err(error)) => (State::Over, Some(trailers(&error.into()))),
+                    Poll::Pending => {
+                        self.state = State::Waiting(wait);
+                        return Poll::Pending;
+                    }
+                },
+                State::Head(mut permit) => match self.stream.as_mut().poll_next(context) {
+                    Poll::Ready(Some(Ok(data))) if data.len() <= COPIED_BYTES => {
+                        let message = head(data.len(), &data);
+                        let message = hold_permit(message, Arc::new(permit));
+                        (State::Next, Some(Frame::data(message)))
+                    }
+                    Poll::Ready(Some(Ok(data))) => {
+                        let head = Frame::data(head(data.len(), &[]));
+                        permit.shrink_to(data.len() as u64);
+                        let data = hold_permit(data, Arc::new(permit));
+                        (State::Data(data), Some(head))
+                    }
+                    Poll::Ready(Some(Err(error))) => {
+                        (State::Over, Some(trailers(&from_error(&error))))
+                    }
+                    Poll::Ready(None) => (State::Over, Some(trailers(&Status::ok("")))),
+                    Poll::Pending => {
+                        self.state = State::Head(permit);
+                        return Poll::Pending;
+                    }
+                },
+                State::Data(data) => (State::Next, Some(Frame::data(data))),
+                State::Over => return Poll::Ready(None),
+            };
+            self.state = state;
+            if let Some(frame) = frame {
+                return Poll::Ready(Some(Ok(frame)));
+            }
+        }
+    }
+}
+
+/// The head of a message with `length` bytes of data: gRPC's prefix, then key and length of the
+/// field `data`. The `first` of them follow.
+fn head(length: usize, first: &[u8]) -> Bytes {
+    const DATA_KEY: u8 = 10 << 3 | 2;
+    let field_bytes = 1 + encoded_len_varint(length as u64);
+    let mut head = BytesMut::with_capacity(5 + field_bytes + first.len());
+    head.put_u8(0);
+    head.put_u32((field_bytes + length) as u32);
+    head.put_u8(DATA_KEY);
+    encode_varint(length as u64, &mut head);
+    head.put_slice(first);
+    head.freeze()
+}
+
+fn trailers(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    if status.add_header(&mut trailers).is_err() {
+        // The message is no valid header value: send the code alone.
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from(status.code() as i32));
+    }
+    Frame::trailers(trailers)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn a_message_by_hand_is_the_message_of_the_codec() {
+        for length in [1, 127, 128, 65_536, 1 << 20] {
+            let data = Bytes::from(vec![7; length]);
+            let (first, rest) = data.split_at(length / 2);
+            let mut by_hand = head(length, first).to_vec();
+            by_hand.extend_from_slice(rest);
+            let encoded = ReadResponse { data }.encode_to_vec();
+            assert_eq!(
+                by_hand[..5],
+                [&[0][..], &(encoded.len() as u32).to_be_bytes()].concat()
+            );
+            assert_eq!(by_hand[5..], encoded);
+        }
+    }
+
+    #[test]
+    fn ranges_are_checked() {
+        for (offset, limit, expected) in [
+            (0, 0, Some((0, u64::MAX))),
+            (10, 0, Some((10, u64::MAX))),
+            (3, 4, Some((3, 4))),
+            (11, 0, None),
+            (-1, 0, None),
+            (i64::MIN, 0, None),
+            (i64::MAX, 1, None),
+            (0, -1, None),
+        ] {
+            let request = ReadRequest {
+                resource_name: String::new(),
+                read_offset: offset,
+                read_limit: limit,
+            };
+            let range = range(10, &request).ok();
+            let range = range.map(|range| (range.offset, range.length));
+            assert_eq!(range, expected, "{offset} {limit}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! ByteStream.Write: receives the upload of one blob.
+//!
+//! `committed_size` is the number of bytes that the client has to send, in the form in which it
+//! sends them: the size of the blob, or its compressed bytes. Of a compressed blob that is
+//! present already nobody knows the latter; then it is -1.
+
+use std::{mem::take, sync::Arc};
+
+use http::Request;
+use tonic::{Status, Streaming, body::Body, server::Grpc};
+use weir_core::blob::SMALL_BLOB_BYTES;
+use weir_proto::{
+    bytestream::{WriteRequest, WriteResponse},
+    codec::ReservingCodec,
+};
+use weir_server::listen::{
+    admission::call_memory::CallMemory, caller::Connection, request_end::DiscardBytes,
+};
+use weir_service::compression;
+
+use super::{
+    ByteStream,
+    cursor::Cursor,
+    messages::{Head, Messages},
+};
+use crate::grpc::{
+    arguments::connection,
+    method::ResponseFuture,
+    resource_name::{self, ResourceName},
+};
+
+/// Largest blob that goes to its owners without asking whether they have it, if it comes in one
+/// message. That saves a round trip between nodes, which costs more than these bytes.
+const AT_ONCE_BYTES: u64 = 256 << 10;
+
+/// Answers a Write call.
+pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
+    let memory = request.extensions().get::<Arc<CallMemory>>().cloned();
+    let memory = memory.unwrap_or_default();
+    Box::pin(async move {
+        // tonic checks the headers and encodes the answer, but gets none of the messages.
+        let (head, mut body) = request.into_parts();
+        let discard = DiscardBytes(service.drain_bytes);
+        let request = Request::from_parts(head, Body::empty());
+        let service = tower::service_fn(move |request: tonic::Request<Streaming<WriteRequest>>| {
+            let (service, memory) = (service.clone(), memory.clone());
+            let request = request.map(|_| Messages::new(take(&mut body)));
+            async move { service.write(request, &memory).await }
+        });
+        let codec = ReservingCodec::<WriteResponse, WriteRequest>::default();
+        let mut response = Grpc::new(codec).client_streaming(service, request).await;
+        response.extensions_mut().insert(discard);
+        Ok(response)
+    })
+}
+
+impl ByteStream {
+    async fn write(
+        self: Arc<Self>,
+        request: tonic::Request<Messages>,
+        memory: &CallMemory,
+    ) -> Result<tonic::Response<WriteResponse>, Status> {
+        let connection = connection(request.extensions())?;
+        let mut messages = request.into_inner();
+        let Some(first) = messages.next().await? else {
+            return Err(Status::invalid_argument(
+                "upload ended before its first message",
+            ));
+        };
+        let name = resource_name::upload(&first.resource_name)?;
+        self.blobs.check_size(name.digest)?;
+        memory.cover(match name.is_compressed {
+            true => compression::upload_bytes(name.digest.size),
+            false => name.digest.size.min(SMALL_BLOB_BYTES),
+        });
+        let committed = self
+            .receive(&connection, name, first, messages, memory)
+            .await?;
+        Ok(tonic::Response::new(WriteResponse {
+            committed_size: committed.map_or(-1, |size| i64::try_from(size).unwrap_or(i64::MAX)),
+        }))
+    }
+
+    /// Stores the blob unless it is present. Returns the committed size; none if nobody knows it.
+    async fn receive(
+        &self,
+        connection: &Connection,
+        name: ResourceName,
+        first: Head,
+        mut messages: Messages,
+        memory: &CallMemory,
+    ) -> Result<Option<u64>, Status> {
+        let ResourceName {
+            scope,
+            digest,
+            function,
+            is_compressed,
+        } = name;
+        let caller = connection.within(scope).hashing_by(function);
+        let mut cursor = Cursor::begin(digest, is_compressed, &first)?;
+        let start = cursor.offset();
+        cursor.accept(&first)?;
+        if first.finish_write && start == 0 && !is_compressed && digest.size <= AT_ONCE_BYTES {
+            let data = messages.data().await?;
+            self.blobs.store_small(&caller, digest, data).await?;
+            return Ok(Some(digest.size));
+        }
+        let upload = match is_compressed {
+            true => self.blobs.upload_compressed(&caller, digest, start).await?,
+            false => {
+                let name = &first.resource_name;
+                self.blobs.upload(&caller, digest, name, start).await?
+            }
+        };
+        let Some(mut upload) = upload else {
+            return Ok((!is_compressed).then_some(digest.size));
+        };
+        let mut message = first;
+        loop {
+            while let Some(piece) = messages.piece().await? {
+                upload.write(piece).await?;
+            }
+            if message.finish_write {
+                upload.commit().await?;
+                return Ok(Some(cursor.offset()));
+            }
+            if !upload.is_buffered() {
+                memory.release();
+            }
+            message = match messages.next().await? {
+                Some(message) => message,
+                None => {
+                    return Err(Status::invalid_argument(format!(
+                        "upload ended after {} of {} bytes without finish_write; nothing was stored",
+                        upload.offset(),
+                        digest.size
+                    )));
+                }
+            };
+            if let Err(refused) = cursor.accept(&message) {
+                upload.give_up();
+                return Err(refused);
+            }
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! CAS service (`build.bazel.remote.execution.v2.ContentAddressableStorage`).
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use http::{Request, Response};
+use tonic::{Status, body::Body, server::NamedService};
+use tower::Service;
+use weir_proto::reapi::content_addressable_storage_server::SERVICE_NAME;
+use weir_server::{
+    config::ApiConfig,
+    listen::{admission::Limits, caller::Connection},
+};
+use weir_service::{blobs::Blobs, split::Splitter};
+
+use super::{
+    admission::with_permit,
+    arguments::digest_function,
+    find_missing_codec::{FindMissingCodec, FindMissingRequest, FindMissingResponse},
+    get_tree,
+    method::{self, FieldLimitCodec, ResponseFuture},
+};
+
+mod read;
+mod split;
+mod update;
+
+/// Bytes in the largest batch beside its blobs: digests and framing.
+const BATCH_OVERHEAD_BYTES: u64 = 4 << 20;
+
+/// Largest FindMissingBlobs request: some 850,000 digests. Pants sends 180,000
+/// in one, which is over the usual 4 MiB.
+const FIND_MISSING_BYTES: usize = 64 << 20;
+
+/// Limit of blobs in one batch. Enough for the largest batch of blobs of 300 bytes.
+const BATCH_BLOBS: usize = 200_000;
+
+/// The CAS service. It is cloned for each call.
+#[derive(Clone)]
+pub(crate) struct CasService(pub(crate) Arc<Cas>);
+
+/// Dependencies and limits of the methods.
+pub(crate) struct Cas {
+    blobs: Arc<Blobs>,
+    splitter: Splitter,
+    limits: Arc<Limits>,
+    max_batch_bytes: u64,
+    /// `true` if the blobs of an answer are compressed for clients that accept it.
+    compresses: bool,
+}
+
+impl Cas {
+    pub(crate) fn new(blobs: Arc<Blobs>, limits: Arc<Limits>, config: &ApiConfig) -> Self {
+        Self {
+            splitter: Splitter::new(blobs.clone(), config),
+            blobs,
+            limits,
+            max_batch_bytes: config.max_batch_bytes,
+            compresses: config.compression,
+        }
+    }
+
+    /// Largest request message of any method.
+    pub(crate) fn message_bytes(&self) -> usize {
+        let batch = self.max_batch_bytes.saturating_add(BATCH_OVERHEAD_BYTES);
+        usize::try_from(batch)
+            .unwrap_or(usize::MAX)
+            .max(FIND_MISSING_BYTES)
+    }
+
+    async fn find_missing(
+        self: Arc<Self>,
+        connection: Connection,
+        question: FindMissingRequest,
+    ) -> Result<tonic::Response<FindMissingResponse>, Status> {
+        let caller = connection.caller(question.instance)?;
+        let caller = caller.hashing_by(digest_function(question.function)?);
+        let missing = self.blobs.find_missing(&caller, &question.digests).await?;
+        let answer = FindMissingResponse(missing);
+        let share = self.limits.answers.share_of(&caller);
+        let permit = share.acquire(answer.bytes()).await?;
+        Ok(with_permit(answer, permit))
+    }
+}
+
+impl NamedService for CasService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<Request<Body>> for CasService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        let cas = self.0.clone();
+        let limit = cas.message_bytes();
+        match method::method_name(&request) {
+            "FindMissingBlobs" => {
+                method::unary(FindMissingCodec, limit, request, |connection, question| {
+                    cas.find_missing(connection, question)
+                })
+            }
+            "BatchUpdateBlobs" => {
+                let codec = FieldLimitCodec::new(BATCH_BLOBS);
+                method::unary(codec, limit, request, |connection, batch| {
+                    cas.batch_update(connection, batch)
+                })
+            }
+            "BatchReadBlobs" => {
+                let codec = FieldLimitCodec::new(BATCH_BLOBS);
+                method::unary(codec, limit, request, |connection, batch| {
+                    cas.batch_read(connection, batch)
+                })
+            }
+            "SplitBlob" => {
+                let codec = FieldLimitCodec::new(split::SPLIT_FIELDS);
+                method::unary(codec, limit, request, |connection, message| {
+                    cas.split_blob(connection, message)
+                })
+            }
+            "SpliceBlob" => {
+                let codec = FieldLimitCodec::new(split::SPLICE_FIELDS);
+                method::unary(codec, limit, request, |connection, message| {
+                    cas.splice_blob(connection, message)
+                })
+            }
+            "GetTree" => get_tree::serve(cas.blobs.clone(), cas.limits.clone(), limit, request),
+            _ => method::unknown(&request),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! BatchReadBlobs: whole blobs in one response.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tonic::{Response, Status};
+use weir_core::{Digest, Error};
+use weir_proto::{
+    reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response, compressor},
+    rpc,
+};
+use weir_reapi::digest;
+use weir_server::{config::ANNOUNCED_BATCH_BYTES, listen::caller::Connection};
+use weir_service::compression::Content;
+
+use super::Cas;
+use crate::grpc::{
+    admission::with_permit,
+    arguments::digest_function,
+    status::{of_blob, short},
+};
+
+/// Largest answer to a batch over the announced limit. gRPC clients refuse messages over 4 MiB unless told otherwise.
+const RESPONSE_BYTES: u64 = (4 << 20) - 1_024;
+
+/// Bytes of a blob's entry in the answer beside its content: hash, size, status, tags.
+/// A malformed digest takes the same, as it is sent back unchanged.
+const ENTRY_BYTES: u64 = 100;
+
+/// Bytes of the entry of a blob that is left out: its digest and a code.
+const LEFT_OUT_BYTES: u64 = 80;
+
+impl Cas {
+    pub(super) async fn batch_read(
+        self: Arc<Self>,
+        connection: Connection,
+        batch: BatchReadBlobsRequest,
+    ) -> Result<Response<BatchReadBlobsResponse>, Status> {
+        let caller = connection.caller(batch.instance_name)?;
+        let caller = caller.hashing_by(digest_function(batch.digest_function)?);
+        let parse = |digest| digest::parse(digest).map_err(Status::from);
+        let mut asked: Vec<_> = batch.digests.iter().map(parse).collect();
+        let answer_bytes = leave_out(&mut asked)?;
+        let share = self.limits.answers.share_of(&caller);
+        let permit = share.acquire(answer_bytes).await?;
+        let mut explained = 0;
+        let digests: Vec<_> = asked.iter().flatten().copied().collect();
+        let zstd = compressor::Value::Zstd as i32;
+        let answers = if self.compresses && batch.acceptable_compressors.contains(&zstd) {
+            self.blobs.read_batch_compressed(&caller, &digests).await?
+        } else {
+            let plain = self.blobs.read_batch(&caller, &digests).await?.into_iter();
+            plain.map(|blob| blob.map(Content::Plain)).collect()
+        };
+        let mut answers = answers.into_iter();
+        let responses = batch.digests.into_iter().zip(asked);
+        let responses = responses.map(|(wire, asked)| {
+            let answer = asked.and_then(|_| {
+                let lost = || Err(Error::Internal("a store omitted a result".into()));
+                answers
+                    .next()
+                    .unwrap_or_else(lost)
+                    .map_err(|error| short(&error, &mut explained))
+            });
+            let (identity, ok) = (compressor::Value::Identity as i32, rpc::Status::default());
+            let (data, compressor, status) = match answer {
+                Ok(Content::Plain(bytes)) => (bytes, identity, ok),
+                Ok(Content::Zstd(bytes)) => (bytes, zstd, ok),
+                Err(refused) => (Bytes::new(), identity, of_blob(&Err(refused))),
+            };
+            batch_read_blobs_response::Response {
+                digest: Some(wire),
+                data,
+                compressor,
+                status: Some(status),
+            }
+        });
+        let answer = BatchReadBlobsResponse {
+            responses: responses.collect(),
+        };
+        Ok(with_permit(answer, permit))
+    }
+}
+
+/// Returns the size of the response. A batch within the announced limit, which counts the bytes of
+/// blobs alone, gets all of them, even if their digests take the response over 4 MiB. Of a larger
+/// batch the last blobs are refused if they do not fit.
+fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
+    let size = |blob: &Result<Digest, Status>| blob.as_ref().map_or(0, |digest| digest.size);
+    let sizes = asked.iter().map(size).fold(0, u64::saturating_add);
+    if sizes <= ANNOUNCED_BATCH_BYTES {
+        return Ok(sizes + ENTRY_BYTES * asked.len() as u64);
+    }
+    let left_out = LEFT_OUT_BYTES * asked.len() as u64;
+    if sizes.max(left_out) > RESPONSE_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "{} blobs of {sizes} bytes exceed the response size that clients accept \
+             ({RESPONSE_BYTES} bytes); split the batch, or use ByteStream",
+            asked.len()
+        )));
+    }
+    let mut left = RESPONSE_BYTES - left_out;
+    // Said once: it would take the space of blobs.
+    let mut why = "the response is full; request the rest again";
+    for blob in asked {
+        let more = size(blob) + ENTRY_BYTES - LEFT_OUT_BYTES;
+        match left.checked_sub(more) {
+            Some(rest) => left = rest,
+            None => *blob = Err(Status::resource_exhausted(std::mem::take(&mut why))),
+        }
+    }
+    Ok(RESPONSE_BYTES - left)
+}

@@ -1,0 +1,99 @@
+//! SplitBlob and SpliceBlob: a blob as a list of chunks.
+//!
+//! Both accept any chunking function. It is only a preference for a split, and a splice verifies
+//! the concatenation wherever the client has cut.
+
+use std::sync::Arc;
+
+use tonic::{Response, Status};
+use weir_core::Digest;
+use weir_proto::reapi::{
+    SpliceBlobRequest, SpliceBlobResponse, SplitBlobRequest, SplitBlobResponse, chunking_function,
+};
+use weir_reapi::digest;
+use weir_server::listen::caller::Connection;
+
+use super::Cas;
+use crate::grpc::{admission::with_permit, arguments::digest_function};
+
+/// Limit of the fields of a SpliceBlob request, nearly all of which are chunks. Enough for 64 GiB
+/// at the announced average size.
+pub(super) const SPLICE_FIELDS: usize = 300_000;
+
+/// Limit of the fields of a SplitBlob request, which has four.
+pub(super) const SPLIT_FIELDS: usize = 64;
+
+/// Encoded size of the largest chunk's entry in a response.
+const ENTRY_BYTES: usize = 72;
+
+/// Limit of the chunks of a response, about 16 GiB of a blob. gRPC clients reject messages over
+/// 4 MiB by default.
+const SPLIT_CHUNKS: usize = ((4 << 20) - 1_024) / ENTRY_BYTES;
+
+/// A response is in memory as digests, as a message and encoded.
+const RESPONSE_COPIES: usize = 3;
+
+impl Cas {
+    pub(super) async fn split_blob(
+        self: Arc<Self>,
+        connection: Connection,
+        request: SplitBlobRequest,
+    ) -> Result<Response<SplitBlobResponse>, Status> {
+        let caller = connection.caller(request.instance_name)?;
+        let caller = caller.hashing_by(digest_function(request.digest_function)?);
+        let blob = digest::required(request.blob_digest.as_ref(), "blob_digest")?;
+        let Some(chunks) = self.splitter.split(&caller, blob, SPLIT_CHUNKS).await? else {
+            return Err(Status::not_found(format!(
+                "no chunk list is available for blob {blob}; read it whole"
+            )));
+        };
+        let bytes = chunks.len() * ENTRY_BYTES * RESPONSE_COPIES;
+        let share = self.limits.answers.share_of(&caller);
+        let permit = share.acquire(bytes as u64).await?;
+        Ok(with_permit(split_response(chunks), permit))
+    }
+
+    /// The result is never ALREADY_EXISTS, which Bazel takes for a failed upload: the leases of the
+    /// chunks are renewed even if the blob is present.
+    pub(super) async fn splice_blob(
+        self: Arc<Self>,
+        connection: Connection,
+        request: SpliceBlobRequest,
+    ) -> Result<Response<SpliceBlobResponse>, Status> {
+        let caller = connection.caller(request.instance_name)?;
+        let caller = caller.hashing_by(digest_function(request.digest_function)?);
+        let blob = digest::required(request.blob_digest.as_ref(), "blob_digest")?;
+        let chunks = request.chunk_digests.into_iter();
+        let chunks = chunks.map(|chunk| digest::parse(&chunk));
+        let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
+        self.splitter.splice(&caller, blob, &chunks).await?;
+        Ok(Response::new(SpliceBlobResponse {
+            blob_digest: request.blob_digest,
+        }))
+    }
+}
+
+fn split_response(chunks: Vec<Digest>) -> SplitBlobResponse {
+    SplitBlobResponse {
+        chunk_digests: chunks.into_iter().map(digest::to_wire).collect(),
+        chunking_function: chunking_function::Value::FastCdc2020 as i32,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use weir_replication::chunking::MAX_CHUNK_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn the_longest_response_fits_the_message_limit_of_clients() {
+        let largest = Digest {
+            size: MAX_CHUNK_BYTES,
+            ..Digest::of(b"a")
+        };
+        let bytes = split_response(vec![largest; SPLIT_CHUNKS]).encoded_len();
+        assert!(((4 << 20) - 2_048..4 << 20).contains(&bytes), "{bytes}");
+    }
+}

@@ -1,0 +1,149 @@
+//! The gRPC protocol of the client port: one service a file.
+//!
+//! Arguments are checked here, before anything else is done; what is done then is in
+//! `service`. Clients reach none of the services between nodes.
+//!
+//! ```text
+//! FindMissing, batches, GetTree   cas, get_tree ───────┐
+//! ByteStream                      bytestream ──────────┼─► service::blobs
+//! GetActionResult and update      action_cache ────────── ► service::action_results
+//! FetchBlob, FetchDirectory       asset::fetch ────────── ► service::downloads
+//! GetReference, UpdateReference   reference_storage ───┬─► service::refs
+//! PushBlob, PushDirectory         asset::push ─────────┴─► service::publish
+//! ```
+//!
+//! Every service is behind `admission`. `status` turns errors into gRPC codes, and nothing
+//! else does.
+
+use std::{convert::Infallible, sync::Arc};
+
+use axum::{body::Body, response::IntoResponse};
+use http::{Request, Response};
+use tonic::{Status, server::NamedService, service::Routes};
+use tower::{Service, ServiceExt};
+use weir_proto::{
+    asset::{fetch_server::FetchServer, push_server::PushServer},
+    buildstream::v2::reference_storage_server::ReferenceStorageServer,
+    reapi::capabilities_server::CapabilitiesServer,
+};
+use weir_server::{config::ApiConfig, listen::admission::Limits};
+use weir_service::{Services, settings::ClusterSettings, split::Splitter};
+
+use self::{
+    action_cache::ActionCacheService,
+    admission::Admission,
+    asset::{fetch::Fetch, push::Push},
+    bytestream::{ByteStream, ByteStreamService},
+    capabilities::Capabilities,
+    cas::{Cas, CasService},
+    reference_storage::ReferenceStorage,
+};
+
+mod action_cache;
+mod admission;
+pub mod arguments;
+mod asset;
+mod bytestream;
+pub mod capabilities;
+mod cas;
+pub mod find_missing_codec;
+mod framing;
+mod get_tree;
+mod gzip;
+mod health;
+mod method;
+mod reference_storage;
+mod reflection;
+pub mod resource_name;
+pub(crate) mod status;
+
+pub use admission::admit_operators;
+pub use admission::with_permit;
+pub use health::Health;
+
+/// Largest request of the services that carry names and references.
+const REQUEST_BYTES: usize = 4 << 20;
+
+/// Creates the routes of all gRPC services, health and reflection among them. No service
+/// begins as serving.
+pub async fn routes(
+    services: Services,
+    limits: &Arc<Limits>,
+    config: &ApiConfig,
+) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+    let Services {
+        blobs,
+        finder,
+        publisher,
+        downloads,
+        transfers: _,
+        results,
+        // No gRPC service has them.
+        values: _,
+    } = services;
+    let results = ActionCacheService(results);
+    let settings = ClusterSettings::of(&blobs);
+    let splitter = Splitter::new(blobs.clone(), config);
+    let cas = Cas::new(blobs.clone(), limits.clone(), config);
+    let cas_message_bytes = cas.message_bytes();
+    let cas = CasService(Arc::new(cas));
+    let bytestream = ByteStreamService(Arc::new(ByteStream::new(blobs, limits.clone(), config)));
+    let capabilities = CapabilitiesServer::new(Capabilities::new(config, splitter, settings));
+    let fetch = FetchServer::new(Fetch::new(downloads));
+    let push = PushServer::new(Push::new(publisher.clone()));
+    let references = ReferenceStorageServer::new(ReferenceStorage::new(finder, publisher));
+    let (health, health_server) = tonic_health::server::health_reporter();
+
+    let names = [
+        name_of(&health_server),
+        name_of(&capabilities),
+        name_of(&cas),
+        name_of(&results),
+        name_of(&bytestream),
+        name_of(&fetch),
+        name_of(&push),
+        name_of(&references),
+    ];
+    let health = Health::new(health, &names);
+    health.set(tonic_health::ServingStatus::NotServing).await;
+    let routes = Routes::default()
+        .add_service(Admission::new(capabilities, limits, REQUEST_BYTES))
+        .add_service(Admission::new(cas, limits, cas_message_bytes))
+        .add_service(Admission::new(results, limits, action_cache::MESSAGE_BYTES))
+        .add_service(Admission::new(
+            bytestream,
+            limits,
+            bytestream::MESSAGE_BYTES,
+        ))
+        .add_service(Admission::new(fetch, limits, REQUEST_BYTES))
+        .add_service(Admission::new(push, limits, REQUEST_BYTES))
+        .add_service(Admission::new(references, limits, REQUEST_BYTES))
+        .add_service(Admission::new(health_server, limits, REQUEST_BYTES));
+    Ok((reflection::add(routes, limits, &names)?, health))
+}
+
+/// Adds a service to the routes of the client port, under its admission control.
+pub fn add_admitted<S>(routes: Routes, service: S, limits: &Arc<Limits>) -> Routes
+where
+    S: Service<Request<tonic::body::Body>, Error = Infallible> + NamedService,
+    S: Clone + Send + Sync + 'static,
+    S::Future: Send + 'static,
+    S::Response: IntoResponse,
+{
+    let service = service
+        .map_response(|response: S::Response| response.into_response().map(tonic::body::Body::new));
+    let admitted = Admission::new(service, limits, REQUEST_BYTES);
+    let admitted =
+        admitted.map_request(|request: Request<Body>| request.map(tonic::body::Body::new));
+    let path = format!("/{}/{{*method}}", S::NAME);
+    Routes::from(routes.into_axum_router().route_service(&path, admitted)).prepare()
+}
+
+/// The answer to a call of a service that is not here.
+pub fn unknown_service(path: &str) -> Response<Body> {
+    Status::unimplemented(format!("no service at {path}")).into_http()
+}
+
+fn name_of<S: NamedService>(_: &S) -> &'static str {
+    S::NAME
+}

@@ -1,0 +1,248 @@
+//! Parser of ByteStream resource names.
+//!
+//! ```text
+//! read    [{instance}/]blobs/[{function}/]{hash}/{size}
+//! upload  [{instance}/]uploads/{uuid}/blobs/[{function}/]{hash}/{size}[/{anything}]
+//! either  {hash}/{size}                                       (BuildStream 1.1)
+//! ```
+//!
+//! `compressed-blobs/zstd` may stand for `blobs`; the digest is that of the uncompressed
+//! bytes all the same. One leading slash is ignored: some clients put it after an empty instance name.
+//!
+//! The first reserved word ends the instance name, which may not hold one. The
+//! tempting alternative, counting segments from the right, breaks on the free
+//! text that may follow the size of an upload.
+
+use weir_core::{Digest, DigestFunction};
+use weir_reapi::digest;
+use weir_server::listen::instance::{InstanceError, InstanceScope, RESERVED, is_unprintable};
+
+/// Longest resource name: enough for an instance, a digest and some free text.
+pub(crate) const NAME_BYTES: usize = 2_048;
+
+/// A parsed resource name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ResourceName {
+    pub scope: InstanceScope,
+    pub digest: Digest,
+    /// The digest function that the name has; none if that of the instance is meant.
+    pub function: Option<DigestFunction>,
+    /// `true` if the bytes of the blob are sent compressed by zstd.
+    pub is_compressed: bool,
+}
+
+/// The fault of a resource name. Its message never repeats the name.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NameError {
+    #[error("resource name is empty")]
+    Empty,
+    #[error("resource name is longer than {NAME_BYTES} bytes")]
+    TooLong,
+    #[error("resource name has a control character")]
+    Unprintable,
+    #[error("resource name: {0}")]
+    Instance(InstanceError),
+    #[error("resource name is not of the form {0}")]
+    Form(&'static str),
+    #[error("resource name: digest function {0} is not supported; use SHA-256 or BLAKE3")]
+    Function(&'static str),
+    #[error("resource name: compressor is unknown")]
+    Compressor,
+    #[error("resource name asks for compression by {0}, which is not offered; use zstd")]
+    Compressed(&'static str),
+    #[error("resource name: digest is malformed: {0}")]
+    Digest(String),
+}
+
+const READ_FORM: &str = "[{instance}/]blobs/{hash}/{size}";
+const UPLOAD_FORM: &str = "[{instance}/]uploads/{uuid}/blobs/{hash}/{size}";
+
+/// Digest functions that a client may put into a resource name and that are not
+/// supported.
+const FUNCTIONS: [&str; 8] = [
+    "sha1",
+    "md5",
+    "vso",
+    "sha384",
+    "sha512",
+    "murmur3",
+    "sha256tree",
+    "gitsha1",
+];
+
+/// Compressors that a client may put into a resource name and that are not supported.
+const COMPRESSORS: [&str; 3] = ["deflate", "brotli", "identity"];
+
+/// Parses the name of a blob to read.
+pub fn read(name: &str) -> Result<ResourceName, NameError> {
+    let (scope, keyword, rest) = split(name, READ_FORM)?;
+    let mut rest = Segments(rest);
+    match keyword {
+        Keyword::None | Keyword::Blobs => {}
+        Keyword::Compressed => check_compressor(&mut rest)?,
+        Keyword::Uploads => return Err(NameError::Form(READ_FORM)),
+    }
+    let (function, digest) = digest(&mut rest, READ_FORM)?;
+    if rest.0.is_some() {
+        return Err(NameError::Form(READ_FORM));
+    }
+    Ok(ResourceName {
+        scope,
+        digest,
+        function,
+        is_compressed: matches!(keyword, Keyword::Compressed),
+    })
+}
+
+/// Parses the name of an upload.
+pub fn upload(name: &str) -> Result<ResourceName, NameError> {
+    let (scope, keyword, rest) = split(name, UPLOAD_FORM)?;
+    let mut rest = Segments(rest);
+    match keyword {
+        Keyword::None => {
+            let (function, digest) = digest(&mut rest, UPLOAD_FORM)?;
+            if rest.0.is_some() {
+                return Err(NameError::Form(UPLOAD_FORM));
+            }
+            return Ok(ResourceName {
+                scope,
+                digest,
+                function,
+                is_compressed: false,
+            });
+        }
+        Keyword::Uploads => {}
+        Keyword::Blobs | Keyword::Compressed => return Err(NameError::Form(UPLOAD_FORM)),
+    }
+    // Any text may stand for the UUID: clients have sent other forms.
+    if rest.next().is_none_or(str::is_empty) {
+        return Err(NameError::Form(UPLOAD_FORM));
+    }
+    let is_compressed = match rest.next() {
+        Some("blobs") => false,
+        Some("compressed-blobs") => true,
+        _ => return Err(NameError::Form(UPLOAD_FORM)),
+    };
+    if is_compressed {
+        check_compressor(&mut rest)?;
+    }
+    let (function, digest) = digest(&mut rest, UPLOAD_FORM)?;
+    Ok(ResourceName {
+        scope,
+        digest,
+        function,
+        is_compressed,
+    })
+}
+
+/// The reserved word that ends the instance name.
+enum Keyword {
+    /// There is none: the two-part form.
+    None,
+    Blobs,
+    Compressed,
+    Uploads,
+}
+
+/// Splits a name into instance, keyword and the rest.
+fn split<'a>(
+    name: &'a str,
+    form: &'static str,
+) -> Result<(InstanceScope, Keyword, Option<&'a str>), NameError> {
+    if name.is_empty() {
+        return Err(NameError::Empty);
+    }
+    if name.len() > NAME_BYTES {
+        return Err(NameError::TooLong);
+    }
+    if name.chars().any(is_unprintable) {
+        return Err(NameError::Unprintable);
+    }
+    let name = name.strip_prefix('/').unwrap_or(name);
+    let mut start = 0;
+    for segment in name.split('/') {
+        let end = start + segment.len();
+        if RESERVED.contains(&segment) {
+            let keyword = match segment {
+                "blobs" => Keyword::Blobs,
+                "compressed-blobs" => Keyword::Compressed,
+                "uploads" => Keyword::Uploads,
+                _ => return Err(NameError::Form(form)),
+            };
+            let instance = &name[..start.saturating_sub(1)];
+            if start == 1 {
+                // "//blobs/…": one leading slash is ignored, this is the second.
+                return Err(NameError::Instance(InstanceError::EmptySegment));
+            }
+            let scope = InstanceScope::new(instance).map_err(NameError::Instance)?;
+            return Ok((scope, keyword, name.get(end + 1..)));
+        }
+        start = end + 1;
+    }
+    Ok((InstanceScope::default(), Keyword::None, Some(name)))
+}
+
+/// Parses `[{function}/]{hash}/{size}`.
+fn digest(
+    rest: &mut Segments<'_>,
+    form: &'static str,
+) -> Result<(Option<DigestFunction>, Digest), NameError> {
+    let mut hash = rest.next().ok_or(NameError::Form(form))?;
+    if let Some(function) = FUNCTIONS.iter().find(|function| **function == hash) {
+        return Err(NameError::Function(function));
+    }
+    // The specification forbids to name SHA-256, but the meaning is clear.
+    let mut known = DigestFunction::ALL.into_iter();
+    let function = known.find(|function| function.name() == hash);
+    if function.is_some() {
+        hash = rest.next().ok_or(NameError::Form(form))?;
+    }
+    let size = rest.next().ok_or(NameError::Form(form))?;
+    let canonical = size == "0" || !size.starts_with('0');
+    if !canonical || size.is_empty() || !size.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(NameError::Digest("size is not a decimal number".into()));
+    }
+    let size = size
+        .parse()
+        .map_err(|_| NameError::Digest("size is beyond 2^63".into()))?;
+    let digest = Digest::parse(hash, size).map_err(|error| NameError::Digest(error.to_string()))?;
+    let digest = digest::check_empty(digest);
+    let digest = digest.map_err(|error| NameError::Digest(error.to_string()))?;
+    Ok((function, digest))
+}
+
+fn check_compressor(rest: &mut Segments<'_>) -> Result<(), NameError> {
+    let compressor = rest.next();
+    if compressor == Some("zstd") {
+        return Ok(());
+    }
+    match COMPRESSORS.iter().find(|name| compressor == Some(**name)) {
+        Some(name) => Err(NameError::Compressed(name)),
+        None => Err(NameError::Compressor),
+    }
+}
+
+/// Iterator over the remaining segments; `None` at the end.
+struct Segments<'a>(Option<&'a str>);
+
+impl<'a> Iterator for Segments<'a> {
+    type Item = &'a str;
+
+    fn next(&mut self) -> Option<&'a str> {
+        let rest = self.0?;
+        match rest.split_once('/') {
+            Some((segment, rest)) => {
+                self.0 = Some(rest);
+                Some(segment)
+            }
+            None => {
+                self.0 = None;
+                Some(rest)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "resource_name_tests.rs"]
+mod tests;

@@ -1,0 +1,221 @@
+//! Blobs over HTTP: `/cas/HASH`.
+//!
+//! The path names no size, so the owners are asked for it first. An upload tells it as
+//! `Content-Length`, and a compressed one as `X-Digest-SizeBytes`.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use futures::{StreamExt, stream};
+use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, IfNoneMatch};
+use http::{
+    HeaderMap, HeaderValue, Response, StatusCode,
+    header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, RANGE, VARY},
+};
+use weir_auth::access::Permission;
+use weir_core::{
+    BlobHash, Digest, DigestFunction, Error,
+    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES},
+    types::error::Mismatch,
+};
+use weir_reapi::digest;
+use weir_server::listen::{
+    admission::{Limits, response::hold_permit},
+    caller::Caller,
+};
+use weir_service::compression::upload_bytes;
+
+use super::{
+    HttpCache,
+    coding::{ZSTD, accepts_zstd, uncompressed_size},
+    error_status::Rejection,
+    range::Selection,
+    upload_body::UploadBody,
+    whole,
+};
+
+/// Advice for those whose uploads are refused.
+pub(super) const READ_ONLY: &str = "To use the cache read-only, disable uploads: \
+                                    --noremote_upload_local_results for Bazel, \
+                                    TURBO_CACHE=local:rw,remote:r for Turborepo, `push = false` \
+                                    for others";
+
+impl HttpCache {
+    /// Answers GET: the blob, or the part of it that is asked for.
+    pub(super) async fn get_blob(
+        &self,
+        caller: &Caller,
+        blob: BlobHash,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Rejection> {
+        let digest = self.find(caller, blob).await?;
+        let mut response = Response::new(Body::empty());
+        describe(response.headers_mut(), caller, blob)?;
+        if self.compresses {
+            let vary = HeaderValue::from_static("accept-encoding");
+            response.headers_mut().insert(VARY, vary);
+        }
+        let tag: Option<ETag> = response.headers().typed_get();
+        let known: Option<IfNoneMatch> = headers.typed_get();
+        if let (Some(tag), Some(known)) = (&tag, known)
+            && !known.precondition_passes(tag)
+        {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            return Ok(response);
+        }
+        if self.compresses && accepts_zstd(headers) && !headers.contains_key(RANGE) {
+            return self.compressed(caller, digest, response).await;
+        }
+        let selection = Selection::of(digest.size, tag.as_ref(), headers)?;
+        selection.describe(&mut response);
+        let stream = self.blobs.read(caller, digest, selection.range).await?;
+        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
+    }
+
+    /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
+    async fn compressed(
+        &self,
+        caller: &Caller,
+        digest: Digest,
+        mut response: Response<Body>,
+    ) -> Result<Response<Body>, Rejection> {
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_ENCODING, ZSTD);
+        // A weak tag: a part of these bytes does not fit a part of the blob.
+        headers.typed_insert(tag(digest.into(), "W/")?);
+        let stream = self.blobs.read_compressed(caller, digest, 0).await?;
+        Ok(response.map(|_| send(caller, stream, digest.size, &self.limits)))
+    }
+
+    /// Answers HEAD. Whoever skips an upload for it finds the blob present for as long as after
+    /// FindMissingBlobs.
+    pub(super) async fn head_blob(
+        &self,
+        caller: &Caller,
+        blob: BlobHash,
+    ) -> Result<Response<Body>, Rejection> {
+        let digest = self.find(caller, blob).await?;
+        if !self.blobs.is_present(caller, digest).await? {
+            return Err(absent(blob));
+        }
+        let mut response = Response::new(Body::empty());
+        describe(response.headers_mut(), caller, blob)?;
+        let headers = response.headers_mut();
+        headers.typed_insert(ContentLength(digest.size));
+        Ok(response)
+    }
+
+    /// Answers PUT.
+    pub(super) async fn put_blob(
+        &self,
+        caller: &Caller,
+        blob: BlobHash,
+        headers: &HeaderMap,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Rejection> {
+        let checked = caller.check(Permission::Store).map(drop);
+        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        let uncompressed = uncompressed_size(headers)?;
+        let size = uncompressed.or(body.length()).ok_or_else(|| {
+            let text = "the upload has no Content-Length; send it from a file, not from a pipe";
+            Rejection::new(StatusCode::LENGTH_REQUIRED, text)
+        })?;
+        let digest =
+            digest::check_empty(blob.with_size(size)).map_err(weir_service::Error::from)?;
+        self.blobs.check_size(digest)?;
+        body.reserve(match uncompressed {
+            Some(size) => upload_bytes(size),
+            None => size.min(SMALL_BLOB_BYTES),
+        });
+        // Memory comes first: an upload that has begun at its owners must not wait for it.
+        let mut next = body.next().await?;
+        let upload = match uncompressed {
+            Some(_) => self.blobs.upload_compressed(caller, digest, 0).await?,
+            None => self.blobs.upload_whole(caller, digest).await?,
+        };
+        if let Some(mut upload) = upload {
+            while let Some(data) = next {
+                upload.write(data).await.map_err(upload_refusal)?;
+                if !upload.is_buffered() {
+                    body.release();
+                }
+                next = body.next().await?;
+            }
+            upload.commit().await.map_err(upload_refusal)?;
+        }
+        Ok(whole(StatusCode::OK, "text/plain", ""))
+    }
+
+    async fn find(&self, caller: &Caller, blob: BlobHash) -> Result<Digest, Rejection> {
+        let found = self.blobs.find(caller, blob).await?;
+        found.ok_or_else(|| absent(blob))
+    }
+}
+
+/// A path does not name its digest function, so a wrong hash often means another function.
+fn upload_refusal(error: weir_service::Error) -> Rejection {
+    let weir_service::Error::Cluster(Error::Mismatch {
+        digest,
+        mismatch: Mismatch::Hash { .. },
+    }) = &error
+    else {
+        return error.into();
+    };
+    let advice = match digest.space.function {
+        DigestFunction::Sha256 => {
+            "This instance expects SHA-256. A client that hashes with BLAKE3 needs gRPC, or an \
+             [[instance]] with digest_function = \"blake3\" in the access rules"
+        }
+        DigestFunction::Blake3 => {
+            "This instance expects BLAKE3, as its digest_function in the access rules says"
+        }
+    };
+    Rejection::from(error).advising(advice)
+}
+
+fn absent(blob: BlobHash) -> Rejection {
+    Rejection::new(StatusCode::NOT_FOUND, format!("blob {blob} is not here"))
+}
+
+/// Adds the headers by which caches keep a blob: it never changes.
+fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<(), Rejection> {
+    headers.typed_insert(tag(blob, "")?);
+    headers.typed_insert(AcceptRanges::bytes());
+    let keep = match caller.is_public() {
+        true => "public, max-age=31536000, immutable",
+        false => "private, max-age=31536000, immutable",
+    };
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static(keep));
+    let kind = HeaderValue::from_static("application/octet-stream");
+    headers.insert(CONTENT_TYPE, kind);
+    Ok(())
+}
+
+pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Rejection> {
+    let internal = |_| Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "a hash is no ETag");
+    format!("{weak}\"{blob}\"").parse().map_err(internal)
+}
+
+/// Sends a blob as the store gives it. Each piece has its place in the memory budget until the
+/// client has received it.
+pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: &Limits) -> Body {
+    let piece_bytes = length.min(STREAM_BUFFER_BYTES as u64);
+    let share = limits.answers.share_of(caller);
+    Body::from_stream(stream::unfold(stream, move |mut stream| {
+        let share = share.clone();
+        async move {
+            let permit = share.acquire(piece_bytes).await;
+            let piece: Result<_, axum::BoxError> = match permit {
+                Ok(permit) => stream.next().await?.map_or_else(
+                    |error| Err(error.into()),
+                    |data| Ok(hold_permit(data, Arc::new(permit))),
+                ),
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = &piece {
+                tracing::debug!(%error, "a download was interrupted");
+            }
+            Some((piece, stream))
+        }
+    }))
+}

@@ -1,0 +1,197 @@
+//! Conversion of errors to HTTP statuses, here and nowhere else.
+//!
+//! 200 means done and durable. 503 means that it may have happened, and that trying again is
+//! safe. Every other status means that it did not happen. `values` has the one exception.
+
+use axum::body::Body;
+use headers::{Header, HeaderMapExt};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
+    header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE},
+};
+use weir_auth::access::Denied;
+use weir_core::Error;
+use weir_server::listen::{
+    admission::{calls::TooManyCalls, request::RequestError},
+    instance::InstanceError,
+};
+
+use super::whole;
+
+/// An answer that says why nothing is given or stored.
+#[derive(Debug)]
+pub struct Rejection {
+    status: StatusCode,
+    text: String,
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl Rejection {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
+        let headers = match status {
+            StatusCode::SERVICE_UNAVAILABLE => vec![(RETRY_AFTER, HeaderValue::from_static("1"))],
+            _ => Vec::new(),
+        };
+        Self {
+            status,
+            text: text.into(),
+            headers,
+        }
+    }
+
+    /// The refusal of a method where only these are allowed.
+    pub(super) fn method(allowed: &'static str) -> Self {
+        let status = StatusCode::METHOD_NOT_ALLOWED;
+        Self::new(status, format!("use one of {allowed}"))
+            .with(ALLOW, HeaderValue::from_static(allowed))
+    }
+
+    pub(super) fn with(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.headers.push((name, value));
+        self
+    }
+
+    pub(super) fn with_header(mut self, header: impl Header) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.typed_insert(header);
+        let headers = headers.into_iter();
+        self.headers
+            .extend(headers.filter_map(|(name, value)| Some((name?, value))));
+        self
+    }
+
+    /// With one more sentence.
+    pub(super) fn advising(mut self, advice: &str) -> Self {
+        self.text = format!("{}. {advice}", self.text);
+        self
+    }
+
+    /// `true` if the cluster is at fault, and not the client.
+    pub(super) fn is_of_cluster(&self) -> bool {
+        self.status.is_server_error()
+    }
+
+    pub(super) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
+    pub fn into_response(self) -> Response<Body> {
+        let content_type = match self.status {
+            // Nx shows the text of a 401 only for exactly this type.
+            StatusCode::UNAUTHORIZED => "text/plain",
+            _ => "text/plain; charset=utf-8",
+        };
+        let text = format!("{}\n", self.text);
+        self.into_response_with(content_type, text)
+    }
+
+    /// The response with another body than the plain text.
+    pub(super) fn into_response_with(
+        self,
+        content_type: &'static str,
+        body: String,
+    ) -> Response<Body> {
+        let mut response = whole(self.status, content_type, body);
+        for (name, value) in self.headers {
+            response.headers_mut().append(name, value);
+        }
+        response
+    }
+}
+
+impl From<weir_service::Error> for Rejection {
+    fn from(error: weir_service::Error) -> Self {
+        use weir_service::Error::{
+            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ResultTooLarge, RootAbsent,
+            TargetAbsent, TooLarge,
+        };
+        let status = match error {
+            Cluster(error) => return error.into(),
+            Denied(error) => return error.into(),
+            Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
+            TooLarge(_) | ResultTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            // The upload is good, and so may be the next try, after that of the blob.
+            TargetAbsent { .. } | OutputAbsent(_) | RootAbsent(_) | NotResumable(_) => {
+                StatusCode::CONFLICT
+            }
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+impl From<TooManyCalls> for Rejection {
+    fn from(error: TooManyCalls) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+    }
+}
+
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Self {
+        let status = match error {
+            Error::NotFound(_) => StatusCode::NOT_FOUND,
+            Error::Mismatch { .. } | Error::Invalid(_) => StatusCode::BAD_REQUEST,
+            Error::OutOfRange { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
+            Error::Exhausted(_) => StatusCode::INSUFFICIENT_STORAGE,
+            Error::Corrupt(_)
+            | Error::Fenced(_)
+            | Error::StaleEpoch { .. }
+            | Error::Unreachable { .. }
+            | Error::NoQuorum(_)
+            // A failed fsync leaves open whether the bytes are on disk.
+            | Error::Io { .. } => StatusCode::SERVICE_UNAVAILABLE,
+            Error::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
+            Error::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, weir_service::error::explain(&error))
+    }
+}
+
+/// 403 means "you may not"; after 401 a client looks for other credentials.
+impl From<Denied> for Rejection {
+    fn from(error: Denied) -> Self {
+        let refusal = |status| Self::new(status, error.to_string());
+        match error {
+            Denied::NoRules => refusal(StatusCode::SERVICE_UNAVAILABLE),
+            Denied::Forbidden(_) | Denied::Insecure => refusal(StatusCode::FORBIDDEN),
+            Denied::Unauthenticated(_) => refusal(StatusCode::UNAUTHORIZED)
+                .advising(
+                    "A token goes into \"Authorization: Bearer TOKEN\", or is the password of \
+                     any user",
+                )
+                .with(
+                    WWW_AUTHENTICATE,
+                    HeaderValue::from_static("Basic realm=\"weir\""),
+                )
+                .with(
+                    WWW_AUTHENTICATE,
+                    HeaderValue::from_static("Bearer realm=\"weir\""),
+                ),
+        }
+    }
+}
+
+impl From<InstanceError> for Rejection {
+    fn from(error: InstanceError) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, error.to_string())
+    }
+}
+
+impl From<RequestError<axum::Error>> for Rejection {
+    fn from(error: RequestError<axum::Error>) -> Self {
+        let status = match error {
+            RequestError::Body(_) => StatusCode::BAD_REQUEST,
+            RequestError::TooLong(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            RequestError::Overloaded(_) | RequestError::TooSlow => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Stalled(_) => StatusCode::REQUEST_TIMEOUT,
+        };
+        Self::new(status, error.to_string())
+    }
+}

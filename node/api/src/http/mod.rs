@@ -1,0 +1,182 @@
+//! The HTTP cache API of the client port, for Bazel, scripts and all that speak no gRPC.
+//!
+//! ```text
+//! GET, HEAD, PUT /[INSTANCE/]cas/HASH   a blob by its SHA-256           blobs ──► service::blobs
+//! GET, HEAD, PUT /[INSTANCE/]ac/HASH    the result of an action         results ► service::action_results
+//! GET, PUT, …    /kv/SPACE/KEY          the value of a key              values ──► service::values
+//! GET, PUT, …    /kv/SPACE/v8/…         the API of Turborepo            turborepo ► values
+//! GET, HEAD      /status, /             figures of the node, and help   pages
+//! ```
+//!
+//! It has the same blobs and results as gRPC, the same rights, instance names and limits.
+//! Promises beside those of the services:
+//!
+//! - a blob or result is answered with its length, never in chunks of unknown number, unless the
+//!   client accepts it compressed;
+//! - 404 means that a blob is certainly absent, and 503 that nobody knows right now (for values
+//!   see `values`);
+//! - an upload is answered when it is durable, and with 200 also if it was there before;
+//! - the text of an error says what to do.
+//!
+//! `refusal` turns errors into HTTP statuses, and nothing else does.
+
+mod blobs;
+mod coding;
+pub mod error_status;
+mod pages;
+mod range;
+mod results;
+mod target;
+mod turborepo;
+mod upload_body;
+mod values;
+mod webdav;
+
+use std::sync::{Arc, atomic::AtomicU64};
+
+use axum::body::Body;
+use http::{
+    HeaderMap, HeaderValue, Method, Request, Response, StatusCode,
+    header::{CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT},
+    request::Parts,
+};
+
+pub use self::pages::{Usage, UsageSource};
+pub use self::results::JsonMapping;
+use weir_server::listen::{
+    admission::{Limits, calls::counted},
+    caller::{Caller, Connection},
+};
+use weir_service::{
+    action_results::{ActionResults, tool_name},
+    blobs::Blobs,
+    values::Values,
+};
+
+use self::{
+    error_status::Rejection,
+    target::{Door, Target},
+    upload_body::UploadBody,
+    values::Entry,
+};
+
+/// The services behind the HTTP cache API.
+pub struct HttpCache {
+    pub blobs: Arc<Blobs>,
+    pub results: ActionResults,
+    pub values: Values,
+    pub limits: Arc<Limits>,
+    pub json: JsonMapping,
+    pub usage: UsageSource,
+    /// Number of uploads that were answered and not kept.
+    pub unkept: Arc<AtomicU64>,
+    /// `true` if blobs are compressed for clients that accept it.
+    pub compresses: bool,
+    /// `true` if the port also serves the web pages.
+    pub has_pages: bool,
+}
+
+impl HttpCache {
+    /// Answers a request.
+    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let call = match self.limits.calls.admit(&head.extensions) {
+            Ok(call) => call,
+            Err(error) => return Rejection::from(error).into_response(),
+        };
+        let mut body = UploadBody::new(&head, body, &self.limits);
+        let target = target::parse(head.uri.path());
+        let refuse = match &target {
+            Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => turborepo::refuse,
+            _ => Rejection::into_response,
+        };
+        let outcome = match target {
+            Ok(target) => self.serve(target, &head, &mut body).await,
+            Err(refusal) => Err(refusal),
+        };
+        let discard = body.finish(outcome.is_ok());
+        let mut answer = outcome.unwrap_or_else(refuse);
+        answer.extensions_mut().insert(discard);
+        match head.method {
+            Method::HEAD => answer.map(|_| Body::empty()),
+            Method::GET => {
+                let watch = self.limits.watch_response(&head.extensions);
+                answer.map(|body| Body::new(counted(watch.body(body), call)))
+            }
+            _ => answer.map(|body| Body::new(counted(body, call))),
+        }
+    }
+
+    async fn serve(
+        &self,
+        target: Target<'_>,
+        head: &Parts,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Rejection> {
+        let connection = head
+            .extensions
+            .get::<Connection>()
+            .ok_or_else(no_listener)?;
+        let method = &head.method;
+        let (door, instance, hash) = match target {
+            Target::Welcome if is_read(method) => {
+                return Ok(pages::welcome(head, connection, self.has_pages));
+            }
+            Target::Status if is_read(method) => return Ok(pages::status(&(self.usage)())),
+            Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
+            Target::Value(instance, path) if turborepo::is_api(path.key()) => {
+                let caller = turborepo::caller(connection, instance, &head.headers)?;
+                return self.answer_turborepo(&caller, &path, head, body).await;
+            }
+            Target::Value(instance, path) => {
+                let caller = connection.caller(instance)?;
+                let entry = Entry::at(&path);
+                return self.answer_value(&caller, entry, head, body).await;
+            }
+            Target::Cache(door, instance, hash) => (door, instance, hash),
+        };
+        let caller: Caller = connection.caller(instance)?;
+        match (door, method.as_str()) {
+            (Door::Blobs, "GET") => self.get_blob(&caller, hash, &head.headers).await,
+            (Door::Blobs, "HEAD") => self.head_blob(&caller, hash).await,
+            (Door::Blobs, "PUT") => self.put_blob(&caller, hash, &head.headers, body).await,
+            (Door::Results, "GET" | "HEAD") => self.get_result(&caller, hash, &head.headers).await,
+            (Door::Results, "PUT") => self.put_result(&caller, hash, &head.headers, body).await,
+            _ => Err(Rejection::method("GET, HEAD, PUT")),
+        }
+    }
+}
+
+fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+}
+
+/// The program of a client, as it names itself.
+fn program(headers: &HeaderMap) -> String {
+    let agent = headers.get(USER_AGENT);
+    tool_name(
+        agent
+            .and_then(|agent| agent.to_str().ok())
+            .unwrap_or_default(),
+    )
+}
+
+fn no_listener() -> Rejection {
+    let text = "the request did not come through a listener of this node";
+    Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+}
+
+/// An answer from memory.
+fn whole(
+    status: StatusCode,
+    content_type: &'static str,
+    content: impl Into<bytes::Bytes>,
+) -> Response<Body> {
+    let content = content.into();
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_LENGTH, content.len().into());
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.map(|_| content.into())
+}

@@ -1,0 +1,169 @@
+//! Action results over HTTP: `/ac/HASH`, as Protobuf or as JSON.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::{Bytes, BytesMut};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
+    header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, VARY},
+};
+use prost::Message;
+use prost_reflect::{DescriptorError, DescriptorPool, DynamicMessage, MessageDescriptor};
+use weir_core::BlobHash;
+use weir_proto::reapi::ActionResult;
+use weir_server::listen::{
+    admission::{LIST_WEIGHT, response::hold_permit},
+    caller::Caller,
+};
+use weir_service::{
+    Error,
+    action_results::{Inline, check_entries},
+};
+
+use super::{
+    HttpCache, blobs::READ_ONLY, error_status::Rejection, program, upload_body::UploadBody, whole,
+};
+
+/// Largest result that is converted from or to JSON, which takes many times its size in memory.
+const JSON_BYTES: u64 = 4 << 20;
+
+const JSON: &str = "application/json";
+
+impl HttpCache {
+    /// Answers GET and HEAD: what GetActionResult answers.
+    pub(super) async fn get_result(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Rejection> {
+        let inline = Inline::default();
+        let found = self.results.get(caller, action, None, &inline).await?;
+        let (result, permit) = found.ok_or_else(|| {
+            let text = format!("no result of action {action}");
+            Rejection::new(StatusCode::NOT_FOUND, text)
+        })?;
+        let (kind, result) = match names_json(headers, &ACCEPT) {
+            true => (JSON, self.json.write(result)?.into()),
+            false => ("application/x-protobuf", result),
+        };
+        let mut response = whole(StatusCode::OK, kind, hold_permit(result, Arc::new(permit)));
+        let headers = response.headers_mut();
+        headers.insert(VARY, ACCEPT.into());
+        // It may be replaced, or lose a blob.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Ok(response)
+    }
+
+    /// Answers PUT: does what UpdateActionResult does.
+    pub(super) async fn put_result(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        headers: &HeaderMap,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Rejection> {
+        let checked = self.results.check_update(caller, action);
+        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        let result = match names_json(headers, &CONTENT_TYPE) {
+            true => {
+                let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
+                self.json.read(&read(body, JSON_BYTES, too_large).await?)?
+            }
+            false => {
+                let limit = self.results.max_bytes();
+                read(body, limit, || Error::ResultTooLarge(limit).into()).await?
+            }
+        };
+        check_entries(&result)?;
+        ActionResult::decode(result.clone()).map_err(no_result)?;
+        let tool = program(headers);
+        self.results.update(caller, action, result, tool).await?;
+        Ok(whole(StatusCode::OK, "text/plain", ""))
+    }
+}
+
+/// Reads an upload of at most `limit` bytes into memory.
+async fn read(
+    body: &mut UploadBody,
+    limit: u64,
+    too_large: impl Fn() -> Rejection,
+) -> Result<Bytes, Rejection> {
+    let length = body.length().unwrap_or(limit);
+    if length > limit {
+        return Err(too_large());
+    }
+    body.reserve(length * LIST_WEIGHT);
+    let mut content = BytesMut::new();
+    while let Some(data) = body.next().await? {
+        if (content.len() + data.len()) as u64 > limit {
+            return Err(too_large());
+        }
+        content.extend_from_slice(&data);
+    }
+    Ok(content.freeze())
+}
+
+fn no_json() -> String {
+    format!("an action result in JSON may have {JSON_BYTES} bytes; use Protobuf")
+}
+
+fn no_result(error: impl std::fmt::Display) -> Rejection {
+    Rejection::new(
+        StatusCode::BAD_REQUEST,
+        format!(
+            "this is not an ActionResult of the Remote Execution API: {error}. Only action \
+             results belong here; the files of ccache, sccache, Gradle and others go to /kv/SPACE/"
+        ),
+    )
+}
+
+/// `true` if a header with media types has that of JSON.
+fn names_json(headers: &HeaderMap, name: &HeaderName) -> bool {
+    let values = headers.get_all(name).iter();
+    let types = values.filter_map(|value| value.to_str().ok());
+    let mut types = types.flat_map(|types| types.split(','));
+    types.any(|kind| {
+        let kind = kind.split(';').next().unwrap_or_default();
+        kind.trim().eq_ignore_ascii_case(JSON)
+    })
+}
+
+/// The Protobuf JSON mapping of action results.
+pub struct JsonMapping(MessageDescriptor);
+
+impl JsonMapping {
+    /// Reads the descriptor of the message.
+    pub fn new() -> Result<Self, DescriptorError> {
+        let pool = DescriptorPool::decode(weir_proto::DESCRIPTORS)?;
+        let name = "build.bazel.remote.execution.v2.ActionResult";
+        let found = pool.get_message_by_name(name);
+        Ok(Self(
+            found.unwrap_or_else(|| unreachable!("{name} is served")),
+        ))
+    }
+
+    /// The Protobuf encoding of a result in JSON.
+    fn read(&self, json: &[u8]) -> Result<Bytes, Rejection> {
+        let mut reader = serde_json::Deserializer::from_slice(json);
+        let message = DynamicMessage::deserialize(self.0.clone(), &mut reader);
+        let message = message.and_then(|message| reader.end().map(|()| message));
+        Ok(message.map_err(no_result)?.encode_to_vec().into())
+    }
+
+    /// A result in JSON.
+    fn write(&self, result: Bytes) -> Result<Vec<u8>, Rejection> {
+        if result.len() as u64 > JSON_BYTES {
+            return Err(Rejection::new(StatusCode::NOT_ACCEPTABLE, no_json()));
+        }
+        let unsaid = |error: String| {
+            let text =
+                format!("this result cannot be represented in JSON: {error}; request Protobuf");
+            Rejection::new(StatusCode::NOT_ACCEPTABLE, text)
+        };
+        let message = DynamicMessage::decode(self.0.clone(), result);
+        let message = message.map_err(|error| unsaid(error.to_string()))?;
+        serde_json::to_vec(&message).map_err(|error| unsaid(error.to_string()))
+    }
+}

@@ -1,0 +1,270 @@
+//! Key-value cache over HTTP: `/kv/SPACE/KEY`, for ccache, sccache, Gradle and others whose keys
+//! are no hashes of their files.
+//!
+//! These clients may miss at any time, and go on without a server that fails: Gradle for a whole
+//! build, after one answer. So where the cluster is at fault, a read is a miss (404), and an upload
+//! is answered and not kept (202). Nx fails its build on 202, so it gets 200; the header
+//! `weir-not-stored` marks both.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use axum::body::Body;
+use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, LastModified};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
+    header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE},
+    request::Parts,
+};
+use weir_auth::access::Permission;
+use weir_core::blob::ByteRange;
+use weir_proto::cluster::{
+    StoredHeader,
+    build_entry::{Cache, Outcome},
+};
+use weir_server::listen::caller::Caller;
+use weir_service::values::{FoundValue, PIECE_BYTES, ValueKey};
+
+use super::{
+    HttpCache,
+    blobs::{READ_ONLY, send, tag},
+    error_status::Rejection,
+    program,
+    range::Selection,
+    target::KeyPath,
+    upload_body::UploadBody,
+    webdav::{self, Resource},
+    whole,
+};
+
+/// Response header of an upload that is reported as a success and was not stored.
+const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
+
+/// Start of the keys of Nx.
+const NX_KEYS: &[u8] = b"v1/cache/";
+
+/// The value that a request is about.
+pub(super) struct Entry {
+    /// None for a folder.
+    pub(super) key: Option<ValueKey>,
+    /// Request headers that an upload stores with the value.
+    pub(super) headers: Vec<StoredHeader>,
+    /// Status of an upload that the cluster cannot take.
+    not_stored: StatusCode,
+}
+
+impl Entry {
+    pub(super) fn at(path: &KeyPath<'_>) -> Self {
+        let name = path.key();
+        let is_folder = name.is_empty() || name.ends_with(b"/");
+        let key = (!is_folder).then(|| match name == &*path.whole {
+            true => ValueKey::new(name),
+            // Earlier releases stored it with the repeated slashes.
+            false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
+        });
+        Self {
+            key,
+            headers: Vec::new(),
+            not_stored: match name.starts_with(NX_KEYS) {
+                true => StatusCode::OK,
+                false => StatusCode::ACCEPTED,
+            },
+        }
+    }
+}
+
+impl HttpCache {
+    /// Answers a request for the value of a key, or for a folder of keys.
+    pub(super) async fn answer_value(
+        &self,
+        caller: &Caller,
+        entry: Entry,
+        head: &Parts,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Rejection> {
+        let Some(key) = entry.key else {
+            return answer_folder(caller, head);
+        };
+        match head.method.as_str() {
+            "GET" => self
+                .get_value(caller, key, &head.headers)
+                .await
+                .map_err(miss),
+            "HEAD" => self.head_value(caller, key).await.map_err(miss),
+            "PROPFIND" => {
+                let found = self.find_value(caller, key).await.map_err(miss)?;
+                let resource = Resource::File {
+                    size: found.size,
+                    written_at: found.written_at,
+                };
+                Ok(webdav::describe(head.uri.path(), &resource))
+            }
+            "PUT" => {
+                let stored = self.put_value(caller, key, entry.headers, &head.headers, body);
+                let skip = |refusal| self.skip(refusal, entry.not_stored);
+                stored.await.or_else(skip)
+            }
+            "DELETE" => self.delete_value(caller, key).await,
+            "MKCOL" => make_folder(caller),
+            _ => Err(Rejection::method("GET, HEAD, PUT, DELETE, PROPFIND, MKCOL")),
+        }
+    }
+
+    async fn get_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Rejection> {
+        let select = |found: &FoundValue| Selection::of(found.size, etag(found).as_ref(), headers);
+        let nothing = ByteRange {
+            offset: 0,
+            length: 0,
+        };
+        let mut selection = Err(no_value());
+        let range = |found: &FoundValue| {
+            selection = select(found);
+            selection.as_ref().map_or(nothing, |it| it.range)
+        };
+        let found = self.values.get(caller, key, range).await?;
+        let (found, stream) = found.ok_or_else(no_value)?;
+        let selection = selection?;
+        let mut response = describe(&found);
+        selection.describe(&mut response);
+        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
+    }
+
+    async fn head_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+    ) -> Result<Response<Body>, Rejection> {
+        Ok(describe(&self.find_value(caller, key).await?))
+    }
+
+    async fn find_value(&self, caller: &Caller, key: ValueKey) -> Result<FoundValue, Rejection> {
+        self.values.find(caller, key).await?.ok_or_else(no_value)
+    }
+
+    async fn put_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        stored_headers: Vec<StoredHeader>,
+        headers: &HeaderMap,
+        body: &mut UploadBody,
+    ) -> Result<Response<Body>, Rejection> {
+        check_push(caller)?;
+        // Until it is stored: a failure of the cluster is acknowledged too.
+        caller.note(Cache::Values, Outcome::Dropped, String::new);
+        if headers.contains_key(CONTENT_RANGE) {
+            let text = "a value is not stored in parts; send all of it, without Content-Range";
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
+        }
+        self.values.check_size(body.length().unwrap_or(0))?;
+        let piece_bytes = PIECE_BYTES as u64;
+        body.reserve(body.length().map_or(piece_bytes, |it| it.min(piece_bytes)));
+        // Memory comes first, as for blobs.
+        let mut next = body.next().await?;
+        if let Some(mut upload) = self.values.upload(caller, key, program(headers))? {
+            while let Some(data) = next {
+                upload.write(data).await?;
+                next = body.next().await?;
+            }
+            upload.commit(stored_headers).await?;
+            caller.note(Cache::Values, Outcome::Pushed, String::new);
+        }
+        Ok(whole(StatusCode::OK, "text/plain", ""))
+    }
+
+    async fn delete_value(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+    ) -> Result<Response<Body>, Rejection> {
+        check_push(caller)?;
+        match self.values.remove(caller, key).await? {
+            true => Ok(whole(StatusCode::OK, "text/plain", "")),
+            false => Err(no_value()),
+        }
+    }
+
+    /// An upload that the cluster could not take is no error for its client.
+    fn skip(&self, refusal: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
+        if !refusal.is_of_cluster() {
+            return Err(refusal);
+        }
+        self.unkept.fetch_add(1, Relaxed);
+        tracing::warn!(
+            reason = refusal.text(),
+            "a value was acknowledged but dropped"
+        );
+        let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
+        Ok(refusal.with_status(status).into_response())
+    }
+}
+
+/// Turns a failure of the cluster into a miss.
+fn miss(refusal: Rejection) -> Rejection {
+    match refusal.is_of_cluster() {
+        true => refusal.with_status(StatusCode::NOT_FOUND),
+        false => refusal,
+    }
+}
+
+fn no_value() -> Rejection {
+    Rejection::new(StatusCode::NOT_FOUND, "this key has no value")
+}
+
+fn check_push(caller: &Caller) -> Result<(), Rejection> {
+    let checked = caller.check(Permission::Push).map(drop);
+    checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))
+}
+
+/// Folders are a matter of WebDAV clients: each is there, and none is listed.
+fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
+    match head.method.as_str() {
+        "PROPFIND" => {
+            caller.check_pull()?;
+            Ok(webdav::describe(head.uri.path(), &Resource::Folder))
+        }
+        "MKCOL" => make_folder(caller),
+        "GET" | "HEAD" => Err(Rejection::new(
+            StatusCode::NOT_FOUND,
+            "this is a directory of the key-value cache; the files of clients are below it, and \
+             are not listed",
+        )),
+        _ => Err(Rejection::method("GET, HEAD, PROPFIND, MKCOL")),
+    }
+}
+
+fn make_folder(caller: &Caller) -> Result<Response<Body>, Rejection> {
+    check_push(caller)?;
+    Ok(whole(StatusCode::CREATED, "text/plain", ""))
+}
+
+/// The headers of a value. Nobody may keep it: the next answer may be another one.
+fn describe(found: &FoundValue) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    let headers = response.headers_mut();
+    headers.typed_insert(ContentLength(found.size));
+    headers.typed_insert(LastModified::from(found.written_at));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let kind = HeaderValue::from_static("application/octet-stream");
+    headers.insert(CONTENT_TYPE, kind);
+    headers.typed_insert(AcceptRanges::bytes());
+    if let Some(tag) = etag(found) {
+        headers.typed_insert(tag);
+    }
+    for StoredHeader { name, value } in &found.headers {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
+            headers.insert(name, value);
+        }
+    }
+    response
+}
+
+/// The validator with which a client resumes a download: `Last-Modified` does not tell two writes
+/// of one second apart.
+fn etag(found: &FoundValue) -> Option<ETag> {
+    tag(found.fingerprint()?, "").ok()
+}

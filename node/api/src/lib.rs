@@ -1,0 +1,9 @@
+//! The protocols of the client port, [`grpc`] and [`http`], and its web pages. Handlers decode a
+//! request, call `weir-service`, and encode the response. Internal to Weir, except for what
+//! `weir_node` exports.
+
+pub mod browse;
+pub mod client_config;
+pub mod grpc;
+pub mod http;
+pub mod ui;

@@ -1,0 +1,167 @@
+//! The page of one artifact.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use maud::{Markup, html};
+use tokio::time::timeout;
+use weir_reapi::inspect::{Artifact, Part, log};
+use weir_state::refs::artifact_name::ArtifactName;
+
+use super::{
+    Failure, Visit,
+    compare::rebuild_warning,
+    files::{self, Tree},
+    layout::Page,
+    link::Link,
+    releases,
+    widgets::{self, short_key, text, time},
+};
+use crate::browse::{
+    Instance,
+    catalog::{ArtifactRef, MAX_ELEMENT_REFS},
+};
+
+/// Longest wait for the nodes to say when an artifact was last used, which rules depend on.
+const RULES_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
+    let name = &visit.query.name;
+    let missing = || Failure::not_found(format!("the artifact {name} is not in the cache"));
+    let parsed = ArtifactName::parse(name).ok_or_else(missing)?;
+    let own = instance.artifact_ref(name)?.ok_or_else(missing)?;
+    if own.found.value.index_only {
+        let text = "this cluster is only the index of this artifact; another server has its files";
+        return Err(Failure::not_found(text));
+    }
+    let artifact = Artifact::read(instance, name, own.target()).await?;
+    let element = format!("{}/{}", parsed.project, parsed.element);
+    let refs = refs_of(instance, &element, &artifact, &own)?;
+    let link = Link::named(instance, "download", name);
+    let files = async {
+        let root = artifact.files?;
+        let tree = Tree::new(Arc::new(instance.clone()), root, link.clone());
+        Some(files::preview(instance, &tree).await)
+    };
+    let excerpt = async { Some(log::excerpt(instance, artifact.log?).await) };
+    let (files, excerpt, keepers, previous, warning) = tokio::join!(
+        files,
+        excerpt,
+        keepers(visit, instance, &refs),
+        previous(instance, &element, &own),
+        rebuild_warning(instance, &element),
+    );
+    let (dependencies, pager) = widgets::paged(visit, &artifact.dependencies);
+    let value = &own.found.value;
+    let content = html! {
+        (widgets::trail(instance, name))
+        .heading {
+            h1 { (text(parsed.element)) " " (short_key(&artifact.strong_key)) " " (widgets::outcome(artifact.succeeded)) }
+            @if let Some(old) = previous {
+                a href=(Link::within(instance, "compare").with("old", old).with("new", name)) { "Why did this rebuild?" }
+            }
+        }
+        (warning)
+        @if !artifact.succeeded {
+            article.unavailable {
+                b { (text(&artifact.error.0)) }
+                (widgets::lines(&log::plain_text(artifact.error.1.as_bytes())))
+            }
+        }
+        dl {
+            dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(&value.pushed_by)) }
+            dt { "Kept by" } dd { (keepers) }
+            dt { "Strong key" } dd { code { (text(&artifact.strong_key)) } }
+            dt { "Weak key" } dd { code { (text(&artifact.weak_key)) } }
+            @if artifact.is_workspaced { dt { "Sources" } dd { "from an open workspace" } }
+            (other_parts(&artifact, &own, &link))
+        }
+        @if let Some(files) = files { (files) }
+        @if let Some(excerpt) = excerpt { (widgets::log("Build log", excerpt, link.with("log", "build"))) }
+        h2 { "Build dependencies" }
+        @if dependencies.is_empty() { p { "None." } }
+        ul.names {
+            @for dependency in dependencies {
+                @let name = dependency.artifact_name();
+                li {
+                    @if instance.artifact_ref(&name)?.is_some() {
+                        a href=(Link::named(instance, "artifact", &name)) { (text(&dependency.element)) }
+                    } @else {
+                        (text(&dependency.element)) " " span.tag { "not in the cache" }
+                    }
+                    " " span.note { (short_key(&dependency.key)) }
+                }
+            }
+        }
+        (pager)
+    };
+    Ok(Page::new(&element, content))
+}
+
+/// The refs under both of its keys. A later artifact may have taken over the weak one.
+fn refs_of(
+    instance: &Instance,
+    element: &str,
+    artifact: &Artifact,
+    own: &ArtifactRef,
+) -> Result<Vec<ArtifactRef>, Failure> {
+    let mut refs = vec![own.clone()];
+    for key in [&artifact.strong_key, &artifact.weak_key] {
+        let other = instance.artifact_ref(&format!("{element}/{key}"))?;
+        refs.extend(other.filter(|it| it.key != own.key && it.target() == own.target()));
+    }
+    Ok(refs)
+}
+
+/// The name of the artifact that was pushed before this one.
+async fn previous(instance: &Instance, element: &str, own: &ArtifactRef) -> Option<String> {
+    let all = instance
+        .artifacts(&format!("{element}/"), MAX_ELEMENT_REFS)
+        .await
+        .ok()?;
+    let mut from_own = all
+        .listed
+        .into_iter()
+        .skip_while(|it| it.target != own.target());
+    from_own.nth(1)?.names.pop()
+}
+
+async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
+    let (now, state) = (visit.browser().now(), visit.browser().state());
+    let (mut rules, mut is_known) = (BTreeSet::new(), true);
+    for it in refs {
+        match timeout(RULES_TIMEOUT, instance.rules_keeping(it)).await {
+            Ok(Ok(names)) => rules.extend(names),
+            _ => is_known = false,
+        }
+    }
+    let pins = refs.iter().flat_map(|it| it.found.pins());
+    let pins = pins.filter(|(_, pin)| pin.holds_at(now));
+    let pins = BTreeSet::from_iter(pins.map(|(id, pin)| (&id.name, pin.end())));
+    html! {
+        @for (name, end) in &pins {
+            p { "the pin " (releases::link(instance, name)) ", which ends " (releases::end(*end, now)) }
+        }
+        @for rule in &rules { p { "the rule " b { (text(rule)) } } }
+        @if !is_known {
+            p { "the rules cannot be evaluated now" }
+        } @else if pins.is_empty() && rules.is_empty() {
+            p { "nothing: it is evicted when it is the least recently used" }
+        }
+        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "it is also in the archive" } }
+    }
+}
+
+fn other_parts(artifact: &Artifact, own: &ArtifactRef, link: &Link) -> Markup {
+    let mut parts = Vec::from(&Part::ALL[1..]);
+    parts.retain(|part| artifact.tree(*part).is_ok());
+    let dropped = Vec::from_iter(own.found.without.names());
+    html! {
+        @if !parts.is_empty() {
+            dt { "Also has" }
+            dd.tabs {
+                @for part in parts { a href=(link.clone().on("files").with("part", part.name())) { (part.name()) } }
+            }
+        }
+        @if !dropped.is_empty() { dt { "No longer kept" } dd { (dropped.join(", ")) } }
+    }
+}

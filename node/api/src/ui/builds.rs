@@ -1,0 +1,192 @@
+//! Recent builds, and what one of them looked up and pushed.
+
+use maud::{Markup, html};
+use weir_core::types::units::display::{bytes_text, duration_text};
+use weir_proto::cluster::{Build, BuildClient, BuildEntry, build_entry::Cache};
+use weir_server::build_log::{Class, NAMES_PER_CLASS};
+use weir_state::refs::artifact_name::ArtifactName;
+
+use super::{
+    Failure, Visit,
+    layout::{Page, figure},
+    link::Link,
+    widgets::{self, number, short_key, text, time},
+};
+use crate::browse::Instance;
+
+const CLASSES: [(Class, &str); 3] = [
+    (Class::Misses, "Misses"),
+    (Class::Hits, "Hits"),
+    (Class::Pushes, "Pushes"),
+];
+
+pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
+    let mut builds = visit.browser().builds(visit.viewer).await;
+    if builds.found.is_empty() && visit.viewer.is_guest() {
+        // Asks for a login if the viewer may see nothing.
+        visit.instance().await?;
+    }
+    let wanted = visit.query.q.trim();
+    builds.found.retain(|build| {
+        let client = client(build);
+        let texts = [
+            &client.identity,
+            &client.invocation,
+            &build.address,
+            &build.instance,
+            &build.tool,
+        ];
+        texts.iter().any(|text| text.contains(wanted))
+    });
+    let (shown, pager) = widgets::paged(visit, &builds.found);
+    let content = html! {
+        h1 { "Builds" }
+        form action="builds" role="search" {
+            input type="search" name="q" value=(wanted) aria-label="Filter"
+                placeholder="Invocation id, identity, address, instance or tool";
+            button { "Filter" }
+        }
+        (widgets::silent_nodes(&builds.silent))
+        @if !visit.ui.parts.records_builds { p.note { "This node does not record builds (api.record_builds)." } }
+        @if visit.viewer.is_guest() && !visit.viewer.is_operator() {
+            p.note { "These are only the builds from your address. Log in to see all." }
+        }
+        @if shown.is_empty() { p { "There are no builds." } } @else {
+            table {
+                tr {
+                    th { "Started" } th { "Client" }
+                    th.number { "Hits" } th.number { "Misses" } th.number.wide { "Pushes" }
+                    th.number.wide { "Down" } th.number.wide { "Up" }
+                }
+                @for build in shown { (row(build)) }
+            }
+        }
+        (pager)
+    };
+    Ok(Page::new("Builds", content))
+}
+
+fn client(build: &Build) -> BuildClient {
+    build.client.clone().unwrap_or_default()
+}
+
+fn rejected_calls(build: &Build) -> u64 {
+    build.rejected.iter().map(|calls| calls.count).sum()
+}
+
+fn row(build: &Build) -> Markup {
+    let client = client(build);
+    let link = Link::to("build")
+        .with("instance", &build.instance)
+        .with("identity", &client.identity)
+        .with("invocation", &client.invocation)
+        .with("address", &client.address)
+        .with("since", build.first_ms);
+    let mut facts = vec![&*build.address, &*build.tool, &*build.instance];
+    facts.retain(|fact| !fact.is_empty());
+    html! {
+        tr {
+            td { a href=(link) { (time(build.first_ms / 1_000)) } p.note { (duration(build)) } }
+            td {
+                (text(&client.identity))
+                @if let rejected @ 1.. = rejected_calls(build) { " " span.tag.bad { (number(rejected)) " rejected" } }
+                p.note { (text(&facts.join(" · "))) }
+            }
+            td.number { (number(build.hits)) }
+            td.number { (number(build.misses)) }
+            td.number.wide { (number(build.pushes)) }
+            td.number.wide { (bytes_text(build.downloaded_bytes)) }
+            td.number.wide { (bytes_text(build.uploaded_bytes)) }
+        }
+    }
+}
+
+fn duration(build: &Build) -> String {
+    duration_text(build.last_ms.saturating_sub(build.first_ms).div_ceil(1_000))
+}
+
+pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
+    let query = &visit.query;
+    let client = BuildClient {
+        identity: query.identity.clone(),
+        invocation: query.invocation.clone(),
+        address: query.address.clone(),
+    };
+    let gathered = instance.build(visit.viewer, client, query.since).await;
+    let missing = || Failure::not_found("the nodes that respond do not remember this build");
+    let mut build = gathered.found.ok_or_else(missing)?;
+    build.entries.retain(|entry| Class::of(entry) == query.show);
+    let (entries, pager) = widgets::paged(visit, &build.entries);
+    let reasons = instance.reasons(entries).await;
+    let hit_rate = (100 * build.hits).checked_div(build.hits + build.misses);
+    let hit_rate = hit_rate.map_or("–".into(), |percent| format!("{percent} %"));
+    let content = html! {
+        p.trail { a href="builds" { "Builds" } }
+        h1 { "Build by " (text(&query.identity)) }
+        (widgets::silent_nodes(&gathered.silent))
+        dl {
+            dt { "Started" } dd { (time(build.first_ms / 1_000)) ", took " (duration(&build)) }
+            dt { "From" } dd { (text(&build.address)) @if !build.tool.is_empty() { ", with " (text(&build.tool)) } }
+            @if !build.instance.is_empty() { dt { "Instance" } dd { (text(&build.instance)) } }
+            @if !query.invocation.is_empty() { dt { "Invocation" } dd { code { (text(&query.invocation)) } } }
+        }
+        .cards {
+            (figure("Hit rate", &hit_rate, &html! {}))
+            (figure("Downloaded", &bytes_text(build.downloaded_bytes), &html! {}))
+            (figure("Uploaded", &bytes_text(build.uploaded_bytes), &html! {}))
+        }
+        (rejections(&build))
+        h2 { "Lookups and pushes" }
+        p.tabs {
+            @for (class, title) in CLASSES {
+                @let link = visit.here().with("show", title.to_lowercase()).with("page", 0);
+                (widgets::tab(link, &format!("{title} ({})", number(class.count(&build))), class == query.show))
+            }
+        }
+        table {
+            @for (entry, reason) in entries.iter().zip(reasons) {
+                tr {
+                    td { (name(instance, entry)?) }
+                    td { span.tag { (reason.short) } }
+                    td.note.wide { (text(&reason.details)) }
+                }
+            }
+        }
+        (pager)
+        @if query.show.count(&build) > build.entries.len() as u64 {
+            p.note { "Each node keeps the first " (number(NAMES_PER_CLASS)) " names." }
+        }
+    };
+    Ok(Page::new("Build", content))
+}
+
+fn rejections(build: &Build) -> Markup {
+    html! {
+        @if !build.rejected.is_empty() { h2 { "Rejected calls" } }
+        @for calls in &build.rejected {
+            article.unavailable {
+                p { b { (number(calls.count)) " × " (calls.method) } " " span.tag.bad { (calls.code) } }
+                p { (text(&calls.message)) }
+            }
+        }
+    }
+}
+
+/// What was looked up or pushed, linked to the artifact or else to its element, or to the result.
+fn name(instance: &Instance, entry: &BuildEntry) -> Result<Markup, Failure> {
+    Ok(match (entry.cache(), ArtifactName::of_uri(&entry.name)) {
+        (Cache::Refs, Some(name)) if instance.artifact_ref(&name.to_string())?.is_some() => {
+            widgets::artifact(instance, name)
+        }
+        (Cache::Refs, Some(name)) => {
+            let element = format!("{}/{}", name.project, name.element);
+            html! { a href=(Link::named(instance, "element", &element)) { (text(&element)) } " " (short_key(name.key)) }
+        }
+        (Cache::Actions, _) => html! {
+            a href=(Link::within(instance, "action").with("action", &entry.name)) {
+                (text(&entry.label)) " " (short_key(&entry.name))
+            }
+        },
+        _ => html! { code { (text(&entry.name)) } },
+    })
+}

@@ -1,0 +1,211 @@
+//! Why an element was built again, and which elements are not reproducible.
+
+use maud::{Markup, html};
+use weir_core::Digest;
+use weir_proto::cluster::{Rebuild, rebuild::Push};
+use weir_reapi::inspect::{
+    self, Artifact, Target,
+    comparison::{Changed, Comparison},
+    file_changes::{FileChange, FileChanges},
+};
+use weir_state::refs::artifact_name::ArtifactName;
+
+use super::{
+    Failure, Visit,
+    layout::Page,
+    link::Link,
+    widgets::{self, PAGE_ROWS, key_of, number, short_key, text, time},
+};
+use crate::browse::Instance;
+
+/// Most causes of each kind that the page shows.
+const SHOWN_CAUSES: usize = 20;
+
+pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
+    let query = &visit.query;
+    let (old, new) = tokio::try_join!(
+        read(instance, &query.old, &query.old_digest),
+        read(instance, &query.new, &query.new_digest),
+    )?;
+    let mut changes = FileChanges::new(old.files, new.files, &query.after);
+    let (comparison, changes) = tokio::join!(
+        Comparison::of(instance, (&query.old, &old), (&query.new, &new)),
+        changes.take(instance, PAGE_ROWS + 1),
+    );
+    let comparison = comparison?;
+    let root = &comparison.elements[0];
+    let is_one_key = old.strong_key == new.strong_key;
+    let (dependencies, pager) = widgets::paged(visit, &root.changed_dependencies);
+    let content = html! {
+        (widgets::trail(instance, &query.new))
+        h1 { "Why did " (text(root.element())) " rebuild?" }
+        p { "From " (side(instance, &query.old, &old)) " to " (side(instance, &query.new, &new)) }
+        @if is_one_key && root.files_differ && old.succeeded && new.succeeded {
+            article.unavailable { b { "Not reproducible: " } "the same strong key gave different files." }
+        }
+        (causes(instance, "First cause", comparison.first_causes().collect()))
+        (causes(instance, "Also changed", comparison.further_causes().collect()))
+        @if comparison.is_partial { p.problem { "More dependencies changed than were followed." } }
+        @if !dependencies.is_empty() {
+            h2 { "Changed dependencies" }
+            ul.names {
+                @for it in dependencies {
+                    li {
+                        a href=(link(instance, &it.old, &it.new)) { (text(&it.element)) }
+                        " " span.note { (short_key(key_of(&it.old))) " → " (short_key(key_of(&it.new))) }
+                    }
+                }
+            }
+            (pager)
+        }
+        h2 { "Changed files" }
+        (files(visit, changes))
+    };
+    Ok(Page::new(&format!("{} compared", root.element()), content))
+}
+
+/// An artifact that was replaced has no ref any more, and is named by its digest too.
+async fn read(instance: &Instance, name: &str, digest: &str) -> Result<Artifact, Failure> {
+    if name.is_empty() {
+        return Err(Failure::invalid("choose an old and a new artifact"));
+    }
+    if digest.is_empty() {
+        return Ok(Artifact::find(instance, name).await?);
+    }
+    let digest = Digest::parse_key(digest).ok().flatten();
+    let digest = digest.ok_or_else(|| Failure::invalid("the digest is malformed"))?;
+    Ok(Artifact::read(instance, name, Target::Message(digest)).await?)
+}
+
+fn link(instance: &Instance, old: &str, new: &str) -> Link {
+    Link::within(instance, "compare")
+        .with("old", old)
+        .with("new", new)
+}
+
+fn side(instance: &Instance, name: &str, artifact: &Artifact) -> Markup {
+    html! {
+        a href=(Link::named(instance, "artifact", name)) { (short_key(&artifact.strong_key)) }
+        @if !artifact.succeeded { " " (widgets::outcome(false)) }
+    }
+}
+
+fn causes(instance: &Instance, title: &str, causes: Vec<&Changed>) -> Markup {
+    html! {
+        @if !causes.is_empty() { h2 { (title) } }
+        @for changed in causes.iter().take(SHOWN_CAUSES) { (cause(instance, changed)) }
+        @if causes.len() > SHOWN_CAUSES { p { "And " (causes.len() - SHOWN_CAUSES) " more." } }
+    }
+}
+
+fn cause(instance: &Instance, changed: &Changed) -> Markup {
+    let value = |value: &Option<String>| value.as_deref().map_or(html! { "–" }, widgets::lines);
+    html! {
+        article {
+            p {
+                @match changed.path.split_last() {
+                    None => b { (text(changed.element())) },
+                    Some((element, through)) => {
+                        a href=(link(instance, &changed.old, &changed.new)) { b { (text(element)) } }
+                        @if !through.is_empty() { span.note { " through " (text(&through.join(" → "))) } }
+                    }
+                }
+            }
+            @if let Some(verdict) = changed.verdict() {
+                p { (text(&verdict)) "." }
+            } @else {
+                table.differences {
+                    tr { th { "Input" } th { "Old" } th { "New" } }
+                    @for it in &changed.differences {
+                        tr {
+                            td { span.note { (it.kind) } " " code { (text(&it.name)) } }
+                            td { (value(&it.old)) }
+                            td { (value(&it.new)) }
+                        }
+                    }
+                }
+                @if changed.more_differences > 0 { p.note { "and more" } }
+            }
+        }
+    }
+}
+
+fn files(visit: &Visit<'_>, changes: Result<Vec<FileChange>, inspect::Error>) -> Markup {
+    let changes = match changes {
+        Ok(changes) => changes,
+        Err(error) => return widgets::problem(&error),
+    };
+    let (shown, more) = changes.split_at(changes.len().min(PAGE_ROWS));
+    let next = shown.last().filter(|_| !more.is_empty());
+    html! {
+        @if shown.is_empty() { p { "None." } }
+        table {
+            @for change in shown {
+                tr {
+                    td { (text(&change.path)) }
+                    td { span class={ "tag " (change.kind()) } { (change.kind()) } }
+                    td.note { (text(&change.summary())) }
+                }
+            }
+        }
+        (widgets::continued(visit, next.map(|change| &*change.path)))
+    }
+}
+
+/// The start of the names of the artifacts in a project or element; empty for all.
+fn prefix(name: &str) -> String {
+    if name.is_empty() {
+        String::new()
+    } else {
+        format!("{name}/")
+    }
+}
+
+/// A warning if something in this project or element was built twice with different files.
+pub(super) async fn rebuild_warning(instance: &Instance, name: &str) -> Markup {
+    let count = instance.rebuilds(&prefix(name)).await.found.len();
+    html! {
+        @if count > 0 {
+            article.degraded {
+                a href=(Link::named(instance, "rebuilds", name)) { "Not reproducible" } ": "
+                @if count == 1 { "one artifact was" } @else { (number(count as u64)) " artifacts were" }
+                " built twice under one strong key, with different files."
+            }
+        }
+    }
+}
+
+pub(super) async fn rebuilds(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
+    let prefix = prefix(&visit.query.name);
+    let rebuilds = instance.rebuilds(&prefix).await;
+    let (shown, pager) = widgets::paged(visit, &rebuilds.found);
+    let content = html! {
+        (widgets::trail(instance, &prefix))
+        h1 { "Not reproducible" }
+        p { "These artifacts were built twice under one strong key, with different files." }
+        (widgets::silent_nodes(&rebuilds.silent))
+        table {
+            tr { th { "Artifact" } th.wide { "First push" } th { "Second push" } th {} }
+            @for rebuild in shown { (rebuild_row(instance, rebuild).unwrap_or_default()) }
+        }
+        (pager)
+    };
+    Ok(Page::new("Not reproducible", content))
+}
+
+fn rebuild_row(instance: &Instance, rebuild: &Rebuild) -> Option<Markup> {
+    let (first, second) = rebuild.first.as_ref().zip(rebuild.second.as_ref())?;
+    let link = link(instance, &rebuild.name, &rebuild.name);
+    let link = link
+        .with("old_digest", &first.digest)
+        .with("new_digest", &second.digest);
+    let push = |push: &Push| html! { (time(push.at)) p.note { (text(&push.by)) } };
+    Some(html! {
+        tr {
+            td { (widgets::artifact(instance, ArtifactName::parse(&rebuild.name)?)) }
+            td.wide { (push(first)) }
+            td { (push(second)) }
+            td { a href=(link) { "Differences" } }
+        }
+    })
+}

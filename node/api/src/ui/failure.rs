@@ -1,0 +1,92 @@
+//! Errors of pages.
+
+use std::fmt::Display;
+
+use axum::response::Response;
+use http::StatusCode;
+use maud::html;
+use weir_auth::access::Denied;
+use weir_reapi::inspect;
+use weir_server::listen::admission::memory_budget::Overloaded;
+
+use super::{
+    Visit,
+    layout::{self, Page},
+    session,
+    widgets::text,
+};
+
+pub(super) struct Failure {
+    status: StatusCode,
+    text: String,
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, text: impl Display) -> Self {
+        let text = text.to_string();
+        Self { status, text }
+    }
+
+    pub(super) fn invalid(text: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    pub(super) fn not_found(text: impl Display) -> Self {
+        Self::new(StatusCode::NOT_FOUND, text)
+    }
+
+    pub(super) fn unavailable(text: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    }
+
+    pub(super) fn render(self, visit: &Visit<'_>) -> Response {
+        let is_denied = self.status == StatusCode::FORBIDDEN;
+        let title = match is_denied {
+            true => "Log in",
+            false => self.status.canonical_reason().unwrap_or("Error"),
+        };
+        let content = html! {
+            h1 { (title) }
+            article.degraded role="alert" { (text(&self.text)) }
+            @if is_denied { (session::login_form(visit)) }
+        };
+        let mut response = layout::response(visit.frame().html(Page::new(title, content)).into());
+        *response.status_mut() = self.status;
+        response
+    }
+}
+
+impl From<inspect::Error> for Failure {
+    fn from(error: inspect::Error) -> Self {
+        use inspect::Error::{Missing, NotFound, Unavailable, Unreadable};
+        let status = match error {
+            Missing(_) | NotFound(_) => StatusCode::NOT_FOUND,
+            Unreadable(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error)
+    }
+}
+
+impl From<weir_core::Error> for Failure {
+    fn from(error: weir_core::Error) -> Self {
+        inspect::Error::from(error).into()
+    }
+}
+
+impl From<Overloaded> for Failure {
+    fn from(error: Overloaded) -> Self {
+        Self::unavailable(error)
+    }
+}
+
+/// Never 401, with which a browser would show its own dialog instead of the form.
+impl From<weir_service::Error> for Failure {
+    fn from(error: weir_service::Error) -> Self {
+        match error {
+            weir_service::Error::Denied(Denied::NoRules) => Self::unavailable(error),
+            weir_service::Error::Denied(_) => Self::new(StatusCode::FORBIDDEN, error),
+            _ => Self::invalid(error),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! What surrounds every page, including those of the operators' dashboard.
+
+use axum::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use weir_auth::access::Identity;
+use weir_server::listen::caller::Connection;
+
+use super::{link::Link, widgets::text};
+
+const STYLE: &str = include_str!("style.css");
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; \
+                      base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+
+/// The sections, each with its first page and its other pages.
+const SECTIONS: [(&str, &str, &[&str]); 5] = [
+    (
+        "Artifacts",
+        "",
+        &[
+            "project", "find", "element", "artifact", "files", "compare", "rebuilds",
+        ],
+    ),
+    ("Builds", "builds", &["build", "action"]),
+    ("Space", "space", &[]),
+    ("Releases", "releases", &["release"]),
+    ("Connect", "connect", &[]),
+];
+
+pub struct Page {
+    title: String,
+    content: Markup,
+    /// Time after which it loads again.
+    pub refresh_seconds: Option<u32>,
+}
+
+/// Where a page is, and who looks at it.
+pub struct Frame<'a> {
+    pub viewer: &'a Connection,
+    /// Its name below `/ui/`; none for the dashboard, which is one level up.
+    pub page: Option<&'a str>,
+    pub instance: Option<&'a str>,
+    pub has_session: bool,
+}
+
+impl Page {
+    pub fn new(title: &str, content: Markup) -> Self {
+        Self {
+            title: title.to_owned(),
+            content,
+            refresh_seconds: None,
+        }
+    }
+}
+
+impl Frame<'_> {
+    pub fn html(&self, page: Page) -> String {
+        let html = html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    meta name="robots" content="noindex, nofollow";
+                    @if let Some(seconds) = page.refresh_seconds {
+                        meta http-equiv="refresh" content=(seconds);
+                    }
+                    title { "Weir: " (text(&page.title)) }
+                    link rel="icon" href="data:,";
+                    style { (PreEscaped(STYLE)) }
+                }
+                body {
+                    a.skip href="#content" { "Skip to content" }
+                    nav aria-label="Sections" { b { "Weir" } (self.sections()) (self.account()) }
+                    main #content { (page.content) }
+                }
+            }
+        };
+        html.into_string()
+    }
+
+    fn sections(&self) -> Markup {
+        let (pages, dashboard) = if self.page.is_some() {
+            ("", "../")
+        } else {
+            ("ui/", "./")
+        };
+        let link = |page| match self.instance {
+            Some(instance) if page != "builds" => Link::to(page).with("instance", instance),
+            _ => Link::to(page),
+        };
+        let is_operator = self.viewer.is_operator();
+        html! {
+            @if is_operator { a href=(dashboard) { "Overview" } }
+            @for (title, first, others) in SECTIONS {
+                @let is_current = self.page.is_some_and(|it| it == first || others.contains(&it));
+                a href={ (pages) (link(first)) } aria-current=[is_current.then_some("page")] { (title) }
+            }
+            @if is_operator {
+                a href={ (dashboard) "search" } { "Search" }
+                a href={ (dashboard) "metrics" } { "Metrics" }
+            }
+        }
+    }
+
+    fn account(&self) -> Markup {
+        let access = self.viewer.access.as_ref();
+        let has_rules = access.is_some_and(|access| !access.rules.is_open());
+        html! {
+            @if self.has_session {
+                form method="post" action="logout" {
+                    span.note { (text(&self.viewer.identity.to_string())) }
+                    button.plain { "Log out" }
+                }
+            } @else if self.page.is_some() && has_rules && self.viewer.identity == Identity::Anonymous {
+                a href="login" { "Log in" }
+            }
+        }
+    }
+}
+
+pub fn response(html: Bytes) -> Response {
+    let headers = [
+        (CONTENT_TYPE, "text/html; charset=utf-8"),
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (CACHE_CONTROL, "no-store"),
+        (REFERRER_POLICY, "same-origin"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (headers, Body::from(html)).into_response()
+}
+
+/// A card with one figure.
+pub fn figure(title: &str, value: &str, below: &Markup) -> Markup {
+    html! { article { h3 { (title) } p.figure { (value) } (below) } }
+}

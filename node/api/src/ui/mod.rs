@@ -1,0 +1,252 @@
+//! The web pages below `/ui/`, on the client ports and on the admin port.
+//!
+//! They are rendered here, run no script, load nothing from elsewhere and change nothing. Templates
+//! escape every value. All pages are in one directory and link to each other relatively, so they
+//! work behind a proxy that adds a prefix.
+
+mod action;
+mod artifact;
+mod builds;
+mod catalog;
+mod compare;
+mod connect;
+mod download;
+mod failure;
+mod files;
+pub mod layout;
+pub mod link;
+mod releases;
+pub mod session;
+mod space;
+mod widgets;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    body::Body,
+    extract::Request,
+    response::{IntoResponse, Redirect, Response},
+    routing::{any, get},
+};
+use http::{Method, StatusCode, request::Parts};
+use tokio::{sync::Semaphore, time::timeout};
+use weir_auth::tls::NodeCa;
+use weir_core::NodeId;
+use weir_reapi::inspect::Part;
+use weir_server::{
+    build_log::Class,
+    listen::{
+        admission::{Limits, calls::counted, memory_budget::Share, response::hold_permit},
+        caller::Connection,
+    },
+};
+
+use self::{
+    failure::Failure,
+    layout::{Frame, Page},
+    link::Link,
+};
+use crate::{
+    browse::{Browser, Instance},
+    http::UsageSource,
+};
+
+/// Pages that are rendered at once on one kind of port. Others wait.
+const RENDERED_AT_ONCE: usize = 4;
+
+/// Longest time until a response begins, including that wait.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Dependencies of the pages.
+#[derive(Clone)]
+pub struct UiParts {
+    pub browser: Arc<Browser>,
+    pub me: NodeId,
+    pub ca: Arc<NodeCa>,
+    pub usage: UsageSource,
+    pub client_port: u16,
+    pub has_client_tls: bool,
+    pub records_builds: bool,
+}
+
+struct Ui {
+    parts: UiParts,
+    limits: Arc<Limits>,
+    turns: Semaphore,
+}
+
+/// The parameters of all pages.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Query {
+    instance: Option<String>,
+    /// Of a project, element, artifact or release.
+    name: String,
+    q: String,
+    /// Where a list goes on: behind a name, or at a page from 0.
+    after: String,
+    page: usize,
+    action: String,
+    part: Part,
+    path: String,
+    log: String,
+    old: String,
+    new: String,
+    old_digest: String,
+    new_digest: String,
+    identity: String,
+    invocation: String,
+    address: String,
+    since: u64,
+    show: Class,
+    by: space::Table,
+    tool: String,
+    push: bool,
+}
+
+/// One request.
+struct Visit<'a> {
+    ui: &'a Ui,
+    head: &'a Parts,
+    viewer: &'a Connection,
+    query: Query,
+}
+
+/// The routes for one kind of port, whose responses take memory from `limits`.
+pub fn routes(parts: UiParts, limits: &Arc<Limits>) -> Router {
+    let ui = Arc::new(Ui {
+        parts,
+        limits: Arc::clone(limits),
+        turns: Semaphore::new(RENDERED_AT_ONCE),
+    });
+    let respond = any(move |request: Request| async move { ui.respond(request).await });
+    Router::new()
+        .route("/ui", get(async || Redirect::to("ui/")))
+        .route("/ui/", respond.clone())
+        .route("/ui/{page}", respond)
+}
+
+impl Ui {
+    async fn respond(&self, request: Request) -> Response {
+        let (head, body) = request.into_parts();
+        let Some(viewer) = session::viewer(&head) else {
+            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+        };
+        let mut visit = Visit {
+            ui: self,
+            head: &head,
+            viewer: &viewer,
+            query: Query::default(),
+        };
+        let call = match self.limits.calls.admit(&head.extensions) {
+            Ok(call) => call,
+            Err(error) => return Failure::unavailable(error).render(&visit),
+        };
+        let slow = || Failure::unavailable("this took too long; try again");
+        // Boxed: it has the state of every page.
+        let served = timeout(DEADLINE, Box::pin(visit.serve(body))).await;
+        let response = served.unwrap_or_else(|_| Err(slow()));
+        let response = response.unwrap_or_else(|failure| failure.render(&visit));
+        let watch = self.limits.watch_response(&head.extensions);
+        response.map(|body| Body::new(counted(watch.body(body), call)))
+    }
+}
+
+impl Visit<'_> {
+    async fn serve(&mut self, body: Body) -> Result<Response, Failure> {
+        let query = axum::extract::Query::try_from_uri(&self.head.uri);
+        self.query = query
+            .map_err(|error| Failure::invalid(error.body_text()))?
+            .0;
+        match (&self.head.method, self.page()) {
+            (&Method::POST, "login") => return session::log_in(self, body).await,
+            (&Method::POST, "logout") => return session::log_out(self),
+            (&Method::GET | &Method::HEAD, "ca.pem") => return connect::ca(self),
+            (&Method::GET | &Method::HEAD, _) => {}
+            _ => {
+                return Err(Failure::new(
+                    StatusCode::METHOD_NOT_ALLOWED,
+                    "the pages are read-only",
+                ));
+            }
+        }
+        let _turn = self.ui.turns.acquire().await;
+        let page = match self.page() {
+            "login" => session::login_page(self),
+            "connect" => connect::page(self)?,
+            "builds" => builds::list(self).await?,
+            // Such a viewer may pull only where there are no refs, as with Bazel.
+            "" if self.query.instance.is_none()
+                && !self.viewer.is_guest()
+                && self.instance().await.is_err() =>
+            {
+                return Ok(Redirect::to("builds").into_response());
+            }
+            "download" => return download::start(self, self.instance().await?).await,
+            name => self.page_of_instance(name).await?,
+        };
+        let html = self.frame().html(page);
+        let permit = Arc::new(self.memory()?.acquire_now(html.len() as u64)?);
+        Ok(layout::response(hold_permit(html.into(), permit)))
+    }
+
+    async fn page_of_instance(&self, name: &str) -> Result<Page, Failure> {
+        let instance = &self.instance().await?;
+        match name {
+            "" => catalog::projects(self, instance).await,
+            "project" | "find" => catalog::elements(self, instance).await,
+            "element" => catalog::artifacts(self, instance).await,
+            "artifact" => artifact::page(self, instance).await,
+            "action" => action::page(self, instance).await,
+            "files" => files::page(self, instance).await,
+            "compare" => compare::page(self, instance).await,
+            "rebuilds" => compare::rebuilds(self, instance).await,
+            "build" => builds::page(self, instance).await,
+            "space" => space::page(self, instance).await,
+            "releases" => releases::list(self, instance).await,
+            "release" => releases::page(self, instance).await,
+            _ => Err(Failure::not_found("there is no such page")),
+        }
+    }
+
+    fn browser(&self) -> &Arc<Browser> {
+        &self.ui.parts.browser
+    }
+
+    /// The name of the requested page; empty for the first.
+    fn page(&self) -> &str {
+        self.head.uri.path().rsplit('/').next().unwrap_or_default()
+    }
+
+    /// The instance that the request names, or else the first one with refs that the viewer may see.
+    async fn instance(&self) -> Result<Instance, Failure> {
+        let name = match &self.query.instance {
+            Some(name) => name.clone(),
+            None => {
+                let names = self.browser().instances(self.viewer).await?;
+                names.into_iter().next().unwrap_or_default()
+            }
+        };
+        Ok(self.browser().instance(self.viewer, &name)?)
+    }
+
+    /// A link to this page with the same parameters.
+    fn here(&self) -> Link {
+        Link::parse(self.page(), self.head.uri.query().unwrap_or_default())
+    }
+
+    fn frame(&self) -> Frame<'_> {
+        Frame {
+            viewer: self.viewer,
+            page: Some(self.page()),
+            instance: self.query.instance.as_deref(),
+            has_session: session::token(self.head).is_some(),
+        }
+    }
+
+    fn memory(&self) -> Result<Share, Failure> {
+        let caller = self.viewer.caller("").map_err(Failure::invalid)?;
+        Ok(self.ui.limits.answers.share_of(&caller))
+    }
+}

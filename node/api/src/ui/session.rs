@@ -1,0 +1,165 @@
+//! Who looks at a page, and the login.
+//!
+//! The cookie holds the token itself. So any node accepts it, and a revoked or expired token ends
+//! the session. Only the pages read it: it gives no access to the cache API or to the dashboard.
+
+use std::net::IpAddr;
+
+use axum::{
+    body::{Body, to_bytes},
+    response::{IntoResponse, Redirect, Response},
+};
+use headers::{Cookie, HeaderMapExt, Host, Origin};
+use http::{
+    HeaderMap, Method, StatusCode,
+    header::{AUTHORIZATION, HOST, ORIGIN, SET_COOKIE},
+    request::Parts,
+    uri::Authority,
+};
+use maud::{Markup, html};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use url::form_urlencoded;
+use weir_auth::access::Identity;
+use weir_server::listen::{Port, caller::Connection};
+
+use super::{Failure, Visit, layout::Page, link::Link};
+
+const COOKIE: &str = "weir_token";
+const COOKIE_SECONDS: u32 = 7 * 86_400;
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+
+/// Browsers drop cookies of more than 4,096 bytes.
+const MAX_COOKIE_BYTES: usize = 4_000;
+const MAX_FORM_BYTES: usize = 32 << 10;
+
+/// The connection of a request, with the identity of its cookie unless it has other credentials.
+pub(super) fn viewer(head: &Parts) -> Option<Connection> {
+    let mut viewer = head.extensions.get::<Connection>()?.clone();
+    distrust_foreign_name(&mut viewer, &head.headers);
+    if let Some((token, access)) = token(head).zip(viewer.access.as_ref()) {
+        viewer.identity = access.rules.identify_token(&viewer.identity, Some(&token));
+    }
+    Some(viewer)
+}
+
+/// Takes the rights of this machine from a request to the admin port under another name. Any page
+/// in an operator's browser can have its own name lead here (DNS rebinding).
+pub fn distrust_foreign_name(connection: &mut Connection, headers: &HeaderMap) {
+    let is_foreign = headers.contains_key(HOST)
+        && headers.typed_get::<Host>().is_none_or(|host| {
+            let name = host.hostname().trim_matches(['[', ']']);
+            name != "localhost" && name.parse::<IpAddr>().is_err()
+        });
+    if is_foreign && connection.port == Port::Admin {
+        connection.address = None;
+    }
+}
+
+pub(super) fn token(head: &Parts) -> Option<String> {
+    let cookies = head.headers.typed_get::<Cookie>()?;
+    let token = cookies
+        .get(COOKIE)
+        .filter(|_| !head.headers.contains_key(AUTHORIZATION))?;
+    Some(percent_decode_str(token).decode_utf8_lossy().into_owned())
+}
+
+/// The host and port by which the browser reached this node.
+pub(super) fn authority(head: &Parts) -> Option<Authority> {
+    let host = head
+        .headers
+        .get(HOST)
+        .and_then(|it| it.to_str().ok()?.parse().ok());
+    host.or_else(|| head.uri.authority().cloned())
+}
+
+pub(super) fn login_page(visit: &Visit<'_>) -> Page {
+    Page::new("Log in", html! { h1 { "Log in" } (login_form(visit)) })
+}
+
+/// After the login, the browser returns to the page that has this form.
+pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
+    let returns = visit.head.method == Method::GET && !matches!(visit.page(), "login" | "download");
+    html! {
+        form method="post" action="login" {
+            @if returns {
+                input type="hidden" name="page" value=(visit.page());
+                input type="hidden" name="query" value=[visit.head.uri.query()];
+            }
+            input type="password" name="token" aria-label="Token" placeholder="Token" required autofocus;
+            button { "Log in" }
+        }
+        p.note { "Any token that may pull will do. The pages only read." }
+        @if !visit.viewer.is_secure && !visit.viewer.is_https() {
+            p.problem { "This connection is not encrypted: others on the network can read the token." }
+        }
+    }
+}
+
+pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Failure> {
+    check_origin(visit.head)?;
+    let form = to_bytes(body, MAX_FORM_BYTES)
+        .await
+        .map_err(Failure::invalid)?;
+    let field = |name| {
+        let found = form_urlencoded::parse(&form).find(|(known, _)| known == name);
+        found.map(|(_, value)| value).unwrap_or_default()
+    };
+    let (token, page) = (field("token"), field("page"));
+    let token = token.trim().trim_start_matches("Bearer ");
+    let access = visit.viewer.access.as_ref();
+    let access = access.ok_or_else(|| Failure::unavailable("this node is starting; try again"))?;
+    let rejected = |why: &str| Err(Failure::new(StatusCode::FORBIDDEN, why));
+    match access
+        .rules
+        .identify_token(&Identity::Anonymous, Some(token))
+    {
+        Identity::Token(_) => {}
+        Identity::Rejected(why) => return rejected(why),
+        Identity::Expired => return rejected("the token has expired"),
+        _ => {
+            return Err(Failure::invalid(
+                "this cluster has no access rules, and needs no login",
+            ));
+        }
+    }
+    let value = utf8_percent_encode(token, ENCODED).to_string();
+    if value.len() > MAX_COOKIE_BYTES {
+        return rejected("the token is too long for a cookie; use one from `weir access token`");
+    }
+    let is_page = page.bytes().all(|letter| letter.is_ascii_lowercase());
+    let next = Link::parse(if is_page { &page } else { "" }, &field("query"));
+    Ok(set_cookie(visit, &value, COOKIE_SECONDS, &next))
+}
+
+pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
+    check_origin(visit.head)?;
+    Ok(set_cookie(visit, "", 0, &Link::to("")))
+}
+
+/// Without a path, the cookie is for the directory of the pages, wherever a proxy puts that.
+fn set_cookie(visit: &Visit<'_>, value: &str, seconds: u32, next: &Link) -> Response {
+    let secure = if visit.viewer.is_https() {
+        "; Secure"
+    } else {
+        ""
+    };
+    let cookie = format!("{COOKIE}={value}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
+    ([(SET_COOKIE, cookie)], Redirect::to(&next.to_string())).into_response()
+}
+
+/// Rejects a form that another site has submitted. Without HTTPS, browsers send only `Origin`.
+fn check_origin(head: &Parts) -> Result<(), Failure> {
+    let is_own = match head.headers.get("sec-fetch-site") {
+        Some(site) => site == "same-origin",
+        None if !head.headers.contains_key(ORIGIN) => true,
+        None => {
+            (head.headers.typed_get::<Origin>().zip(authority(head))).is_some_and(|(it, own)| {
+                !it.is_null() && (it.hostname(), it.port()) == (own.host(), own.port_u16())
+            })
+        }
+    };
+    match is_own {
+        true => Ok(()),
+        false => Err(Failure::invalid("this form was sent from another site")),
+    }
+}

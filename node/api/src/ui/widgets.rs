@@ -1,0 +1,175 @@
+//! Small parts that many pages have.
+
+use std::borrow::Cow;
+
+use maud::{Markup, html};
+use weir_core::types::{
+    printable::{printable, printable_lines},
+    units::display::{names_text, time_text},
+};
+use weir_reapi::inspect::{self, log::Excerpt};
+use weir_state::refs::artifact_name::ArtifactName;
+
+use super::{Failure, Visit, link::Link};
+use crate::browse::{Instance, recount::Latest};
+
+pub(super) const PAGE_ROWS: usize = 50;
+
+/// Instances that are offered as links. Others are reached by typing their name.
+const SHOWN_INSTANCES: usize = 30;
+
+/// A user's text, without characters that would hide or reorder it. Templates escape the rest.
+pub(super) fn text(text: &str) -> Cow<'_, str> {
+    printable(text)
+}
+
+pub(super) fn lines(text: &str) -> Markup {
+    html! { pre { (printable_lines(text)) } }
+}
+
+pub(super) fn time(unix_second: u64) -> Markup {
+    let exact = time_text(unix_second);
+    html! { time datetime=(exact) { (exact.replace('T', " ").replace('Z', " UTC")) } }
+}
+
+/// `12,345`
+pub(super) fn number(count: u64) -> String {
+    let mut digits = count.to_string();
+    for end in (1..digits.len()).rev().skip(2).step_by(3) {
+        digits.insert(end, ',');
+    }
+    digits
+}
+
+/// A key as `bst show` abbreviates it.
+pub(super) fn short_key(key: &str) -> Markup {
+    html! { code { (text(key.get(..8).unwrap_or(key))) } }
+}
+
+pub(super) fn key_of(artifact: &str) -> &str {
+    artifact.rsplit('/').next().unwrap_or(artifact)
+}
+
+pub(super) fn outcome(succeeded: bool) -> Markup {
+    html! { @if succeeded { span.tag.good { "succeeded" } } @else { span.tag.bad { "failed" } } }
+}
+
+/// The name of an artifact, linked to its page.
+pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Markup {
+    html! {
+        a href=(Link::named(instance, "artifact", &name.to_string())) {
+            (text(name.project)) "/" (text(name.element)) " " (short_key(name.key))
+        }
+    }
+}
+
+/// Links to the instance, and to the project and element that a name starts with.
+pub(super) fn trail(instance: &Instance, name: &str) -> Markup {
+    let ends = name.match_indices('/').map(|(end, _)| end);
+    html! {
+        p.trail {
+            a href=(Link::within(instance, "")) { "Projects" }
+            @if !instance.name().is_empty() { " in " (text(instance.name())) }
+            @for (end, page) in ends.zip(["project", "element"]) {
+                " / " a href=(Link::named(instance, page, &name[..end])) { (text(key_of(&name[..end]))) }
+            }
+        }
+    }
+}
+
+/// Links to this page in the other instances, if the viewer may see any.
+pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<Markup, Failure> {
+    let names = visit.browser().instances(visit.viewer).await?;
+    Ok(html! {
+        @if names.iter().any(|name| name != current.name()) {
+            p.tabs {
+                span.note { "Instance" }
+                @for name in names.iter().take(SHOWN_INSTANCES) {
+                    @let title = if name.is_empty() { "default" } else { name };
+                    (tab(Link::to(visit.page()).with("instance", name), title, name == current.name()))
+                }
+            }
+        }
+    })
+}
+
+pub(super) fn tab(link: Link, title: &str, is_current: bool) -> Markup {
+    html! { a href=(link) aria-current=[is_current.then_some("page")] { (text(title)) } }
+}
+
+/// The rows of the requested page, and links to its neighbours.
+pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Markup) {
+    let last = rows.len().saturating_sub(1) / PAGE_ROWS;
+    let page = visit.query.page.min(last);
+    let (start, end) = (page * PAGE_ROWS, rows.len().min((page + 1) * PAGE_ROWS));
+    let links = html! {
+        @if last > 0 {
+            p.tabs.pager {
+                @if page > 0 { a rel="prev" href=(visit.here().with("page", page - 1)) { "Previous" } }
+                span.note { (start + 1) "–" (end) " of " (number(rows.len() as u64)) }
+                @if page < last { a rel="next" href=(visit.here().with("page", page + 1)) { "Next" } }
+            }
+        }
+    };
+    (&rows[start..end], links)
+}
+
+/// Links for a list of unknown length, which goes on behind a name.
+pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
+    html! {
+        p.tabs.pager {
+            @if !visit.query.after.is_empty() { a href=(visit.here().with("after", "")) { "First" } }
+            @if let Some(after) = next { a rel="next" href=(visit.here().with("after", after)) { "Next" } }
+        }
+    }
+}
+
+/// An error that spoils one section, and not the page.
+pub(super) fn problem(error: &inspect::Error) -> Markup {
+    html! { p.problem { (text(&error.to_string())) } }
+}
+
+pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, download: Link) -> Markup {
+    let (content, part) = match &excerpt {
+        Ok(Excerpt::Whole(content)) => (content, None),
+        Ok(Excerpt::End(content)) => (content, Some("end")),
+        Ok(Excerpt::Start(content)) => (content, Some("start")),
+        Err(error) => return html! { h2 { (title) } (problem(error)) },
+    };
+    html! {
+        .heading { h2 { (title) } a href=(download) { "Download " (title.to_lowercase()) } }
+        @if let Some(part) = part { p.note { "Only its " (part) " is shown." } }
+        // Reversed, so that it opens scrolled to its end.
+        .log tabindex="0" role="region" aria-label=(title) { pre { (content) } }
+    }
+}
+
+pub(super) fn silent_nodes(names: &[String]) -> Markup {
+    html! {
+        @if !names.is_empty() {
+            p.problem { "This may be incomplete: no response from " (names_text(names.to_vec())) "." }
+        }
+    }
+}
+
+/// How current the result of a count is.
+pub(super) fn count_status<T>(latest: &Latest<T>) -> Markup {
+    html! {
+        @if let Some(error) = &latest.error { p.problem { "The last count failed: " (error) } }
+        p.note role="status" {
+            @if let Some((_, at)) = &latest.result { "Counted at " (time(*at)) ". " }
+            @if let Some(refs) = latest.progress { "Counting now: " (number(refs)) " refs so far." }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_grouped_by_thousands() {
+        let texts = [0, 999, 1_000, 123_456, 1_234_567].map(number);
+        assert_eq!(texts, ["0", "999", "1,000", "123,456", "1,234,567"]);
+    }
+}

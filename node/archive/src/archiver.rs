@@ -1,0 +1,209 @@
+//! The leader's loop: notices work for the archive, runs rounds, and reports their progress.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use tokio::time::{Instant, sleep};
+use weir_core::Digest;
+use weir_state::{
+    Command,
+    archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
+};
+
+use super::{
+    Archive,
+    round::{Round, propose, short_text},
+    selection::{Backlog, Selector},
+};
+
+/// Interval at which a node with an archive checks whether it has work.
+const TICK: Duration = Duration::from_millis(250);
+/// Shortest rest between two scans of the refs.
+const REST: Duration = Duration::from_secs(2);
+/// Rest for each unit of time that a scan and a backup took, which grows with the number of refs.
+const REST_FACTOR: u32 = 19;
+/// Longest time without a scan, and between attempts to archive an incomplete ref.
+const RESCAN: Duration = Duration::from_secs(60);
+/// Longest rest after failed rounds.
+const LONGEST_RETRY: Duration = Duration::from_secs(30);
+/// Longest time between two attempts at a purge that the bucket holds up.
+const LONGEST_PURGE_RETRY: Duration = Duration::from_secs(3_600);
+const COLLECTION_SECONDS: u64 = 86_400;
+
+/// The state of the loop. Another leader does without it.
+pub(super) struct Archiver {
+    archive: Arc<Archive>,
+    /// Closures that could not be archived, since this time.
+    incomplete: (HashSet<(Digest, u8)>, Instant),
+    /// `true` if a full round has begun and not succeeded.
+    owes_full_round: bool,
+    /// The purge that a collection has left pending, the time of the next attempt, and the rest
+    /// before that.
+    held_up: Option<(u64, Instant, Duration)>,
+}
+
+/// Runs until the node stops.
+pub(super) async fn run(archive: Arc<Archive>) {
+    let consensus = Arc::clone(&archive.parts.consensus);
+    let mut archiver = Archiver::new(Arc::clone(&archive));
+    let (mut state, mut retry) = (consensus.state(), REST);
+    // The log index and the time of the last step, the rest after it, and the request that it saw.
+    let (mut applied, mut ended, mut rest, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
+    loop {
+        sleep(TICK).await;
+        let requested = state.wait_for(|state| state.archive.is_some()).await;
+        let Ok(Some(requested)) = requested.map(|it| it.archive.as_ref().map(|it| it.requested))
+        else {
+            return;
+        };
+        let (roles, idle) = (consensus.roles(), ended.elapsed());
+        let has_news = roles.last_applied != applied || idle >= RESCAN;
+        if roles.leader != Some(archive.parts.me)
+            || (requested == seen && (idle < rest || !has_news))
+        {
+            continue;
+        }
+        (applied, seen) = (roles.last_applied, requested);
+        match archiver.step().await {
+            Ok(overhead) => (rest, retry) = (REST.max(overhead * REST_FACTOR), REST),
+            Err(error) => {
+                if retry == REST {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "archiving has failed; will retry"
+                    );
+                }
+                (applied, rest, retry) = (0, retry, LONGEST_RETRY.min(retry * 2));
+            }
+        }
+        ended = Instant::now();
+    }
+}
+
+impl Archiver {
+    pub(super) fn new(archive: Arc<Archive>) -> Self {
+        Self {
+            archive,
+            incomplete: (HashSet::new(), Instant::now()),
+            owes_full_round: false,
+            held_up: None,
+        }
+    }
+
+    /// Scans the refs, and runs a round if there is work. Returns the time that was spent on
+    /// anything but packs, or zero if the next round should follow at once.
+    pub(super) async fn step(&mut self) -> anyhow::Result<Duration> {
+        let (archive, started) = (Arc::clone(&self.archive), Instant::now());
+        archive.parts.consensus.barrier().await?;
+        let (state, now) = (archive.state(), archive.now());
+        let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
+        let mut progress = agreed.progress.clone();
+        let is_requested = agreed.requested != progress.covered;
+        let purge = state.blob_purges.latest();
+        self.held_up.take_if(|(number, ..)| *number != purge);
+        let is_purge_due = self.held_up.is_none_or(|(_, at, _)| Instant::now() >= at);
+        self.owes_full_round |= is_requested
+            || (progress.erased_purge != purge && is_purge_due)
+            || now.abs_diff(progress.collected_at) >= COLLECTION_SECONDS;
+        if is_requested || self.incomplete.1.elapsed() >= RESCAN {
+            self.incomplete = (HashSet::new(), Instant::now());
+        }
+        let backlog = Selector::new(&archive, now)
+            .backlog(&self.incomplete.0)
+            .await?;
+        (progress.archived_refs, progress.waiting_refs) = (backlog.archived, backlog.waiting);
+        note_waiting(&mut progress, now);
+        report(&archive, agreed.round, &progress).await?;
+        let scan = started.elapsed();
+        let is_old = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
+        let needs_backup = is_old || is_requested;
+        let has_work = !backlog.next.is_empty()
+            || self.owes_full_round
+            || needs_backup
+            || progress.pinned != state.retention.pinned;
+        if !has_work && progress.error.is_none() {
+            return Ok(scan);
+        }
+        let mut round = agreed.round;
+        let work = self.round(agreed, backlog, needs_backup, &mut round, &mut progress);
+        let outcome = work.await;
+        progress.error = outcome.as_ref().err().map(short_text);
+        if outcome.is_err() {
+            progress.covered = agreed.requested;
+        }
+        note_waiting(&mut progress, now);
+        let reported = report(&archive, round, &progress).await;
+        let backup = outcome?;
+        reported?;
+        Ok(backup.map_or(Duration::ZERO, |backup| scan + backup))
+    }
+
+    /// Runs a round, and notes its number. Returns the time of its backup; none if refs are left.
+    async fn round(
+        &mut self,
+        agreed: &archive::Archive,
+        backlog: Backlog,
+        needs_backup: bool,
+        number: &mut u64,
+        progress: &mut ArchiveProgress,
+    ) -> anyhow::Result<Option<Duration>> {
+        let mut round = Round::begin(&self.archive, &agreed.config, number).await?;
+        let written = round
+            .write_refs(backlog.next, &mut self.incomplete.0)
+            .await?;
+        let has_more = backlog.has_more || written.has_more;
+        let purge = round.state.blob_purges.latest();
+        // A long backlog must not delay a purge.
+        let is_full = self.owes_full_round && (!has_more || progress.erased_purge != purge);
+        let has_refs = !written.refs.is_empty();
+        let has_pins = progress.pinned != round.state.retention.pinned;
+        let mut has_damage = round.retire_damaged().await?;
+        let started = Instant::now();
+        if has_refs || ((needs_backup || has_pins) && !is_full) {
+            round
+                .commit(&written.refs, has_refs || needs_backup, progress)
+                .await?;
+            progress.archived_refs += written.refs.len() as u64;
+            progress.waiting_refs -= written.refs.len() as u64;
+        }
+        let backup = started.elapsed();
+        if is_full {
+            round.collect(progress, needs_backup && !has_refs).await?;
+            has_damage = round.retire_damaged().await?;
+            if !has_more && !has_damage {
+                (self.owes_full_round, progress.covered) = (false, agreed.requested);
+            }
+            let rest = self
+                .held_up
+                .map_or(REST, |(.., rest)| LONGEST_PURGE_RETRY.min(rest * 2));
+            let held_up = (purge, Instant::now() + rest, rest);
+            self.held_up = (progress.erased_purge != purge).then_some(held_up);
+        }
+        self.owes_full_round |= has_damage;
+        round.finish(progress)?;
+        Ok((!has_more && !has_damage).then_some(backup))
+    }
+}
+
+fn note_waiting(progress: &mut ArchiveProgress, now: u64) {
+    progress.waiting_since = match (progress.waiting_refs, progress.waiting_since) {
+        (0, _) => 0,
+        (_, 0) => now,
+        (_, since) => since,
+    };
+}
+
+/// Proposes the progress, if it has changed.
+async fn report(archive: &Archive, round: u64, progress: &ArchiveProgress) -> anyhow::Result<()> {
+    let state = archive.state();
+    if state
+        .archive
+        .as_ref()
+        .is_some_and(|it| it.progress != *progress)
+    {
+        let progress = Box::new(progress.clone());
+        let step = ArchiveStep::Report { round, progress };
+        propose(archive, Command::ChangeArchive { step }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! The names of backups, their order, and the choice of those to keep. Pure.
+
+use std::collections::BTreeSet;
+
+use time::{
+    OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
+    macros::format_description,
+};
+use weir_state::archive::BackupId;
+
+pub(super) const DIRECTORY: &str = "backups";
+
+const SUFFIX: &str = ".json.zst";
+
+/// The last part of the name of a backup that [`Backup::drops`].
+const DROPS: &str = "drops";
+
+const TIME: &[BorrowedFormatItem] =
+    format_description!("[year][month][day]T[hour][minute][second]Z");
+
+/// Newest backups that stay, however close together they are.
+const NEWEST: usize = 3;
+
+const HOUR: u64 = 3_600;
+const DAY: u64 = 24 * HOUR;
+
+/// A backup as its name describes it. A later one is greater.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Backup {
+    pub id: BackupId,
+    /// Below the prefix.
+    pub(crate) name: String,
+    /// Unix second.
+    pub(crate) taken_at: u64,
+    /// `true` if the backup before it may have an archived ref, or a pin of one, that it lacks.
+    drops: bool,
+}
+
+impl Backup {
+    /// Such as `backups/000000000042-20261102T080000Z-5f0c3a9e12b47d68.json.zst`.
+    pub(crate) fn new(id: BackupId, taken_at: u64, drops: bool) -> anyhow::Result<Self> {
+        let (BackupId { sequence, token }, time) = (id, time_text(taken_at)?);
+        let end = if drops {
+            format!("-{DROPS}")
+        } else {
+            String::new()
+        };
+        let name = format!("{DIRECTORY}/{sequence:012}-{time}-{token:016x}{end}{SUFFIX}");
+        Ok(Self {
+            id,
+            name,
+            taken_at,
+            drops,
+        })
+    }
+
+    /// A backup of a cluster version without sequence numbers. These sort by time, then by log index.
+    pub(crate) fn unnumbered(taken_at: u64, index: u64) -> anyhow::Result<Self> {
+        let name = format!("{DIRECTORY}/{}-{index:020}{SUFFIX}", time_text(taken_at)?);
+        Ok(Self {
+            id: BackupId::default(),
+            name,
+            taken_at,
+            drops: true,
+        })
+    }
+
+    /// None if the name is not that of a backup.
+    pub fn parse(name: &str) -> Option<Self> {
+        let file = name.strip_prefix(DIRECTORY)?.strip_prefix('/')?;
+        let parts: Vec<_> = file.strip_suffix(SUFFIX)?.split('-').collect();
+        let second = |text| {
+            let time = PrimitiveDateTime::parse(text, TIME).ok()?;
+            u64::try_from(time.assume_utc().unix_timestamp()).ok()
+        };
+        let backup = match parts[..] {
+            [time, index] => Self::unnumbered(second(time)?, index.parse().ok()?),
+            [sequence, time, token] | [sequence, time, token, DROPS] => {
+                let id = BackupId {
+                    sequence: sequence.parse().ok()?,
+                    token: u64::from_str_radix(token, 16).ok()?,
+                };
+                Self::new(id, second(time)?, parts.len() > 3)
+            }
+            _ => return None,
+        };
+        let name = name.to_owned();
+        Some(Self {
+            name,
+            ..backup.ok()?
+        })
+    }
+}
+
+fn time_text(second: u64) -> anyhow::Result<String> {
+    Ok(OffsetDateTime::from_unix_timestamp(second.try_into()?)?.format(TIME)?)
+}
+
+/// Splits a URL into that of the archive and the name of a backup, if it ends in one.
+pub fn split_url(url: &str) -> (&str, Option<&str>) {
+    match url.rfind(&format!("/{DIRECTORY}/")) {
+        Some(at) if url.ends_with(SUFFIX) => (&url[..at], Some(&url[at + 1..])),
+        _ => (url, None),
+    }
+}
+
+/// The backups that are the last to have some archived ref, which has left since the Unix second
+/// `oldest`.
+pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterator<Item = &Backup> {
+    let pairs = newest_first.windows(2);
+    pairs
+        .filter(move |it| it[0].drops && it[0].taken_at >= oldest)
+        .map(|it| &it[1])
+}
+
+/// The backups to delete, oldest first. The newest stays, and so do the [`last_of_refs`] with those
+/// that say so. Of the others since `oldest`, these stay: the [`NEWEST`], the last of each hour for a
+/// day before them, and the last of each earlier day.
+pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
+    let needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
+    let (mut surplus, mut periods) = (Vec::new(), BTreeSet::new());
+    for (index, backup) in newest_first.iter().enumerate() {
+        let at = backup.taken_at;
+        let age = newest_first[0].taken_at.saturating_sub(at);
+        let period = if age < DAY { HOUR } else { DAY };
+        let is_last_of_period = periods.insert((period, at / period));
+        let is_wanted = at >= oldest && (index < NEWEST || is_last_of_period || backup.drops);
+        if index > 0 && !is_wanted && !needed.contains(backup) {
+            surplus.push(backup);
+        }
+    }
+    surplus.reverse();
+    surplus
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backup(sequence: u64, taken_at: u64, drops: bool) -> Backup {
+        Backup::new(BackupId { sequence, token: 7 }, taken_at, drops).unwrap()
+    }
+
+    fn prune(kept: &mut Vec<Backup>, oldest: u64) {
+        let surplus: Vec<_> = surplus(kept, oldest).into_iter().cloned().collect();
+        kept.retain(|it| !surplus.contains(it));
+    }
+
+    #[test]
+    fn a_week_of_frequent_backups_thins_out_to_hours_and_days() {
+        let (end, mut kept) = (10 * DAY + 12 * HOUR + 1_800, Vec::new());
+        for now in (0..=end).step_by(600) {
+            kept.insert(0, backup(now + 1, now, false));
+            prune(&mut kept, now.saturating_sub(7 * DAY));
+        }
+        let ages: Vec<_> = kept.iter().map(|it| end - it.taken_at).collect();
+        assert_eq!(ages[..5], [0, 600, 1_200, 2_400, 2_400 + HOUR]);
+        assert_eq!(ages.iter().filter(|age| **age < DAY).count(), 3 + 24);
+        assert_eq!(ages.iter().filter(|age| **age >= DAY).count(), 7);
+        prune(&mut kept, u64::MAX);
+        assert_eq!(kept, [backup(end + 1, end, false)]);
+    }
+
+    #[test]
+    fn the_last_backup_of_a_ref_stays_for_the_grace_period_after_the_ref_has_left() {
+        let (last, left_at) = (backup(1, 0, false), 30 * DAY);
+        let mut kept = vec![backup(2, left_at, true), last.clone()];
+        for minute in 1..=7 * 24 * 60 {
+            let now = left_at + 60 * minute;
+            kept.insert(0, backup(2 + minute, now, false));
+            prune(&mut kept, now - 7 * DAY);
+            assert!(kept.contains(&last), "after {minute} minutes");
+        }
+        prune(&mut kept, left_at + 1);
+        assert!(!kept.contains(&last));
+    }
+
+    #[test]
+    fn backups_sort_by_sequence_number_whatever_the_clock_showed() {
+        let unnumbered = |at, index| Backup::unnumbered(at, index).unwrap();
+        let order = [
+            unnumbered(800, 50),
+            unnumbered(900, 9),
+            unnumbered(900, 10),
+            backup(1, 700, true),
+            backup(2, 100, false),
+        ];
+        assert!(order.is_sorted());
+        for backup in order {
+            assert_eq!(Backup::parse(&backup.name), Some(backup));
+        }
+        assert_eq!(Backup::parse("backups/notes.json.zst"), None);
+    }
+
+    #[test]
+    fn a_url_may_name_a_backup() {
+        let name = backup(42, 1_793_606_400, false).name;
+        assert!(
+            name.starts_with("backups/000000000042-20261102T080000Z-"),
+            "{name}"
+        );
+        for archive in ["s3://backups", "s3://backups/weir", "s3://a/backups/b"] {
+            assert_eq!(split_url(archive), (archive, None));
+            let url = format!("{archive}/{name}");
+            assert_eq!(split_url(&url), (archive, Some(&*name)));
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! The objects below the archive's prefix in an S3-compatible bucket.
+//!
+//! `object_store` signs requests and parses responses. [`transport`] sends them, and explains
+//! failures; [`credentials`] supplies the keys.
+
+mod credentials;
+mod location;
+mod rejection;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod versions;
+
+use std::{
+    error::Error,
+    hash::{DefaultHasher, Hash, Hasher},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use object_store::{
+    BackoffConfig, GetOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion,
+    aws::{AmazonS3Builder, Checksum},
+    path::Path,
+};
+use weir_core::{task::spawn_blocking, types::printable::printable};
+use weir_state::archive::BucketConfig;
+
+pub use self::location::Location;
+use self::{
+    credentials::Credentials, rejection::Rejection, transport::Transport, versions::Versions,
+};
+
+/// Time without a byte sent or received after which a request fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Few and quick, since a client may be waiting. A request that has stalled is not repeated.
+const RETRIES: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_millis(50),
+        max_backoff: Duration::from_millis(500),
+        base: 3.0,
+    },
+    max_retries: 3,
+    retry_timeout: Duration::from_secs(5),
+};
+
+/// Most versions of an object that one attempt deletes. Weir writes one, or a few if it retries.
+const MAX_VERSIONS: usize = 16;
+
+/// Longest text that is taken from an error of the library.
+const MAX_ERROR_CHARS: usize = 200;
+
+/// A failed request. The text names the cause for operators, and has no credentials.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum BucketError {
+    /// The bucket has responded, and has no object of this name.
+    #[error("{0} is not in the bucket")]
+    NotFound(String),
+    /// The bucket works, and has refused this request, such as for a locked or cold object.
+    #[error("{text}")]
+    Rejected { status: u16, text: String },
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl BucketError {
+    /// `true` if the failure may concern one object alone.
+    pub(crate) fn is_rejection(&self) -> bool {
+        matches!(self, Self::Rejected { .. })
+    }
+}
+
+pub(crate) type ObjectStream = BoxStream<'static, Result<Bytes, BucketError>>;
+
+/// An entry of a listing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Object {
+    /// Below the prefix, such as `packs/…`.
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) tag: Tag,
+}
+
+/// A hash of an object's ETag, which changes when the object is overwritten.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Tag(u64);
+
+impl Tag {
+    fn of(e_tag: Option<&str>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        e_tag.map(|text| text.trim_matches('"')).hash(&mut hasher);
+        Self(hasher.finish())
+    }
+}
+
+/// The state of an object that a conditional write replaces.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Replaces {
+    Nothing,
+    /// The object with this ETag, if the service has them.
+    Object(Option<String>),
+}
+
+/// A client of the bucket. Cheap to clone. Every request ends soon after the bucket stops making
+/// progress.
+#[derive(Clone)]
+pub struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    prefix: Path,
+    /// None for a store that is not S3.
+    versions: Option<Arc<Versions>>,
+}
+
+impl Bucket {
+    /// Checks the configuration and the presence of credentials. Sends no request.
+    pub async fn open(config: &BucketConfig) -> Result<Self, BucketError> {
+        let config = config.clone();
+        let opened = spawn_blocking(move || Self::build(&config, STALL_TIMEOUT)).await;
+        let opened = opened.unwrap_or_else(|error| Err(error.into()));
+        opened.map_err(|error| BucketError::Failed(format!("{error:#}")))
+    }
+
+    /// Blocks to read credentials and CA certificates.
+    fn build(config: &BucketConfig, stall_timeout: Duration) -> anyhow::Result<Self> {
+        let location = Location::of(config)?;
+        let transport = Transport::new(config.ca.as_deref(), stall_timeout)?;
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(&location.bucket)
+            .with_region(&config.region)
+            .with_http_connector(transport.clone())
+            // Buckets with Object Lock require one.
+            .with_checksum_algorithm(Checksum::SHA256)
+            .with_retry(RETRIES)
+            // Not every service has it.
+            .with_disable_bulk_delete(true);
+        builder = match &config.endpoint {
+            Some(endpoint) => builder.with_endpoint(location::parse_endpoint(endpoint)?),
+            // Amazon's wildcard certificate does not cover names with dots.
+            None => builder.with_virtual_hosted_style_request(!location.bucket.contains('.')),
+        };
+        // Without a provider, the library asks the instance metadata service.
+        if let Some(credentials) = Credentials::load(&config.credentials)? {
+            builder = builder.with_credentials(Arc::new(credentials));
+        }
+        let store = builder.build()?;
+        let versions = Versions {
+            transport,
+            credentials: Arc::clone(store.credentials()),
+            region: config.region.clone(),
+        };
+        Ok(Self {
+            versions: Some(Arc::new(versions)),
+            store: Arc::new(store),
+            prefix: location.prefix,
+        })
+    }
+
+    /// A client of any store, such as `object_store::memory::InMemory`.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn of(store: Arc<dyn ObjectStore>) -> Self {
+        let prefix = Path::default();
+        Self {
+            store,
+            prefix,
+            versions: None,
+        }
+    }
+
+    /// Writes an object with one request.
+    pub async fn put(&self, name: &str, buffers: Vec<Bytes>) -> Result<Tag, BucketError> {
+        self.put_in_mode(name, buffers, PutMode::Overwrite).await
+    }
+
+    /// Writes an object unless it has changed. A service without conditional writes just writes it,
+    /// and a lost response looks like a conflict, so callers read the object back.
+    pub(crate) async fn put_if(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        replaces: Replaces,
+    ) -> Result<(), BucketError> {
+        let mode = match replaces {
+            Replaces::Nothing => PutMode::Create,
+            Replaces::Object(None) => PutMode::Overwrite,
+            Replaces::Object(e_tag) => PutMode::Update(UpdateVersion {
+                e_tag,
+                version: None,
+            }),
+        };
+        match self.put_in_mode(name, vec![bytes.clone()], mode).await {
+            Err(BucketError::Rejected {
+                status: 400 | 501, ..
+            }) => self.put(name, vec![bytes]).await.map(drop),
+            Ok(_)
+            | Err(BucketError::Rejected {
+                status: 409 | 412, ..
+            }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn put_in_mode(
+        &self,
+        name: &str,
+        buffers: Vec<Bytes>,
+        mode: PutMode,
+    ) -> Result<Tag, BucketError> {
+        let (store, path) = (Arc::clone(&self.store), self.path(name)?);
+        let payload = buffers.into_iter().collect();
+        let mut put = async move { store.put_opts(&path, payload, mode.into()).await }.boxed();
+        // The first poll hashes the whole payload for the signature: too long for an async thread.
+        let begun = spawn_blocking(move || (put.as_mut().now_or_never(), put)).await;
+        let result = match begun.map_err(|error| BucketError::Failed(error.to_string()))? {
+            (Some(result), _) => result,
+            (None, put) => put.await,
+        };
+        let written = result.map_err(|error| match error {
+            object_store::Error::AlreadyExists { .. }
+            | object_store::Error::Precondition { .. } => {
+                let text = format!("cannot write {name}: it has changed");
+                BucketError::Rejected { status: 412, text }
+            }
+            error => failure("write", name, &error),
+        })?;
+        Ok(Tag::of(written.e_tag.as_deref()))
+    }
+
+    /// Writes an object with a request for each part. All parts but the last must have the same
+    /// size, of at least 5 MiB.
+    pub(crate) async fn put_parts(
+        &self,
+        name: &str,
+        parts: impl Stream<Item = std::io::Result<Bytes>>,
+    ) -> anyhow::Result<()> {
+        let failed = |error| failure("write", name, &error);
+        let upload = self.store.put_multipart(&self.path(name)?).await;
+        let mut upload = upload.map_err(failed)?;
+        let sending = async {
+            let mut parts = std::pin::pin!(parts);
+            while let Some(part) = parts.try_next().await? {
+                upload.put_part(part.into()).await.map_err(failed)?;
+            }
+            upload.complete().await.map_err(failed)?;
+            Ok(())
+        };
+        let sent = sending.await;
+        if sent.is_err() {
+            // The parts would be billed forever. The first error is the one to report.
+            let _ = upload.abort().await;
+        }
+        sent
+    }
+
+    /// Reads an object, or a range of it, with one request. A range ends at the object's end at
+    /// the latest.
+    pub async fn get(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<ObjectStream, BucketError> {
+        // HTTP cannot express it.
+        if range.as_ref().is_some_and(Range::is_empty) {
+            return Ok(stream::empty().boxed());
+        }
+        Ok(self.open_object(name, range).await?.0)
+    }
+
+    /// Reads an object that is to be replaced with [`Self::put_if`].
+    pub(crate) async fn get_for_update(
+        &self,
+        name: &str,
+    ) -> Result<(ObjectStream, Replaces), BucketError> {
+        self.open_object(name, None).await
+    }
+
+    async fn open_object(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<(ObjectStream, Replaces), BucketError> {
+        let options = GetOptions {
+            range: range.map(Into::into),
+            ..GetOptions::default()
+        };
+        let object = self.store.get_opts(&self.path(name)?, options).await;
+        let name = name.to_owned();
+        let failed = move |error| match error {
+            object_store::Error::NotFound { .. } => BucketError::NotFound(name.clone()),
+            error => failure("read", &name, &error),
+        };
+        let object = object.map_err(&failed)?;
+        let replaces = Replaces::Object(object.meta.e_tag.clone());
+        Ok((object.into_stream().map_err(failed).boxed(), replaces))
+    }
+
+    /// The objects in a directory, such as `packs`, by name.
+    pub(crate) async fn list(&self, directory: &str) -> Result<Vec<Object>, BucketError> {
+        let mut listing = self.store.list(Some(&self.path(directory)?));
+        let mut objects = Vec::new();
+        while let Some(found) = listing.next().await {
+            let found = found.map_err(|error| failure("list", directory, &error))?;
+            if let Some(below) = found.location.prefix_match(&self.prefix) {
+                let name = below.collect::<Path>().into();
+                let (size, tag) = (found.size, Tag::of(found.e_tag.as_deref()));
+                objects.push(Object { name, size, tag });
+            }
+        }
+        objects.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(objects)
+    }
+
+    /// Deletes an object with all its versions, if it exists.
+    ///
+    /// In a versioned bucket, a plain DELETE always succeeds and only hides the object. A later
+    /// purge would then overlook its bytes.
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), BucketError> {
+        let path = self.path(name)?;
+        let failed = |error: &(dyn Error + 'static)| failure("delete", name, error);
+        for _ in 0..MAX_VERSIONS {
+            let head = GetOptions::default().with_head(true);
+            let found = match self.store.get_opts(&path, head).await {
+                Err(object_store::Error::NotFound { .. }) => return Ok(()),
+                found => found.map_err(|error| failed(&error))?,
+            };
+            let url = found.extensions.get::<http::Uri>();
+            let (Some(versions), Some(url), Some(id)) = (&self.versions, url, &found.meta.version)
+            else {
+                return match self.store.delete(&path).await {
+                    Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                    Err(error) => Err(failed(&error)),
+                };
+            };
+            versions
+                .delete(url, id)
+                .await
+                .map_err(|error| failed(&*error))?;
+        }
+        Err(BucketError::Failed(format!(
+            "cannot delete {name}: it has more than {MAX_VERSIONS} versions"
+        )))
+    }
+
+    /// `true` if the service has just asked for fewer requests.
+    pub(crate) fn is_throttled(&self) -> bool {
+        let versions = self.versions.as_ref();
+        versions.is_some_and(|it| it.transport.is_throttled())
+    }
+
+    fn path(&self, name: &str) -> Result<Path, BucketError> {
+        let path = Path::parse(format!("{}/{name}", self.prefix));
+        path.map_err(|_| BucketError::Failed(format!("{name:?} is not a valid object name")))
+    }
+}
+
+/// Describes an error by its innermost cause. That is the explanation of [`transport`] or
+/// [`credentials`], if they have one; the library wraps it in URLs and retry counts.
+fn failure(verb: &str, name: &str, error: &(dyn Error + 'static)) -> BucketError {
+    let cause = innermost(error);
+    let short: String = cause.to_string().chars().take(MAX_ERROR_CHARS).collect();
+    let text = printable(&format!("cannot {verb} {name}: {short}")).into_owned();
+    match cause.downcast_ref::<Rejection>() {
+        Some(rejection) if !rejection.is_transient => BucketError::Rejected {
+            status: rejection.status.as_u16(),
+            text,
+        },
+        _ => BucketError::Failed(text),
+    }
+}
+
+fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}

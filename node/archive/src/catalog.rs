@@ -1,0 +1,414 @@
+//! The packs of the archive at one moment, and the lookup and reading of blobs in them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use tokio::time::Instant;
+use weir_core::{
+    Digest,
+    blob::{SMALL_BLOB_BYTES, batches_by_size},
+};
+use weir_service::sources::{SourceError, SourceStream};
+use weir_state::archive::PackId;
+
+use super::{
+    bucket::{Bucket, BucketError, Tag},
+    checks::Checks,
+    index::Index,
+    marker,
+    objects::{self, blocking},
+    pack::{self, Entry, List, PackFile, Table},
+    tables::Tables,
+};
+
+/// Requests that one operation has in flight.
+const REQUESTS: usize = 8;
+
+/// The same for a verification, whose runs are longer.
+const VERIFYING_REQUESTS: usize = 3;
+
+/// Pause for each table that could not be read, before all are requested again.
+const RETRY_EACH: Duration = Duration::from_millis(100);
+
+/// Bytes of a large blob that are requested together. Two such windows are in flight.
+const WINDOW_BYTES: u64 = 2 << 20;
+
+/// Decides whether the copy of a blob in a pack counts.
+pub(super) type Usable<'a> = &'a (dyn Fn(PackId, Digest) -> bool + Sync);
+
+/// Every copy counts, in retired packs too.
+pub(super) const ANY_COPY: Usable<'static> = &|_, _| true;
+
+/// See the [module](self). Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Catalog {
+    pub(super) bucket: Bucket,
+    pub(super) tables: Arc<Tables>,
+    pub(super) index: Arc<Index>,
+    pub(super) checks: Arc<Checks>,
+    /// Packs that are not in the index, because their table is damaged.
+    pub(super) unreadable: Arc<[PackFile]>,
+    /// Packs that are not in the index, because their table could not be read. They may hold
+    /// anything.
+    pub(super) unreachable: Arc<[(PackFile, BucketError)]>,
+    /// Time from which those tables are requested again.
+    retry_at: Instant,
+}
+
+/// The copy of a small blob, or of a piece of a large one.
+pub(super) type Place = (PackFile, Entry);
+
+/// The pack of a run, the number of its entries, and those that are intact.
+type ReadRun = (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>);
+
+/// The result of reading blobs.
+#[derive(Default)]
+pub(super) struct Read {
+    pub(super) blobs: HashMap<Digest, Bytes>,
+    /// Why the others may exist nevertheless.
+    pub(super) failure: Option<BucketError>,
+}
+
+/// The result of verifying copies.
+#[derive(Default)]
+pub(super) struct Verification {
+    pub(super) bytes: u64,
+    pub(super) damaged: BTreeSet<PackId>,
+    /// Packs that the bucket has refused to return.
+    pub(super) rejected: BTreeSet<PackId>,
+}
+
+impl Read {
+    pub(super) fn get(&self, blob: Digest) -> Result<Bytes, SourceError> {
+        let absent = || {
+            self.failure
+                .clone()
+                .map_or(SourceError::NotFound(blob), Into::into)
+        };
+        self.blobs.get(&blob).cloned().ok_or_else(absent)
+    }
+}
+
+impl From<BucketError> for SourceError {
+    fn from(error: BucketError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl Catalog {
+    pub(super) fn empty(bucket: Bucket, tables: Arc<Tables>, checks: Arc<Checks>) -> Self {
+        Self {
+            bucket,
+            tables,
+            index: Arc::default(),
+            checks,
+            unreadable: Arc::default(),
+            unreachable: Arc::default(),
+            retry_at: Instant::now(),
+        }
+    }
+
+    /// The catalog of the packs that the bucket lists now.
+    pub(super) async fn refreshed(&self) -> Result<Self, BucketError> {
+        let objects = self.bucket.list(pack::DIRECTORY).await?;
+        let packs = objects
+            .iter()
+            .filter_map(|it| Some((PackFile::of(it)?, it.tag)));
+        self.checks
+            .list(&packs.clone().map(|(file, tag)| (file.id, tag)).collect());
+        let listed: HashSet<_> = packs.map(|(file, _)| file).collect();
+        let mut known: HashSet<_> = self.index.packs().iter().copied().collect();
+        if listed == known && self.files().count() == known.len() {
+            return Ok(self.clone());
+        }
+        let mut unreachable = self.unreachable.to_vec();
+        let is_retried = Instant::now() >= self.retry_at;
+        unreachable.retain(|(file, _)| listed.contains(file) && !is_retried);
+        known.extend(unreachable.iter().map(|(file, _)| *file));
+        let new: Vec<_> = listed.difference(&known).copied().collect();
+        let old = Arc::clone(&self.index);
+        let mut builder = blocking(move || old.retaining(|file| listed.contains(file))).await?;
+        let mut unreadable = Vec::new();
+        let mut tables = stream::iter(new)
+            .map(|file| async move { (file, self.table(file).await) })
+            .buffered(REQUESTS)
+            .boxed();
+        while let Some((file, table)) = tables.next().await {
+            match table {
+                Ok(Some(table)) => builder.add(file, &table),
+                Ok(None) => unreadable.push(file),
+                Err(error) => {
+                    if !error.is_rejection() {
+                        // In an outage, every other table would take its timeout too.
+                        marker::probe(&self.bucket).await?;
+                    }
+                    unreachable.push((file, error));
+                }
+            }
+        }
+        Ok(Self {
+            index: Arc::new(blocking(move || builder.finish()).await?),
+            retry_at: match is_retried {
+                true => Instant::now() + RETRY_EACH * unreachable.len() as u32,
+                false => self.retry_at,
+            },
+            unreadable: unreadable.into(),
+            unreachable: unreachable.into(),
+            ..self.clone()
+        })
+    }
+
+    /// Fails if some pack may hold blobs that the index does not have.
+    pub(super) fn check_whole(&self) -> Result<(), BucketError> {
+        match &*self.unreachable {
+            [] => Ok(()),
+            [(_, error)] => Err(error.clone()),
+            [(_, error), others @ ..] => Err(BucketError::Failed(format!(
+                "{error}; nor {} other packs",
+                others.len()
+            ))),
+        }
+    }
+
+    /// Adds a pack that was just written and read back.
+    pub(super) async fn add(
+        &mut self,
+        file: PackFile,
+        tag: Tag,
+        table: Table,
+    ) -> Result<(), BucketError> {
+        self.checks.add(file.id, tag);
+        self.checks.note_verified(file.id, table.entries.iter());
+        let (old, table) = (Arc::clone(&self.index), self.tables.remember(file, table));
+        let add = move || {
+            let mut builder = old.retaining(|_| true);
+            builder.add(file, &table);
+            builder.finish()
+        };
+        self.index = Arc::new(blocking(add).await?);
+        Ok(())
+    }
+
+    /// `false` if the archive certainly does not have the blob. Costs no request.
+    pub(super) fn may_have(&self, blob: Digest) -> bool {
+        !self.index.rows_of(blob).is_empty()
+    }
+
+    /// All packs, those that are not in the index included.
+    pub(super) fn files(&self) -> impl Iterator<Item = &PackFile> {
+        let unreachable = self.unreachable.iter().map(|(file, _)| file);
+        let indexed = self.index.packs().iter();
+        indexed.chain(self.unreadable.iter()).chain(unreachable)
+    }
+
+    pub(super) async fn table(&self, file: PackFile) -> Result<Option<Arc<Table>>, BucketError> {
+        self.tables.get(&self.bucket, file).await
+    }
+
+    /// Calls `look` for each pack that may hold some of the blobs, with those blobs. It returns
+    /// `true` for one that it has found. Fails only if an unreadable table may have one of the others.
+    async fn visit(
+        &self,
+        blobs: &[Digest],
+        usable: Usable<'_>,
+        mut look: impl FnMut(PackFile, &Table, Digest) -> bool,
+    ) -> Result<(), BucketError> {
+        let mut by_pack: BTreeMap<PackId, (PackFile, Vec<Digest>)> = BTreeMap::new();
+        for blob in blobs {
+            for file in self.index.packs_of(*blob).filter(|it| usable(it.id, *blob)) {
+                let (_, wanted) = by_pack.entry(file.id).or_insert((*file, Vec::new()));
+                wanted.push(*blob);
+            }
+        }
+        let (mut found, mut refused) = (HashSet::new(), Vec::new());
+        for (file, wanted) in by_pack.into_values() {
+            match self.table(file).await {
+                Ok(Some(table)) => {
+                    found.extend(wanted.into_iter().filter(|blob| look(file, &table, *blob)));
+                }
+                Ok(None) => {}
+                Err(error) if error.is_rejection() => refused.push((wanted, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        refused.retain(|(wanted, _)| !wanted.iter().all(|blob| found.contains(blob)));
+        refused.pop().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// One place of each of these small blobs that the archive has.
+    pub(super) async fn locate(
+        &self,
+        blobs: &[Digest],
+        usable: Usable<'_>,
+    ) -> Result<HashMap<Digest, Place>, BucketError> {
+        let mut places = HashMap::new();
+        let look = |file, table: &Table, blob| {
+            places.extend(table.entry(blob).map(|entry| (blob, (file, entry))));
+            places.contains_key(&blob)
+        };
+        self.visit(blobs, usable, look).await?;
+        Ok(places)
+    }
+
+    pub(super) async fn list(
+        &self,
+        blob: Digest,
+        usable: Usable<'_>,
+    ) -> Result<Option<List>, BucketError> {
+        let mut found = None;
+        let look = |_, table: &Table, blob| {
+            found = found.take().or_else(|| table.list(blob).cloned());
+            found.is_some()
+        };
+        self.visit(&[blob], usable, look).await?;
+        Ok(found)
+    }
+
+    /// Those of the blobs that the archive does not have completely, in the same order.
+    pub(super) async fn missing(
+        &self,
+        blobs: &[Digest],
+        usable: Usable<'_>,
+    ) -> Result<Vec<Digest>, BucketError> {
+        Ok(self.find(blobs, usable).await?.0)
+    }
+
+    /// As [`Self::missing`], with the places of the other blobs.
+    pub(super) async fn find(
+        &self,
+        blobs: &[Digest],
+        usable: Usable<'_>,
+    ) -> Result<(Vec<Digest>, Vec<Place>), BucketError> {
+        let (small, large): (Vec<Digest>, Vec<_>) =
+            blobs.iter().partition(|blob| blob.size <= SMALL_BLOB_BYTES);
+        let mut places = self.locate(&small, usable).await?;
+        let mut whole = HashSet::new();
+        for blob in large {
+            if let Some(list) = self.list(blob, usable).await? {
+                let pieces = self.locate(&list.pieces, usable).await?;
+                if list.pieces.iter().all(|piece| pieces.contains_key(piece)) {
+                    whole.insert(blob);
+                    places.extend(pieces);
+                }
+            }
+        }
+        let mut missing = blobs.to_vec();
+        missing.retain(|it| !it.is_empty_blob() && !places.contains_key(it) && !whole.contains(it));
+        Ok((missing, places.into_values().collect()))
+    }
+
+    /// Reads entries, with one request for each run of neighbours.
+    fn read_places(&self, mut places: Vec<Place>, requests: usize) -> BoxStream<'_, ReadRun> {
+        places.sort_unstable_by_key(|(file, entry)| (file.id, entry.offset));
+        let mut runs = Vec::new();
+        for of_pack in places.chunk_by(|one, other| one.0 == other.0) {
+            let entries: Vec<_> = of_pack.iter().map(|(_, entry)| *entry).collect();
+            runs.extend(objects::runs(&entries).map(|run| (of_pack[0].0, run.to_vec())));
+        }
+        let read = move |(file, run): (PackFile, Vec<Entry>)| async move {
+            let read = objects::read_run(&self.bucket, &file, &run).await;
+            match &read {
+                Ok(read) if read.len() < run.len() => self.checks.distrust(file.id),
+                Ok(_) => self.checks.note_verified(file.id, run.iter()),
+                Err(_) => {}
+            }
+            (file.id, run.len(), read)
+        };
+        stream::iter(runs)
+            .map(read)
+            .buffer_unordered(requests)
+            .boxed()
+    }
+
+    /// Reads and hashes those of the copies that were not verified recently.
+    pub(super) async fn verify(&self, mut places: Vec<Place>) -> Result<Verification, BucketError> {
+        places.retain(|(file, entry)| !self.checks.is_verified(file.id, entry));
+        let mut result = Verification {
+            bytes: places.iter().map(|(_, entry)| u64::from(entry.len)).sum(),
+            ..Verification::default()
+        };
+        let mut runs = self.read_places(places, VERIFYING_REQUESTS);
+        while let Some((pack, count, read)) = runs.next().await {
+            match read {
+                Ok(read) => result.damaged.extend((read.len() < count).then_some(pack)),
+                Err(error) if error.is_rejection() => _ = result.rejected.insert(pack),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(result)
+    }
+
+    /// Reads and verifies small blobs. A copy that is damaged, deleted or refused is skipped for
+    /// another one. Fails if the bucket does.
+    pub(super) async fn read(&self, blobs: &[Digest]) -> Result<Read, BucketError> {
+        let (mut read, mut tried) = (Read::default(), HashSet::new());
+        loop {
+            let wanted = blobs.iter().filter(|blob| !read.blobs.contains_key(*blob));
+            let wanted: Vec<_> = wanted.copied().collect();
+            let is_untried = |pack, blob| !tried.contains(&(pack, blob));
+            let places = self.locate(&wanted, &is_untried).await?;
+            if places.is_empty() {
+                read.failure = read.failure.or(self.check_whole().err());
+                return Ok(read);
+            }
+            tried.extend(places.iter().map(|(blob, (file, _))| (file.id, *blob)));
+            let mut runs = self.read_places(places.into_values().collect(), REQUESTS);
+            while let Some((pack, count, intact)) = runs.next().await {
+                match intact {
+                    Ok(intact) => {
+                        if intact.len() < count {
+                            self.checks.note_damaged(pack);
+                        }
+                        let intact = intact.into_iter();
+                        read.blobs
+                            .extend(intact.map(|(entry, bytes)| (entry.blob, bytes)));
+                    }
+                    Err(error) if error.is_rejection() => read.failure = Some(error),
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+
+    /// Opens a blob of any size as a stream.
+    pub(super) async fn open(&self, blob: Digest) -> Result<SourceStream, SourceError> {
+        let pieces = match blob.size {
+            0 => Vec::new(),
+            1..=SMALL_BLOB_BYTES => {
+                let bytes = self.read(&[blob]).await?.get(blob)?;
+                return Ok(stream::iter([Ok(bytes)]).boxed());
+            }
+            _ => {
+                let list = self.list(blob, ANY_COPY).await?;
+                if list.is_none() {
+                    self.check_whole()?;
+                }
+                list.ok_or(SourceError::NotFound(blob))?.pieces
+            }
+        };
+        let windows = batches_by_size(&pieces, WINDOW_BYTES).into_iter();
+        let windows: Vec<_> = windows.map(<[Digest]>::to_vec).collect();
+        let catalog = self.clone();
+        let read_window = move |window: Vec<Digest>| {
+            let catalog = catalog.clone();
+            async move {
+                let read = catalog.read(&window).await?;
+                let bytes = |piece: &Digest| match read.get(*piece) {
+                    Err(SourceError::NotFound(_)) => Err(SourceError::NotFound(blob)),
+                    bytes => bytes,
+                };
+                Ok::<_, SourceError>(stream::iter(window.iter().map(bytes).collect::<Vec<_>>()))
+            }
+        };
+        let windows = stream::iter(windows).map(read_window).buffered(2);
+        Ok(windows.try_flatten().boxed())
+    }
+}

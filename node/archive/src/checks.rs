@@ -1,0 +1,117 @@
+//! What this node's reads have shown of the packs: which entries are intact, and which packs are not.
+//!
+//! Reads cost money, so an entry that was verified recently is relied on without another one. A
+//! restart forgets that, which only costs reads.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    mem,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+use weir_core::Digest;
+use weir_state::archive::PackId;
+
+use super::{bucket::Tag, pack::Entry};
+
+/// Time for which a verification counts.
+const RECENT: Duration = Duration::from_secs(30 * 86_400);
+
+/// See the [module](self). The mutexes are blocking ones: never held across an await.
+#[derive(Default)]
+pub(super) struct Checks {
+    packs: Mutex<HashMap<PackId, PackCheck>>,
+    doubts: Mutex<Doubts>,
+    has_doubts: Notify,
+}
+
+/// Damage that the cluster may not know of.
+#[derive(Default)]
+pub(super) struct Doubts {
+    /// Packs with an entry that did not match its hash.
+    pub(super) packs: BTreeSet<PackId>,
+    /// A blob of an archived ref that no pack had.
+    pub(super) gap: Option<Digest>,
+}
+
+struct PackCheck {
+    tag: Tag,
+    /// Time of the oldest verification.
+    since: Instant,
+    /// One bit for each entry.
+    verified: Vec<u64>,
+}
+
+impl PackCheck {
+    fn new(tag: Tag) -> Self {
+        let (since, verified) = (Instant::now(), Vec::new());
+        Self {
+            tag,
+            since,
+            verified,
+        }
+    }
+}
+
+impl Checks {
+    /// Takes a listing. What was verified of a pack that is overwritten or gone no longer counts.
+    pub(super) fn list(&self, listed: &HashMap<PackId, Tag>) {
+        let mut packs = self.packs.lock();
+        packs.retain(|id, check| listed.get(id) == Some(&check.tag));
+        for (id, tag) in listed {
+            packs.entry(*id).or_insert_with(|| PackCheck::new(*tag));
+        }
+    }
+
+    /// Adds a pack that was just written.
+    pub(super) fn add(&self, pack: PackId, tag: Tag) {
+        self.packs.lock().insert(pack, PackCheck::new(tag));
+    }
+
+    pub(super) fn is_verified(&self, pack: PackId, entry: &Entry) -> bool {
+        let packs = self.packs.lock();
+        let check = packs.get(&pack).filter(|it| it.since.elapsed() < RECENT);
+        let word = check.and_then(|it| it.verified.get(entry.number as usize / 64));
+        word.is_some_and(|word| word & (1 << (entry.number % 64)) != 0)
+    }
+
+    pub(super) fn note_verified<'a>(&self, pack: PackId, entries: impl Iterator<Item = &'a Entry>) {
+        let mut packs = self.packs.lock();
+        let Some(check) = packs.get_mut(&pack) else {
+            return;
+        };
+        if check.verified.is_empty() || check.since.elapsed() >= RECENT {
+            *check = PackCheck::new(check.tag);
+        }
+        for entry in entries {
+            let word = entry.number as usize / 64;
+            check.verified.resize(check.verified.len().max(word + 1), 0);
+            check.verified[word] |= 1 << (entry.number % 64);
+        }
+    }
+
+    /// Forgets what was verified of a pack.
+    pub(super) fn distrust(&self, pack: PackId) {
+        if let Some(check) = self.packs.lock().get_mut(&pack) {
+            check.verified.clear();
+        }
+    }
+
+    pub(super) fn note_damaged(&self, pack: PackId) {
+        self.doubts.lock().packs.insert(pack);
+        self.has_doubts.notify_one();
+    }
+
+    pub(super) fn note_gap(&self, blob: Digest) {
+        self.doubts.lock().gap = Some(blob);
+        self.has_doubts.notify_one();
+    }
+
+    /// Waits for doubts, and takes them. For one listener.
+    pub(super) async fn doubts(&self) -> Doubts {
+        self.has_doubts.notified().await;
+        mem::take(&mut self.doubts.lock())
+    }
+}

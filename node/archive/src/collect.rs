@@ -1,0 +1,274 @@
+//! Garbage collection and healing of the archive, as part of a full round.
+//!
+//! ```text
+//! release refs that nothing keeps ─► mark ─► copy what is needed out of the packs that go
+//!   ─► heal incomplete refs ─► retire in Raft ─► backup ─► delete after the grace period
+//! ```
+//!
+//! docs/adr/0034 has the proof that each deletion rests on.
+
+use std::collections::{BTreeMap, HashSet};
+
+use anyhow::Context;
+use weir_replication::retention::report_damage;
+use weir_state::{
+    Command,
+    archive::{ArchiveProgress, ArchiveStep, MAX_RETIRED_PACKS, NO_ARCHIVE, PackId},
+    damage::Damage,
+};
+
+use super::{
+    backups,
+    bucket::BucketError,
+    liveness::{Liveness, Need},
+    mark::Marks,
+    pack::PackFile,
+    round::{Round, propose, short_text},
+};
+
+/// Packs below an eighth of the full size are merged once there are this many.
+const SMALL_PACKS: usize = 32;
+
+/// Retired packs that are reserved for purges and repairs.
+const RESERVED_PACKS: usize = MAX_RETIRED_PACKS / 10;
+
+/// Deletions between two checks that the cluster may still change the bucket.
+const DELETIONS: usize = 100;
+
+/// The packs that leave.
+#[derive(Default)]
+struct Sweep {
+    /// Mostly garbage, small, or damaged. They are retired.
+    sparse: Vec<PackFile>,
+    /// With bytes of purged blobs. They get no grace period.
+    purged: Vec<PackFile>,
+    /// Retired earlier, and past the grace period.
+    due: Vec<PackFile>,
+    /// Why bytes of purged blobs may stay in the bucket.
+    obstacle: Option<String>,
+}
+
+impl Round<'_> {
+    /// Collects garbage. Writes a backup if it `needs_backup`, or the newest one is outdated.
+    pub(super) async fn collect(
+        &mut self,
+        progress: &mut ArchiveProgress,
+        needs_backup: bool,
+    ) -> anyhow::Result<()> {
+        let (now, purge) = (self.archive.now(), self.state.blob_purges.latest());
+        let oldest = now.saturating_sub(self.config.grace_seconds.into());
+        let released = self.release(now).await?;
+        progress.archived_refs = progress.archived_refs.saturating_sub(released);
+        // Other packs have a grace period of their own; those of a purge must hand theirs on.
+        let is_purging = progress.erased_purge != purge && !self.state.blob_purges.is_empty();
+        let listed = self.check_bucket().await?;
+        let restorable = listed
+            .first()
+            .into_iter()
+            .chain(backups::last_of_refs(&listed, oldest));
+        let restorable: Vec<_> = restorable.filter(|_| is_purging).collect();
+        let marks = self.mark(now, &restorable).await?;
+        let erased = is_purging.then_some(progress.erased_purge);
+        let mut sweep = self.plan(&marks, erased, oldest).await?;
+        self.evacuate_all(&mut sweep, &marks.liveness).await?;
+        progress.damaged_refs = self.heal(&marks).await?;
+        self.writer.flush().await?;
+        self.retire(ids(&sweep.sparse), now).await?;
+        // The newest backup must not have refs that need the packs.
+        self.commit(&BTreeMap::new(), needs_backup, progress)
+            .await?;
+        let locked = self.delete(&sweep.purged).await?;
+        let mut refusal = self.delete(&sweep.due).await?;
+        self.forget_deleted(&sweep).await?;
+        if self.state.has_deletion_proofs() {
+            let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
+            refusal = refusal.or(backups::prune(bucket, &listed, oldest).await?);
+            progress.undeleted = refusal.map(short_text);
+        }
+        progress.collected_at = now;
+        let obstacle = locked.map(|error| error.to_string()).or(sweep.obstacle);
+        if !is_purging || obstacle.is_none() {
+            progress.erased_purge = purge;
+        }
+        if is_purging && self.state.has_deletion_proofs() {
+            let shared = marks.liveness.shared_pieces();
+            let shared = (shared > 0)
+                .then(|| format!("{shared} chunks stay, because other archived blobs share them"));
+            progress.purge_remains = obstacle.or(shared).map(|text| (purge, short_text(text)));
+        }
+        match marks.doubt {
+            Some(doubt) => anyhow::bail!("no pack is deleted, because {doubt}"),
+            None => Ok(()),
+        }
+    }
+
+    /// Chooses the packs that leave. `erased` is the last finished purge, if a later one is pending.
+    /// Packs that were retired up to the Unix second `oldest` are due.
+    async fn plan(&self, marks: &Marks, erased: Option<u64>, oldest: u64) -> anyhow::Result<Sweep> {
+        let (catalog, liveness) = (&self.writer.catalog, &marks.liveness);
+        let mut sweep = Sweep {
+            obstacle: marks.doubt.clone(),
+            ..Sweep::default()
+        };
+        if marks.doubt.is_some() {
+            return Ok(sweep);
+        }
+        let retired = &self.state.archive.as_ref().context(NO_ARCHIVE)?.retired;
+        // Without sequence numbers, later history can be overlooked. Only a purge is worth that.
+        let grace_ends = if self.state.has_deletion_proofs() {
+            oldest
+        } else {
+            0
+        };
+        let is_due = |file: &PackFile| retired.get(&file.id).is_some_and(|at| *at <= grace_ends);
+        sweep.obstacle = catalog.check_whole().err().map(|error| error.to_string());
+        for file in catalog.unreadable.iter() {
+            if is_due(file) {
+                sweep.purged.push(*file);
+                continue;
+            }
+            sweep
+                .sparse
+                .extend((!retired.contains_key(&file.id)).then_some(*file));
+            sweep.obstacle = Some(format!(
+                "{} has a damaged table, so it may hold anything; `weir archive verify --repair` \
+                 deletes it",
+                file.name()
+            ));
+        }
+        // A table that cannot be read may list the pieces that look like garbage.
+        let takes_garbage = sweep.obstacle.is_none()
+            && erased.is_some_and(|erased| liveness.may_have_unlisted_pieces(erased));
+        let mut small = Vec::new();
+        for file in catalog.index.packs() {
+            let table = self.table(*file).await?;
+            let usage = liveness.usage(&table);
+            let has_purged = usage.has_purged || (takes_garbage && usage.has_garbage);
+            tokio::task::yield_now().await;
+            match () {
+                () if has_purged && erased.is_some() => sweep.purged.push(*file),
+                () if is_due(file) => sweep.due.push(*file),
+                () if retired.contains_key(&file.id) => {}
+                () if usage.live_bytes * 2 < file.size || !table.cut_off.is_empty() => {
+                    sweep.sparse.push(*file);
+                }
+                () if file.size < self.archive.pack_bytes() / 8 => small.push(*file),
+                () => {}
+            }
+        }
+        if small.len() >= SMALL_PACKS {
+            sweep.sparse.extend(small);
+        }
+        let room = MAX_RETIRED_PACKS.saturating_sub(retired.len());
+        if sweep.purged.len() > room {
+            sweep.purged.truncate(room);
+            sweep.obstacle = Some("more packs have to be rewritten".into());
+        }
+        let used = RESERVED_PACKS + sweep.purged.len();
+        sweep.sparse.truncate(room.saturating_sub(used));
+        Ok(sweep)
+    }
+
+    /// Copies what is needed out of the packs that leave. Those for which that is not possible now
+    /// stay.
+    async fn evacuate_all(&mut self, sweep: &mut Sweep, liveness: &Liveness) -> anyhow::Result<()> {
+        let leaving = sweep.sparse.iter().chain(&sweep.purged).chain(&sweep.due);
+        self.writer.excluded.extend(leaving.map(|file| file.id));
+        for (files, least) in [
+            (&mut sweep.purged, Need::Grace),
+            (&mut sweep.due, Need::Live),
+            (&mut sweep.sparse, Need::Live),
+        ] {
+            for file in std::mem::take(files) {
+                match self.evacuate(file, liveness, least).await? {
+                    None => files.push(file),
+                    Some(cause) if least == Need::Grace => sweep.obstacle = Some(cause),
+                    Some(cause) => {
+                        tracing::warn!(pack = file.name(), cause, "a pack cannot be rewritten")
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the blobs of a pack with at least this need, unless a pack in use has them too. Returns
+    /// why one could not be read, if it may still be there.
+    async fn evacuate(
+        &mut self,
+        file: PackFile,
+        liveness: &Liveness,
+        least: Need,
+    ) -> anyhow::Result<Option<String>> {
+        self.check_current()?;
+        if self.writer.catalog.unreadable.contains(&file) {
+            return Ok(None);
+        }
+        let table = self.table(file).await?;
+        let blobs = table.entries.iter().map(|entry| entry.blob);
+        let needed: Vec<_> = blobs.filter(|blob| liveness.need(*blob) >= least).collect();
+        let gaps = self.writer.add(&needed).await?;
+        if let Some(blob) = gaps.lost {
+            tracing::error!(pack = file.name(), %blob, "a pack has a damaged blob that no node has");
+        }
+        for list in table
+            .lists
+            .iter()
+            .filter(|it| liveness.need(it.blob) >= least)
+        {
+            self.writer.add_list(list).await?;
+        }
+        Ok(gaps.unavailable)
+    }
+
+    /// Writes what incomplete refs lack. Reports those that have lost a blob, and returns their number.
+    async fn heal(&mut self, marks: &Marks) -> anyhow::Result<u64> {
+        let mut damaged = Vec::new();
+        for (key, found) in &marks.incomplete {
+            let (lost, revision) = (self.write_ref(key, found).await?.lost, found.revision);
+            damaged.extend(lost.map(|blob| (key.clone(), Damage { revision, blob })));
+        }
+        let count = damaged.len() as u64 + marks.more_incomplete;
+        report_damage(&*self.archive.parts.consensus, damaged).await?;
+        Ok(count)
+    }
+
+    /// Deletes packs. Returns the first refusal.
+    async fn delete(&self, files: &[PackFile]) -> anyhow::Result<Option<BucketError>> {
+        let mut refusal = None;
+        for files in files.chunks(DELETIONS) {
+            self.check_bucket().await?;
+            // Rejected if a restore has brought back refs since this round began.
+            self.retire(ids(files), 0).await?;
+            for file in files {
+                match self.writer.catalog.bucket.delete(&file.name()).await {
+                    Err(error) if error.is_rejection() => refusal = refusal.or(Some(error)),
+                    deleted => deleted?,
+                }
+            }
+        }
+        Ok(refusal)
+    }
+
+    /// Forgets the retired packs that are gone.
+    async fn forget_deleted(&mut self, sweep: &Sweep) -> anyhow::Result<()> {
+        if !sweep.purged.is_empty() || !sweep.due.is_empty() {
+            self.writer.catalog = self.writer.catalog.refreshed().await?;
+        }
+        let listed: HashSet<PackId> = self.writer.catalog.files().map(|it| it.id).collect();
+        let state = self.archive.state();
+        self.check_current()?;
+        let retired = state.archive.iter().flat_map(|it| it.retired.keys());
+        let packs: Vec<_> = retired.filter(|id| !listed.contains(id)).copied().collect();
+        if !packs.is_empty() {
+            tracing::info!(packs = packs.len(), "packs of the archive were deleted");
+            let step = ArchiveStep::Forget { packs };
+            propose(self.archive, Command::ChangeArchive { step }).await?;
+        }
+        Ok(())
+    }
+}
+
+fn ids(files: &[PackFile]) -> Vec<PackId> {
+    files.iter().map(|file| file.id).collect()
+}

@@ -1,0 +1,89 @@
+//! The index of the archive: which packs may hold a blob. Pure.
+//!
+//! It takes 8 bytes per blob: 40 bits of a fingerprint, and the number of the pack. So it can name
+//! a pack too many, but never one too few. The pack's table has the exact answer.
+
+use std::ops::Range;
+
+use weir_core::Digest;
+
+use super::pack::{PackFile, Table};
+
+/// 16 million packs: 1 PiB.
+const PACK_BITS: u32 = 24;
+const PACK_MASK: u64 = (1 << PACK_BITS) - 1;
+
+/// See the [module](self).
+#[derive(Clone, Default)]
+pub(super) struct Index {
+    packs: Vec<PackFile>,
+    keys: Vec<u64>,
+}
+
+/// An index that is being changed.
+pub(super) struct IndexBuilder(Index);
+
+fn fingerprint(blob: Digest) -> u64 {
+    let hash = u64::from_be_bytes(std::array::from_fn(|at| blob.hash[at]));
+    // Copies in different namespaces are different blobs.
+    let namespace = u64::from(blob.space.namespace).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (hash ^ namespace) & !PACK_MASK
+}
+
+impl Index {
+    pub(super) fn packs(&self) -> &[PackFile] {
+        &self.packs
+    }
+
+    /// The number of rows: one for each entry and list of each pack.
+    pub(super) fn rows(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// The rows that may be this blob.
+    pub(super) fn rows_of(&self, blob: Digest) -> Range<usize> {
+        let wanted = fingerprint(blob);
+        let start = self.keys.partition_point(|key| *key < wanted);
+        let rest = self.keys[start..].iter();
+        start..start + rest.take_while(|key| *key & !PACK_MASK == wanted).count()
+    }
+
+    /// The packs that may hold this blob.
+    pub(super) fn packs_of(&self, blob: Digest) -> impl Iterator<Item = &PackFile> {
+        let keys = self.keys[self.rows_of(blob)].iter();
+        keys.map(|key| &self.packs[(key & PACK_MASK) as usize])
+    }
+
+    /// Begins a new index with those of these packs that stay.
+    pub(super) fn retaining(&self, stays: impl Fn(&PackFile) -> bool) -> IndexBuilder {
+        let mut packs = Vec::new();
+        let mut renumber = |pack: &PackFile| {
+            packs.push(*pack);
+            packs.len() as u64 - 1
+        };
+        let numbers = self.packs.iter();
+        let numbers: Vec<_> = numbers.map(|it| stays(it).then(|| renumber(it))).collect();
+        let mut keys = Vec::with_capacity(self.keys.len());
+        keys.extend(self.keys.iter().filter_map(|key| {
+            let number = numbers[(key & PACK_MASK) as usize]?;
+            Some(key & !PACK_MASK | number)
+        }));
+        IndexBuilder(Self { packs, keys })
+    }
+}
+
+impl IndexBuilder {
+    pub(super) fn add(&mut self, file: PackFile, table: &Table) {
+        let Index { packs, keys } = &mut self.0;
+        let number = packs.len() as u64;
+        packs.push(file);
+        keys.extend(table.blobs().map(|blob| fingerprint(blob) | number));
+    }
+
+    pub(super) fn finish(mut self) -> Index {
+        // This sort merges runs, so adding one pack takes linear time.
+        self.0.keys.sort();
+        self.0.keys.shrink_to_fit();
+        self.0
+    }
+}

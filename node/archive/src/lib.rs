@@ -1,0 +1,132 @@
+//! The archive: closures of kept refs in object storage, from which evicted blobs come back.
+//!
+//! ```text
+//!   bucket   archive.json   the archive's id, and the cluster that may write
+//!            packs/…        immutable: a table, then compressed blobs
+//!            backups/…      the cluster's state
+//!
+//!   leader      archiver ─► round ─► history, writer, mark, collect, backups ─► bucket
+//!   any node    read-through ─► reader ─► catalog (index, tables) ─► bucket
+//! ```
+//!
+//! Invariants (docs/adr/0032):
+//!
+//! - A ref is recorded as archived only after its closure, and a backup that has the ref, were read
+//!   back from the bucket.
+//! - The listing of the bucket is the only list of packs. Everything on the nodes is a cache.
+//! - A pack is deleted only after Raft has recorded it as retired, and nothing new relies on a
+//!   retired pack. So a former leader's late requests do no harm.
+//! - Nothing is written or deleted while the bucket has later history than the cluster.
+
+mod archiver;
+pub mod backup_format;
+pub mod backups;
+pub mod bucket;
+mod catalog;
+mod checks;
+mod closures;
+mod collect;
+mod history;
+mod index;
+mod liveness;
+mod mark;
+pub mod marker;
+mod objects;
+mod pack;
+mod queries;
+mod reader;
+mod round;
+mod scrub;
+mod selection;
+mod tables;
+#[cfg(test)]
+mod tests;
+pub mod verify;
+mod writer;
+
+use std::sync::Arc;
+
+use weir_core::{NodeId, blob::ClusterBlobs, task::spawn};
+use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
+
+pub use self::queries::Snapshot;
+pub(crate) use self::reader::ArchiveReader;
+use weir_service::spool::Spool;
+
+/// Size of a pack, unless memory is short.
+const PACK_BYTES: u64 = 64 << 20;
+
+/// Refs that are read at once.
+const PAGE_REFS: usize = 2_000;
+
+/// Dependencies of the archive on one node.
+pub struct ArchiveParts {
+    pub me: NodeId,
+    pub consensus: Arc<dyn Consensus>,
+    pub blobs: Arc<dyn ClusterBlobs>,
+    pub spool: Spool,
+    /// `api.memory_bytes`. The pack that is being written takes a quarter at most, and tables a
+    /// sixteenth.
+    pub memory_bytes: u64,
+}
+
+/// A node's part in the archive. It does nothing until the cluster has one.
+pub struct Archive {
+    parts: ArchiveParts,
+    pub reader: Arc<ArchiveReader>,
+    /// A blocking mutex: never held across an await.
+    recollection: parking_lot::Mutex<history::Recollection>,
+}
+
+impl Archive {
+    pub fn new(parts: ArchiveParts) -> Arc<Self> {
+        let reader = Arc::new(ArchiveReader::new(&parts));
+        Arc::new(Self {
+            parts,
+            reader,
+            recollection: Default::default(),
+        })
+    }
+
+    /// Starts the background tasks, which end with the runtime.
+    pub fn start(self: &Arc<Self>) {
+        spawn(Arc::clone(&self.reader).follow());
+        spawn(archiver::run(Arc::clone(self)));
+        spawn(scrub::run(Arc::clone(self)));
+        spawn(scrub::report_doubts(Arc::clone(self)));
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.parts.consensus.state().borrow().clone()
+    }
+
+    /// The applied refs, page by page.
+    pub fn pages(&self) -> Pages<'_> {
+        Pages {
+            consensus: &*self.parts.consensus,
+            after: None,
+        }
+    }
+
+    fn pack_bytes(&self) -> u64 {
+        PACK_BYTES.min(self.parts.memory_bytes / 4)
+    }
+}
+
+/// See [`Archive::pages`].
+pub struct Pages<'a> {
+    consensus: &'a dyn Consensus,
+    after: Option<RefKey>,
+}
+
+impl Pages<'_> {
+    pub async fn next(&mut self) -> Result<Option<Vec<(RefKey, Ref)>>, weir_core::Error> {
+        let page = self.consensus.applied_refs(self.after.as_ref(), PAGE_REFS);
+        let page = page.await?;
+        let Some((last, _)) = page.last() else {
+            return Ok(None);
+        };
+        self.after = Some(last.clone());
+        Ok(Some(page))
+    }
+}

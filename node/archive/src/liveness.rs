@@ -1,0 +1,163 @@
+//! The mark phase of garbage collection: which rows of the index some ref needs. Pure.
+//!
+//! Marks go by fingerprint, so a collision keeps garbage, and never loses a blob.
+
+use std::{collections::HashSet, sync::Arc};
+
+use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
+use weir_state::{ClusterState, archive::PackId};
+
+use super::{index::Index, pack::Table};
+
+/// Marks, in three passes: [`Self::inspect`] each table, [`Self::mark`] each closure, and
+/// [`Self::mark_pieces`] of each table.
+pub(super) struct Liveness {
+    index: Arc<Index>,
+    state: Arc<ClusterState>,
+    retired: HashSet<PackId>,
+    marks: Vec<Need>,
+    /// Large blobs with a piece that is purged, or that no pack in use holds.
+    broken: HashSet<Digest>,
+    /// The hashes of the purged blobs that some pack has.
+    found: HashSet<[u8; 32]>,
+    /// The pieces of purged blobs, which are erased unless another blob needs them.
+    purged_pieces: HashSet<Digest>,
+}
+
+/// The reason to keep a blob.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Need {
+    None,
+    /// A ref that has left within the grace period needs it.
+    Grace,
+    Live,
+}
+
+/// The result of marking a closure.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Closure {
+    Complete,
+    Incomplete,
+    /// Incomplete, and the pieces of a large blob are not known.
+    Unlisted,
+}
+
+/// How much of a pack is needed.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Usage {
+    pub(super) live_bytes: u64,
+    pub(super) has_purged: bool,
+    /// `true` if it has an entry that nothing needs.
+    pub(super) has_garbage: bool,
+}
+
+impl Liveness {
+    pub(super) fn new(
+        index: Arc<Index>,
+        state: Arc<ClusterState>,
+        retired: HashSet<PackId>,
+    ) -> Self {
+        Self {
+            marks: vec![Need::None; index.rows()],
+            index,
+            state,
+            retired,
+            broken: HashSet::new(),
+            found: HashSet::new(),
+            purged_pieces: HashSet::new(),
+        }
+    }
+
+    /// Notes the purged blobs of a pack, and the large ones that are broken.
+    pub(super) fn inspect(&mut self, table: &Table) {
+        let purged = table.blobs().filter(|blob| self.is_purged(*blob));
+        let purged: Vec<_> = purged.map(|blob| blob.hash).collect();
+        self.found.extend(purged);
+        for list in &table.lists {
+            if self.is_purged(list.blob) {
+                self.purged_pieces.extend(&list.pieces);
+            } else if !list
+                .pieces
+                .iter()
+                .all(|it| self.is_held(*it) && !self.is_purged(*it))
+            {
+                self.broken.insert(list.blob);
+            }
+        }
+    }
+
+    /// Marks blobs. Purged ones are left out: the purge removes their refs.
+    pub(super) fn mark(&mut self, blobs: &[Digest], need: Need) -> Closure {
+        let mut closure = Closure::Complete;
+        for blob in blobs {
+            if self.is_purged(*blob) {
+                continue;
+            }
+            let marks = &mut self.marks[self.index.rows_of(*blob)];
+            marks.iter_mut().for_each(|mark| *mark = need.max(*mark));
+            if marks.is_empty() && blob.size > SMALL_BLOB_BYTES {
+                closure = Closure::Unlisted;
+            } else if !self.is_held(*blob) || self.broken.contains(blob) {
+                closure = closure.max(Closure::Incomplete);
+            }
+        }
+        closure
+    }
+
+    pub(super) fn mark_pieces(&mut self, table: &Table) {
+        for list in &table.lists {
+            self.mark(&list.pieces, self.need(list.blob));
+        }
+    }
+
+    pub(super) fn need(&self, blob: Digest) -> Need {
+        let marks = self.marks[self.index.rows_of(blob)].iter().copied();
+        marks
+            .max()
+            .filter(|_| !self.is_purged(blob))
+            .unwrap_or(Need::None)
+    }
+
+    pub(super) fn usage(&self, table: &Table) -> Usage {
+        let entries = table.entries.iter().map(|it| (it.blob, it.weight()));
+        let lists = table.lists.iter().map(|it| (it.blob, it.weight()));
+        let cut_off = table.cut_off.iter().map(|blob| (*blob, 0));
+        let mut usage = Usage::default();
+        for (blob, weight) in entries.chain(lists).chain(cut_off) {
+            match self.need(blob) {
+                Need::Live => usage.live_bytes += weight,
+                Need::Grace => {}
+                Need::None => {
+                    usage.has_garbage |= blob.size <= SMALL_BLOB_BYTES;
+                    usage.has_purged |= self.is_purged(blob) || self.purged_pieces.contains(&blob);
+                }
+            }
+        }
+        usage
+    }
+
+    /// `true` if a purge after this number may have pieces here that no list names: its list was
+    /// collected, or was never written. Then any garbage may be such a piece.
+    pub(super) fn may_have_unlisted_pieces(&self, erased: u64) -> bool {
+        let purges = self.state.blob_purges.list().into_iter();
+        let mut purges = purges.filter(|(purge, _)| purge.number > erased && !purge.is_small);
+        purges.any(|(_, hashes)| !hashes.iter().any(|hash| self.found.contains(&hash.0)))
+    }
+
+    /// Number of the pieces of purged blobs that stay, because other blobs have them too.
+    pub(super) fn shared_pieces(&self) -> usize {
+        let pieces = self.purged_pieces.iter();
+        pieces
+            .filter(|piece| self.need(**piece) > Need::None)
+            .count()
+    }
+
+    fn is_purged(&self, blob: Digest) -> bool {
+        self.state.blob_purges.contains(&blob.hash)
+    }
+
+    fn is_held(&self, blob: Digest) -> bool {
+        let mut packs = self.index.packs_of(blob);
+        packs.any(|pack| !self.retired.contains(&pack.id))
+    }
+}

@@ -1,0 +1,165 @@
+//! The first half of garbage collection: finds out what the refs need of the bucket.
+
+use std::{collections::HashSet, sync::Arc};
+
+use anyhow::Context;
+use weir_service::sources::SourceError;
+use weir_state::{Command, Ref, RefKey};
+
+use super::{
+    backups::{self, Backup},
+    closures::closure_of,
+    liveness::{Closure, Liveness, Need},
+    objects::blocking,
+    pack::{PackFile, Table},
+    round::{REFS_AT_ONCE, Round, propose},
+    selection::{Selector, closure_id},
+};
+
+/// Most incomplete refs that one collection heals.
+const HEALED_REFS: usize = 100_000;
+
+/// Most closures that are remembered as marked: 7 MB.
+const REMEMBERED_CLOSURES: usize = 100_000;
+
+/// The result of marking.
+pub(super) struct Marks {
+    pub(super) liveness: Liveness,
+    /// Archived refs that are incomplete in the packs in use.
+    pub(super) incomplete: Vec<(RefKey, Ref)>,
+    /// Number of those that `incomplete` has no space for.
+    pub(super) more_incomplete: u64,
+    /// Why a blob without a mark may be needed nevertheless.
+    pub(super) doubt: Option<String>,
+}
+
+impl Round<'_> {
+    /// Ends the archiving of refs that nothing keeps, and returns their number.
+    pub(super) async fn release(&self, now: u64) -> anyhow::Result<u64> {
+        let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
+        let mut released = 0;
+        while let Some(page) = pages.next().await? {
+            for refs in selector.leaving(&page).await?.chunks(REFS_AT_ONCE) {
+                released += refs.len() as u64;
+                let refs = refs.iter().map(|(key, it)| (key.clone(), it.revision));
+                let (refs, round) = (refs.collect(), self.number);
+                propose(self.archive, Command::UnarchiveRefs { refs, round, now }).await?;
+            }
+        }
+        Ok(released)
+    }
+
+    /// Marks the closures of archived refs, of waiting ones, which may be written in part, and of
+    /// the archived refs of some backups.
+    pub(super) async fn mark(&self, now: u64, backups: &[&Backup]) -> anyhow::Result<Marks> {
+        let (index, retired) = (&self.writer.catalog.index, self.writer.excluded.clone());
+        let liveness = Liveness::new(Arc::clone(index), Arc::clone(&self.state), retired);
+        let mut marks = Marks {
+            liveness: self.each_table(liveness, Liveness::inspect).await?,
+            incomplete: Vec::new(),
+            more_incomplete: 0,
+            doubt: None,
+        };
+        let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
+        let mut complete = HashSet::new();
+        while let Some(page) = pages.next().await? {
+            self.check_current()?;
+            let mut needed = selector.entering(&page).await?;
+            needed.extend(page.iter().filter(|(_, it)| self.state.is_archived(it)));
+            for (key, found) in needed {
+                if complete.contains(&closure_id(found)) {
+                    continue;
+                }
+                let closure;
+                (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
+                if closure == Closure::Complete {
+                    if complete.len() == REMEMBERED_CLOSURES {
+                        complete.clear();
+                    }
+                    complete.insert(closure_id(found));
+                } else if self.state.is_archived(found) {
+                    match marks.incomplete.len() < HEALED_REFS {
+                        true => marks.incomplete.push((key.clone(), found.clone())),
+                        false => marks.more_incomplete += 1,
+                    }
+                }
+            }
+        }
+        for backup in backups {
+            for (_, found) in self.departed(backup).await? {
+                if complete.insert(closure_id(&found)) {
+                    (_, marks) = self.mark_ref(marks, &found, Need::Grace).await?;
+                }
+            }
+        }
+        marks.liveness = self
+            .each_table(marks.liveness, Liveness::mark_pieces)
+            .await?;
+        Ok(marks)
+    }
+
+    async fn mark_ref(
+        &self,
+        mut marks: Marks,
+        found: &Ref,
+        need: Need,
+    ) -> anyhow::Result<(Closure, Marks)> {
+        let catalog = &self.writer.catalog;
+        let blobs = match closure_of(&*self.archive.parts.blobs, catalog, found).await {
+            Ok(blobs) => blobs,
+            // Nobody can know its other blobs any more.
+            Err(SourceError::NotFound(manifest)) => vec![manifest, found.value.digest],
+            Err(SourceError::Failed(cause)) => {
+                marks.doubt = Some(format!("a manifest cannot be read: {cause}"));
+                Vec::from_iter(found.value.anchors())
+            }
+        };
+        let (closure, mut marks) =
+            blocking(move || (marks.liveness.mark(&blobs, need), marks)).await?;
+        if closure == Closure::Unlisted
+            && let Err(error) = catalog.check_whole()
+        {
+            marks.doubt = Some(error.to_string());
+        }
+        Ok((closure, marks))
+    }
+
+    /// The archived refs of a backup that are not archived now.
+    async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<(RefKey, Ref)>> {
+        let consensus = Arc::clone(&self.archive.parts.consensus);
+        let has_left = move |key: &RefKey, saved: &Ref| {
+            let is_same =
+                |it: Ref| it.archive == saved.archive && closure_id(&it) == closure_id(saved);
+            !consensus
+                .applied_ref(key)
+                .ok()
+                .flatten()
+                .is_some_and(is_same)
+        };
+        let read = backups::archived_refs(&self.writer.catalog.bucket, &backup.name, has_left);
+        // A damaged backup restores nothing.
+        Ok(read.await?.map(|(_, refs)| refs).unwrap_or_default())
+    }
+
+    async fn each_table(
+        &self,
+        mut liveness: Liveness,
+        visit: fn(&mut Liveness, &Table),
+    ) -> anyhow::Result<Liveness> {
+        for file in self.writer.catalog.index.packs() {
+            visit(&mut liveness, &*self.table(*file).await?);
+            tokio::task::yield_now().await;
+        }
+        Ok(liveness)
+    }
+
+    /// The table of a pack in the index. Without it, nothing can be known to be garbage.
+    pub(super) async fn table(&self, file: PackFile) -> anyhow::Result<Arc<Table>> {
+        let table = self.writer.catalog.table(file).await;
+        if !matches!(table, Ok(Some(_))) {
+            // The next listing finds out what became of it.
+            self.archive.reader.forget(file).await;
+        }
+        table?.with_context(|| format!("{} has just been damaged or deleted", file.name()))
+    }
+}

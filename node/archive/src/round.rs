@@ -1,0 +1,282 @@
+//! One round of archiving: the span in which a leader's view of the bucket can be relied on.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    fmt::Display,
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{bail, ensure};
+use tokio::time::Instant;
+use weir_core::{Digest, types::printable::printable};
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, Response,
+    archive::{ArchiveConfig, ArchiveProgress, ArchiveStep, BackupId, MAX_ERROR_BYTES, PackId},
+};
+
+use super::{
+    Archive,
+    backups::{self, Backup},
+    bucket::Bucket,
+    closures::{closure_of, in_tree_order},
+    marker,
+    selection::closure_id,
+    writer::{Gaps, PackWriter},
+};
+
+/// Time after which a round takes no further ref, so that its work is recorded.
+const WRITE_TIME: Duration = Duration::from_secs(300);
+
+/// Refs in one proposal: with the longest keys 2 MiB.
+pub(super) const REFS_AT_ONCE: usize = 128;
+
+/// See the [module](self).
+pub(super) struct Round<'a> {
+    pub(super) archive: &'a Archive,
+    pub(super) config: &'a ArchiveConfig,
+    pub(super) number: u64,
+    /// The agreed state at its beginning.
+    pub(super) state: Arc<ClusterState>,
+    pub(super) writer: PackWriter,
+}
+
+/// Refs whose closures are in packs that were read back.
+#[derive(Default)]
+pub(super) struct Written {
+    /// With their revisions.
+    pub(super) refs: BTreeMap<RefKey, u64>,
+    /// `true` if time ran out.
+    pub(super) has_more: bool,
+}
+
+/// Proposes a command, and returns its revision.
+pub(super) async fn propose(archive: &Archive, command: Command) -> anyhow::Result<u64> {
+    match archive.parts.consensus.propose(command).await? {
+        Response::Done { revision } => Ok(revision),
+        Response::Refused { reason } => bail!(reason),
+    }
+}
+
+/// A text as [`ArchiveProgress`] takes it.
+pub(super) fn short_text(text: impl Display) -> String {
+    let mut text = printable(&format!("{text:#}")).into_owned();
+    while text.len() > MAX_ERROR_BYTES {
+        text.pop();
+    }
+    text
+}
+
+/// Fails unless this cluster owns the bucket, and knows all its history. Returns the backups, newest
+/// first.
+async fn check_bucket(
+    archive: &Archive,
+    bucket: &Bucket,
+    config: &ArchiveConfig,
+) -> anyhow::Result<Vec<Backup>> {
+    let state = archive.state();
+    marker::check_owner(bucket, config, &state).await?;
+    let (listed, merged) = archive.check_history(bucket, config).await?;
+    if let Some(sequence) = merged.filter(|_| state.has_deletion_proofs()) {
+        // Whoever wrote those backups may have deleted packs that this state relies on.
+        for step in [ArchiveStep::Settle { sequence }, ArchiveStep::Request] {
+            propose(archive, Command::ChangeArchive { step }).await?;
+        }
+    }
+    Ok(listed)
+}
+
+impl<'a> Round<'a> {
+    /// Begins a round, which ends all earlier ones. `number` is set as soon as it is known.
+    pub(super) async fn begin(
+        archive: &'a Archive,
+        config: &'a ArchiveConfig,
+        number: &mut u64,
+    ) -> anyhow::Result<Self> {
+        // Before the proposal, so that retries during an outage do not fill the log.
+        check_bucket(
+            archive,
+            &archive.reader.bucket(&config.bucket).await?,
+            config,
+        )
+        .await?;
+        let step = ArchiveStep::Begin;
+        *number = propose(archive, Command::ChangeArchive { step }).await?;
+        // In this order: a pack that is no longer retired in this state is not listed afterwards.
+        let state = archive.state();
+        let catalog = archive.reader.refresh().await?;
+        let is_current = state
+            .archive
+            .as_ref()
+            .is_some_and(|it| it.config == *config);
+        ensure!(is_current, "the archive was reconfigured meanwhile");
+        Ok(Self {
+            archive,
+            config,
+            number: *number,
+            writer: PackWriter::new(archive, Arc::clone(&state), catalog),
+            state,
+        })
+    }
+
+    /// Fails if another round has begun, so that a former leader stops writing.
+    pub(super) fn check_current(&self) -> anyhow::Result<()> {
+        let round = self.archive.state().archive.as_ref().map(|it| it.round);
+        ensure!(
+            round == Some(self.number),
+            "another round of archiving has begun"
+        );
+        Ok(())
+    }
+
+    /// See [`check_bucket`].
+    pub(super) async fn check_bucket(&self) -> anyhow::Result<Vec<Backup>> {
+        check_bucket(self.archive, &self.writer.catalog.bucket, self.config).await
+    }
+
+    /// Writes the closures of refs. Those that cannot be completed are added to `incomplete`.
+    pub(super) async fn write_refs(
+        &mut self,
+        refs: Vec<(RefKey, Ref)>,
+        incomplete: &mut HashSet<(Digest, u8)>,
+    ) -> anyhow::Result<Written> {
+        let (mut written, mut known, started) =
+            (Written::default(), HashMap::new(), Instant::now());
+        for (key, found) in refs {
+            let id = closure_id(&found);
+            let is_complete = match known.get(&id) {
+                Some(is_complete) => *is_complete,
+                None if started.elapsed() >= WRITE_TIME => {
+                    written.has_more = true;
+                    continue;
+                }
+                None => {
+                    let gaps = self.write_ref(&key, &found).await?;
+                    if !gaps.is_empty() {
+                        let (lost, cause) = (gaps.lost.map(|it| it.to_string()), &gaps.unavailable);
+                        tracing::info!(uri = ?key.uri, lost, cause, "a ref cannot be archived yet");
+                    }
+                    gaps.is_empty()
+                }
+            };
+            known.insert(id, is_complete);
+            if is_complete {
+                written.refs.insert(key, found.revision);
+            } else {
+                incomplete.insert(id);
+            }
+        }
+        self.writer.flush().await?;
+        Ok(written)
+    }
+
+    /// Writes what the archive is missing of a closure.
+    pub(super) async fn write_ref(&mut self, key: &RefKey, found: &Ref) -> anyhow::Result<Gaps> {
+        self.check_current()?;
+        let blobs = &*self.archive.parts.blobs;
+        let closure = match closure_of(blobs, &self.writer.catalog, found).await {
+            Ok(closure) => closure,
+            Err(error) => {
+                let mut gaps = Gaps::default();
+                gaps.note(error);
+                return Ok(gaps);
+            }
+        };
+        let mut missing = self.writer.missing(&closure).await?;
+        drop(closure);
+        if missing.len() > 1 {
+            missing = in_tree_order(blobs, key.kind, found, missing).await;
+        }
+        self.writer.add(&missing).await
+    }
+
+    /// Writes a backup in which these refs are archived, and then records that in Raft. Unless it
+    /// `is_forced`, a backup that says the same of the archive as the newest is not written.
+    pub(super) async fn commit(
+        &self,
+        refs: &BTreeMap<RefKey, u64>,
+        is_forced: bool,
+        progress: &mut ArchiveProgress,
+    ) -> anyhow::Result<()> {
+        let (archive, parts) = (self.archive, &self.archive.parts);
+        let listed = self.check_bucket().await?;
+        self.check_current()?;
+        let (now, pinned) = (archive.now(), archive.state().retention.pinned);
+        let (draft, contents) =
+            backups::compose(&*parts.consensus, &parts.spool, refs, now).await?;
+        let written = archive.recollection.lock().written.clone();
+        let newest = written.filter(|(backup, _)| listed.first() == Some(backup));
+        let newest = newest.map(|(_, contents)| contents);
+        if is_forced || newest.as_deref() != Some(&contents) {
+            let drops = newest.map_or(!listed.is_empty(), |newest| contents.drops(&newest));
+            let backup = self.reserve(&listed, now, drops).await?;
+            draft
+                .upload(&self.writer.catalog.bucket, &backup.name)
+                .await?;
+            archive.recollection.lock().written = Some((backup, Arc::new(contents)));
+            progress.backup_at = now;
+        }
+        progress.pinned = pinned;
+        let refs: Vec<_> = refs.iter().map(|(key, at)| (key.clone(), *at)).collect();
+        for refs in refs.chunks(REFS_AT_ONCE) {
+            let command = Command::ArchiveRefs {
+                refs: refs.to_vec(),
+                archive: self.config.id,
+                round: Some(self.number),
+            };
+            propose(archive, command).await?;
+        }
+        Ok(())
+    }
+
+    /// Names the next backup, and records it in Raft. A former leader gets no number.
+    async fn reserve(&self, listed: &[Backup], now: u64, drops: bool) -> anyhow::Result<Backup> {
+        let state = self.archive.state();
+        if !state.has_deletion_proofs() {
+            return Backup::unnumbered(now, self.archive.parts.consensus.roles().last_applied);
+        }
+        let recorded = state.archive.iter().map(|it| it.history.last());
+        let last = listed.iter().map(|it| it.id.sequence).chain(recorded).max();
+        let backup = BackupId {
+            sequence: last.unwrap_or(0) + 1,
+            token: rand::random(),
+        };
+        let step = ArchiveStep::Reserve {
+            round: self.number,
+            backup,
+        };
+        propose(self.archive, Command::ChangeArchive { step }).await?;
+        Backup::new(backup, now, drops)
+    }
+
+    /// Retires packs as of a Unix second.
+    pub(super) async fn retire(&self, packs: Vec<PackId>, at: u64) -> anyhow::Result<()> {
+        if !packs.is_empty() {
+            let step = ArchiveStep::Retire {
+                round: Some(self.number),
+                packs,
+                at,
+            };
+            propose(self.archive, Command::ChangeArchive { step }).await?;
+        }
+        Ok(())
+    }
+
+    /// Retires the packs in which the writer has found damage. `true` if there were any: other refs
+    /// may rely on them.
+    pub(super) async fn retire_damaged(&mut self) -> anyhow::Result<bool> {
+        let packs = mem::take(&mut self.writer.damaged);
+        let is_any = !packs.is_empty();
+        self.retire(packs, self.archive.now()).await?;
+        Ok(is_any)
+    }
+
+    /// Counts the packs. Fails if some cannot be read.
+    pub(super) fn finish(self, progress: &mut ArchiveProgress) -> anyhow::Result<()> {
+        let catalog = self.writer.catalog;
+        progress.packs = catalog.files().count() as u64;
+        progress.pack_bytes = catalog.files().map(|file| file.size).sum();
+        Ok(catalog.check_whole()?)
+    }
+}

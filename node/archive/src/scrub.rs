@@ -1,0 +1,135 @@
+//! Finds damage in the bucket in the background, and has it healed.
+//!
+//! A damaged pack is retired. The next collection then writes again whatever relied on it, and
+//! reports the refs for which that is not possible.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use weir_state::{
+    Command,
+    archive::{ArchiveStep, DEFAULT_SCRUB_BYTES, PackId, ScrubPosition},
+};
+
+use super::{Archive, objects, round::propose};
+
+/// Interval at which the leader checks whether a pack is due, and shortest time between two reports.
+const TICK: Duration = Duration::from_secs(5);
+/// Rest when nothing is left to verify or the bucket fails, and before a missing blob is reported
+/// again.
+const IDLE: Duration = Duration::from_secs(600);
+const DAY_SECONDS: u64 = 86_400;
+
+/// Scrubs while this node leads, until it stops.
+pub(super) async fn run(archive: Arc<Archive>) {
+    let (mut states, mut idle) = (archive.parts.consensus.state(), None);
+    while states
+        .wait_for(|state| state.archive.is_some())
+        .await
+        .is_ok()
+    {
+        sleep(TICK).await;
+        let state = archive.state();
+        let Some(agreed) = state.archive.as_ref() else {
+            continue;
+        };
+        let rate = agreed.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES);
+        let is_due = rate > 0
+            && agreed.scrubbed.is_none_or(|last| {
+                archive.now().abs_diff(last.at) >= last.bytes.saturating_mul(DAY_SECONDS) / rate
+            });
+        // A new configuration, and `weir archive sync`, end the rest.
+        let rests = idle.is_some_and(|(request, at): (u64, Instant)| {
+            request == agreed.requested && at.elapsed() < IDLE
+        });
+        let is_leader = archive.parts.consensus.roles().leader == Some(archive.parts.me);
+        if is_leader && is_due && !rests && state.has_deletion_proofs() {
+            let scrubbed = archive.scrub_next().await;
+            if let Err(error) = &scrubbed {
+                tracing::debug!(%error, "the scrub of the archive has failed; will retry");
+            }
+            idle = (!scrubbed.unwrap_or(false)).then(|| (agreed.requested, Instant::now()));
+        }
+    }
+}
+
+/// Tells the cluster what this node's reads have found, until the node stops.
+pub(super) async fn report_doubts(archive: Arc<Archive>) {
+    let (mut reported, mut since) = (HashSet::new(), Instant::now());
+    loop {
+        let doubts = archive.reader.checks.doubts().await;
+        if since.elapsed() >= IDLE {
+            (reported, since) = (HashSet::new(), Instant::now());
+        }
+        let mut outcome = archive.retire_damaged(doubts.packs).await;
+        if let Some(blob) = doubts.gap.filter(|blob| !reported.contains(blob)) {
+            let step = ArchiveStep::Request;
+            outcome = propose(&archive, Command::ChangeArchive { step })
+                .await
+                .map(drop);
+            reported.extend(outcome.is_ok().then_some(blob));
+        }
+        if let Err(error) = outcome {
+            tracing::debug!(%error, "damage in the archive waits for the next read");
+        }
+        sleep(TICK).await;
+    }
+}
+
+impl Archive {
+    /// Verifies the next pack that has entries without a recent verification. `false` if none has.
+    pub(super) async fn scrub_next(&self) -> anyhow::Result<bool> {
+        let (catalog, state) = (self.reader.refresh().await?, self.state());
+        let Some(agreed) = &state.archive else {
+            return Ok(false);
+        };
+        let mut files = catalog.index.packs().to_vec();
+        files.retain(|file| !agreed.retired.contains_key(&file.id));
+        let last = agreed.scrubbed.map(|position| position.pack);
+        files.sort_unstable_by_key(|file| (Some(file.id) <= last, file.id));
+        for file in files {
+            let Ok(Some(table)) = catalog.table(file).await else {
+                continue;
+            };
+            let places = table.entries.iter().map(|entry| (file, *entry));
+            let mut verified = catalog.verify(places.collect()).await?;
+            if verified.bytes == 0 && table.cut_off.is_empty() {
+                continue;
+            }
+            // The table may have come from the cluster's copy, which a restore does not have.
+            let stored = objects::check(&catalog.bucket, &file, false).await;
+            if stored.is_ok_and(|state| !state.is_intact()) {
+                verified.damaged.insert(file.id);
+            }
+            self.retire_damaged(verified.damaged).await?;
+            let (pack, bytes, at) = (file.id, verified.bytes + file.table.size, self.now());
+            let position = ScrubPosition { pack, bytes, at };
+            let step = ArchiveStep::Scrubbed { position };
+            propose(self, Command::ChangeArchive { step }).await?;
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Retires damaged packs, and requests a collection if any was still in use.
+    async fn retire_damaged(&self, packs: impl IntoIterator<Item = PackId>) -> anyhow::Result<()> {
+        let state = self.state();
+        let is_used = |id: &PackId| state.archive.iter().any(|it| !it.retired.contains_key(id));
+        let packs: Vec<_> = packs.into_iter().filter(is_used).collect();
+        if packs.is_empty() {
+            return Ok(());
+        }
+        tracing::error!(
+            ?packs,
+            "packs of the archive are damaged or gone; replacing them"
+        );
+        let (round, at) = (None, self.now());
+        for step in [
+            ArchiveStep::Retire { round, packs, at },
+            ArchiveStep::Request,
+        ] {
+            propose(self, Command::ChangeArchive { step }).await?;
+        }
+        Ok(())
+    }
+}

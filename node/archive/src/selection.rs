@@ -1,0 +1,121 @@
+//! Which refs enter the archive, and which leave it.
+//!
+//! A ref enters when a pin or a rule with `archive = true` keeps it. It stays while anything keeps
+//! it: its blobs may have left the nodes, so other rules depend on the archive too.
+
+use std::{collections::HashSet, sync::Arc};
+
+use weir_core::{Digest, Error};
+use weir_replication::retention::{
+    RetentionAdmin, RulesSource,
+    rules::{Kept, Rules},
+};
+use weir_state::{ClusterState, Ref, RefKey};
+
+use super::Archive;
+
+/// Most refs that one round archives.
+const ROUND_REFS: usize = 10_000;
+
+/// The result of a scan of all refs.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) archived: u64,
+    pub(super) waiting: u64,
+    /// Waiting refs for the next round.
+    pub(super) next: Vec<(RefKey, Ref)>,
+    /// `true` if more refs could be archived than `next` has.
+    pub(super) has_more: bool,
+}
+
+/// Evaluates pages of refs at one moment.
+pub(super) struct Selector<'a> {
+    archive: &'a Archive,
+    state: Arc<ClusterState>,
+    rules: Arc<Rules>,
+    now: u64,
+}
+
+/// Identifies the closure of a ref. The keys of one push share it.
+pub(super) fn closure_id(found: &Ref) -> (Digest, u8) {
+    let value = &found.value;
+    (value.manifest.unwrap_or(value.digest), found.without.bits())
+}
+
+impl<'a> Selector<'a> {
+    pub(super) fn new(archive: &'a Archive, now: u64) -> Self {
+        Self {
+            archive,
+            state: archive.state(),
+            rules: RulesSource::new(archive.parts.consensus.state()).rules(),
+            now,
+        }
+    }
+
+    /// Scans all refs. Those whose closure is in `incomplete` are only counted.
+    pub(super) async fn backlog(
+        &self,
+        incomplete: &HashSet<(Digest, u8)>,
+    ) -> Result<Backlog, Error> {
+        let (mut backlog, mut pages) = (Backlog::default(), self.archive.pages());
+        while let Some(page) = pages.next().await? {
+            let archived = page.iter().filter(|(_, it)| self.state.is_archived(it));
+            backlog.archived += archived.count() as u64;
+            for (key, found) in self.entering(&page).await? {
+                backlog.waiting += 1;
+                match incomplete.contains(&closure_id(found)) {
+                    true => {}
+                    false if backlog.next.len() == ROUND_REFS => backlog.has_more = true,
+                    false => backlog.next.push((key.clone(), found.clone())),
+                }
+            }
+        }
+        Ok(backlog)
+    }
+
+    /// The refs of a page that should be archived and are not.
+    pub(super) async fn entering<'p>(
+        &self,
+        page: &'p [(RefKey, Ref)],
+    ) -> Result<Vec<&'p (RefKey, Ref)>, Error> {
+        let is_candidate = |(key, found): &(RefKey, Ref)| {
+            let is_expired = found.value.expire_at.is_some_and(|end| end <= self.now);
+            let is_wanted =
+                found.is_pinned_at(self.now) || (!is_expired && self.rules.may_archive(key));
+            is_wanted && !found.value.index_only && !self.state.is_archived(found)
+        };
+        let enters =
+            |found: &Ref, kept: Kept| found.is_pinned_at(self.now) || self.rules.archives(kept.by);
+        self.select(page, is_candidate, enters).await
+    }
+
+    /// The archived refs of a page that nothing keeps any more.
+    pub(super) async fn leaving<'p>(
+        &self,
+        page: &'p [(RefKey, Ref)],
+    ) -> Result<Vec<&'p (RefKey, Ref)>, Error> {
+        let is_candidate = |(_, found): &(RefKey, Ref)| {
+            self.state.is_archived(found) && !found.is_pinned_at(self.now)
+        };
+        self.select(page, is_candidate, |_, kept| kept.by.is_empty())
+            .await
+    }
+
+    /// Evaluates the rules only if the page has a candidate, since that asks other nodes.
+    async fn select<'p>(
+        &self,
+        page: &'p [(RefKey, Ref)],
+        is_candidate: impl Fn(&(RefKey, Ref)) -> bool,
+        is_selected: impl Fn(&Ref, Kept) -> bool,
+    ) -> Result<Vec<&'p (RefKey, Ref)>, Error> {
+        if !page.iter().any(&is_candidate) {
+            return Ok(Vec::new());
+        }
+        let parts = &self.archive.parts;
+        let retention = RetentionAdmin::new(Arc::clone(&parts.blobs), parts.consensus.state());
+        let verdicts = retention.evaluate(&*parts.consensus, &self.rules, page, self.now);
+        let rows = page.iter().zip(verdicts.await?);
+        let rows = rows.filter(|(row, kept)| is_candidate(row) && is_selected(&row.1, *kept));
+        Ok(rows.map(|(row, _)| row).collect())
+    }
+}

@@ -1,0 +1,89 @@
+//! Tables of packs, from the nearest place that has them: memory, the cluster, the bucket.
+//!
+//! In the cluster a table is an ordinary blob that may be evicted. It spares each node one request
+//! per pack at every start.
+
+use std::sync::Arc;
+
+use lru::LruCache;
+use parking_lot::Mutex;
+use weir_core::blob::{ClusterBlobs, Verified, put_blob};
+
+use super::{
+    bucket::{Bucket, BucketError},
+    objects::{self, blocking},
+    pack::{PackFile, Table},
+};
+
+/// See the [module](self).
+pub(super) struct Tables {
+    blobs: Arc<dyn ClusterBlobs>,
+    limit_bytes: u64,
+    /// With their size in memory. A blocking mutex: never held across an await.
+    cache: Mutex<(LruCache<PackFile, Arc<Table>>, u64)>,
+}
+
+/// A parsed table takes about one and a half times its stored size.
+fn memory_bytes(file: &PackFile) -> u64 {
+    file.table.size * 3 / 2
+}
+
+impl Tables {
+    pub(super) fn new(blobs: Arc<dyn ClusterBlobs>, limit_bytes: u64) -> Self {
+        Self {
+            blobs,
+            limit_bytes,
+            cache: Mutex::new((LruCache::unbounded(), 0)),
+        }
+    }
+
+    /// The table of a pack; none if the pack is damaged, or was deleted since it was listed.
+    pub(super) async fn get(
+        &self,
+        bucket: &Bucket,
+        file: PackFile,
+    ) -> Result<Option<Arc<Table>>, BucketError> {
+        if let Some(table) = self.cache.lock().0.get(&file) {
+            return Ok(Some(Arc::clone(table)));
+        }
+        let bytes = match self.blobs.peek_whole(file.table).await {
+            Ok(bytes) => bytes,
+            Err(_) => match objects::read_table(bucket, &file).await {
+                Ok(bytes) => {
+                    if let Ok(table) = Verified::check(file.table, bytes.clone()) {
+                        self.share(table).await;
+                    }
+                    bytes
+                }
+                Err(BucketError::NotFound(_)) => return Ok(None),
+                Err(error) => return Err(error),
+            },
+        };
+        match blocking(move || Table::parse(&file, &bytes)).await? {
+            Ok(table) => Ok(Some(self.remember(file, table))),
+            Err(damage) => {
+                tracing::warn!(pack = file.name(), %damage, "a pack of the archive is damaged");
+                Ok(None)
+            }
+        }
+    }
+
+    /// Stores a table in the cluster, if that is possible now.
+    pub(super) async fn share(&self, table: Verified) {
+        if let Err(error) = put_blob(&*self.blobs, table).await {
+            tracing::debug!(%error, "the table of a pack is not cached in the cluster");
+        }
+    }
+
+    pub(super) fn remember(&self, file: PackFile, table: Table) -> Arc<Table> {
+        let table = Arc::new(table);
+        let (cache, bytes) = &mut *self.cache.lock();
+        if cache.put(file, Arc::clone(&table)).is_none() {
+            *bytes += memory_bytes(&file);
+        }
+        while *bytes > self.limit_bytes && cache.len() > 1 {
+            *bytes -= cache.pop_lru().map_or(0, |(file, _)| memory_bytes(&file));
+        }
+        table
+    }
+}

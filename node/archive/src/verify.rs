@@ -1,0 +1,169 @@
+//! `weir archive verify`: reads the bucket, and finds damaged objects and incomplete refs.
+
+use std::collections::HashSet;
+
+use weir_core::Digest;
+use weir_state::{Ref, RefKey, archive::PackId};
+
+use super::{
+    Archive, backups,
+    bucket::BucketError,
+    catalog::Catalog,
+    closures::closure_of,
+    objects::{self, PackState},
+};
+
+/// Most damaged entries that are tracked one by one. Beyond it, whole packs count as damaged.
+const DAMAGED_ENTRIES: usize = 100_000;
+
+/// A step of a verification.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Finding {
+    /// One of so many packs was read, with so many bytes.
+    Pack {
+        of: u64,
+        bytes: u64,
+    },
+    /// So many more refs were checked.
+    Refs(u64),
+    Damaged {
+        name: String,
+        problem: String,
+    },
+    Incomplete {
+        key: RefKey,
+        missing_blobs: u64,
+    },
+}
+
+/// The packs that a repair replaces.
+#[derive(Default)]
+pub struct Repairs {
+    pub damaged: Vec<PackId>,
+    /// Packs of which nothing can be read, because their table is damaged.
+    pub unreadable: Vec<PackId>,
+}
+
+/// The copies that cannot be read.
+#[derive(Default)]
+struct Damage {
+    packs: HashSet<PackId>,
+    entries: HashSet<(PackId, Digest)>,
+}
+
+impl Archive {
+    /// Verifies the archive; without `is_thorough`, only the tables of its packs. Returns the
+    /// damaged packs. Archiving and garbage collection go on meanwhile.
+    pub async fn verify<F: Future<Output = ()>>(
+        &self,
+        is_thorough: bool,
+        report: impl Fn(Finding) -> F,
+    ) -> anyhow::Result<Repairs> {
+        let mut catalog = self.reader.refresh().await?;
+        let (mut damage, mut repairs) = (Damage::default(), Repairs::default());
+        let files: Vec<_> = catalog.files().copied().collect();
+        for file in &files {
+            let problem = match objects::check(&catalog.bucket, file, is_thorough).await {
+                Ok(PackState::Read { damaged }) if damaged.is_empty() => None,
+                Ok(PackState::Read { damaged }) => {
+                    if damage.entries.len() < DAMAGED_ENTRIES {
+                        damage
+                            .entries
+                            .extend(damaged.iter().map(|blob| (file.id, *blob)));
+                    } else {
+                        damage.packs.insert(file.id);
+                    }
+                    Some(format!("{} of its blobs are damaged", damaged.len()))
+                }
+                Ok(PackState::Unreadable(problem)) => {
+                    damage.packs.insert(file.id);
+                    Some(problem)
+                }
+                // Garbage, or else its refs show up as incomplete.
+                Err(BucketError::NotFound(_)) => {
+                    damage.packs.insert(file.id);
+                    None
+                }
+                // It is not known to be damaged, so a repair leaves it alone.
+                Err(error) if error.is_rejection() => {
+                    damage.packs.insert(file.id);
+                    let (name, problem) = (file.name(), error.to_string());
+                    report(Finding::Damaged { name, problem }).await;
+                    None
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let state = self.state();
+            let is_retired = state
+                .archive
+                .iter()
+                .any(|it| it.retired.contains_key(&file.id));
+            if problem.is_some() {
+                catalog.checks.distrust(file.id);
+            }
+            if catalog.unreadable.contains(file) {
+                repairs.unreadable.push(file.id);
+            }
+            if let Some(problem) = problem.filter(|_| !is_retired) {
+                repairs.damaged.push(file.id);
+                let name = file.name();
+                report(Finding::Damaged { name, problem }).await;
+            }
+            let bytes = if is_thorough {
+                file.size
+            } else {
+                file.table.size
+            };
+            report(Finding::Pack {
+                of: files.len() as u64,
+                bytes,
+            })
+            .await;
+        }
+        if let Some((name, problem)) = backups::verify_newest(&catalog.bucket).await? {
+            report(Finding::Damaged { name, problem }).await;
+        }
+        let mut pages = self.pages();
+        while let Some(mut page) = pages.next().await? {
+            let state = self.state();
+            page.retain(|(_, found)| state.is_archived(found));
+            let (count, mut is_fresh) = (page.len() as u64, false);
+            for (key, found) in page {
+                let mut missing_blobs = self.count_missing(&catalog, &damage, &found).await?;
+                if missing_blobs > 0 && !is_fresh {
+                    // It may have been archived since the listing.
+                    (catalog, is_fresh) = (self.reader.refresh().await?, true);
+                    missing_blobs = self.count_missing(&catalog, &damage, &found).await?;
+                }
+                if missing_blobs > 0 && self.is_still_archived(&key, &found).await? {
+                    report(Finding::Incomplete { key, missing_blobs }).await;
+                }
+            }
+            report(Finding::Refs(count)).await;
+        }
+        Ok(repairs)
+    }
+
+    async fn count_missing(
+        &self,
+        catalog: &Catalog,
+        damage: &Damage,
+        found: &Ref,
+    ) -> anyhow::Result<u64> {
+        let Ok(closure) = closure_of(&*self.parts.blobs, catalog, found).await else {
+            return Ok(1);
+        };
+        let is_intact =
+            |pack, blob| !damage.packs.contains(&pack) && !damage.entries.contains(&(pack, blob));
+        Ok(catalog.missing(&closure, &is_intact).await?.len() as u64)
+    }
+
+    async fn is_still_archived(&self, key: &RefKey, found: &Ref) -> anyhow::Result<bool> {
+        self.parts.consensus.barrier().await?;
+        let now = self.parts.consensus.applied_ref(key)?;
+        Ok(now.is_some_and(|now| {
+            (now.revision, now.without) == (found.revision, found.without)
+                && self.state().is_archived(&now)
+        }))
+    }
+}

@@ -1,0 +1,296 @@
+//! Writes blobs into packs, each once, and reads every pack back.
+//!
+//! Bytes come from the nodes, or else from a copy in the archive that must not be relied on any
+//! more. So one writer serves archiving, healing, and the rewriting of packs.
+
+use std::{collections::HashSet, mem, sync::Arc};
+
+use anyhow::ensure;
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt, TryStreamExt};
+use weir_core::{
+    Digest, Error,
+    blob::{ClusterBlobs, SMALL_BLOB_BYTES, Stage, Verified, batches_by_size},
+};
+use weir_replication::chunking::chunk_lengths;
+use weir_service::sources::{SourceError, SourceStream};
+use weir_state::{ClusterState, archive::PackId};
+
+use super::{
+    Archive,
+    catalog::Catalog,
+    objects::{self, blocking},
+    pack::{self, List, PackBuilder, Table},
+};
+
+/// Bytes of blobs that are read and compressed together.
+const BATCH_BYTES: u64 = 2 << 20;
+
+/// See the [module](self). What was added is safe only after [`Self::flush`].
+pub(super) struct PackWriter {
+    /// Includes the packs that were written.
+    pub(super) catalog: Catalog,
+    /// Packs whose contents do not count as archived.
+    pub(super) excluded: HashSet<PackId>,
+    /// Those of them in which this writer has found damage.
+    pub(super) damaged: Vec<PackId>,
+    blobs: Arc<dyn ClusterBlobs>,
+    state: Arc<ClusterState>,
+    pack_bytes: u64,
+    pack: PackBuilder,
+    in_pack: HashSet<Digest>,
+}
+
+/// What could not be written.
+#[derive(Default)]
+pub(super) struct Gaps {
+    /// A blob that is purged, or that neither the nodes nor the bucket have.
+    pub(super) lost: Option<Digest>,
+    /// Why a blob that may exist cannot be read now.
+    pub(super) unavailable: Option<String>,
+}
+
+impl Gaps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lost.is_none() && self.unavailable.is_none()
+    }
+
+    pub(super) fn note(&mut self, error: SourceError) {
+        match error {
+            SourceError::NotFound(blob) => self.lost = self.lost.or(Some(blob)),
+            SourceError::Failed(cause) => self.unavailable = Some(cause),
+        }
+    }
+}
+
+/// The error for a blob that could be read neither from the nodes nor from the bucket: it is lost
+/// only if both say so.
+pub(super) fn worse(on_nodes: Error, in_bucket: SourceError) -> SourceError {
+    match on_nodes {
+        Error::NotFound(_) => in_bucket,
+        error => error.into(),
+    }
+}
+
+impl PackWriter {
+    pub(super) fn new(archive: &Archive, state: Arc<ClusterState>, catalog: Catalog) -> Self {
+        let retired = state.archive.iter().flat_map(|it| it.retired.keys());
+        Self {
+            catalog,
+            excluded: retired.copied().collect(),
+            damaged: Vec::new(),
+            blobs: Arc::clone(&archive.parts.blobs),
+            state,
+            pack_bytes: archive.pack_bytes(),
+            pack: PackBuilder::default(),
+            in_pack: HashSet::new(),
+        }
+    }
+
+    /// Those of the blobs that have to be written. The archive's copies of the others are verified.
+    pub(super) async fn missing(&mut self, blobs: &[Digest]) -> anyhow::Result<Vec<Digest>> {
+        loop {
+            let usable = |pack, _| !self.excluded.contains(&pack);
+            let (mut missing, places) = self.catalog.find(blobs, &usable).await?;
+            let verified = self.catalog.verify(places).await?;
+            if verified.damaged.is_empty() && verified.rejected.is_empty() {
+                // A list that is only being moved does not prove that its pieces exist.
+                missing.retain(|blob| blob.size > SMALL_BLOB_BYTES || !self.in_pack.contains(blob));
+                return Ok(missing);
+            }
+            self.excluded
+                .extend(verified.damaged.union(&verified.rejected));
+            self.damaged.extend(verified.damaged);
+        }
+    }
+
+    /// Adds blobs in this order, as far as they can be read.
+    pub(super) async fn add(&mut self, blobs: &[Digest]) -> anyhow::Result<Gaps> {
+        let mut gaps = Gaps::default();
+        for batch in batches_by_size(blobs, BATCH_BYTES) {
+            let (mut small, mut large) = (Vec::new(), Vec::new());
+            for blob in self.missing(batch).await? {
+                match blob.size {
+                    _ if self.is_purged(blob) => gaps.note(SourceError::NotFound(blob)),
+                    ..=SMALL_BLOB_BYTES => small.push(blob),
+                    _ => large.push(blob),
+                }
+            }
+            let read = self.read_small(&small, &mut gaps).await?;
+            self.append(read).await?;
+            for blob in large {
+                self.add_large(blob, &mut gaps).await?;
+            }
+        }
+        Ok(gaps)
+    }
+
+    /// Adds the list of a large blob, unless it is there.
+    pub(super) async fn add_list(&mut self, list: &List) -> anyhow::Result<()> {
+        let usable = |pack, _| !self.excluded.contains(&pack);
+        if self.catalog.list(list.blob, &usable).await?.is_none() && self.in_pack.insert(list.blob)
+        {
+            self.pack.add_list(list);
+            self.flush_if_full().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the current pack, and reads it back.
+    pub(super) async fn flush(&mut self) -> anyhow::Result<()> {
+        if self.pack.is_empty() {
+            return Ok(());
+        }
+        self.in_pack.clear();
+        let (file, table, body) = mem::take(&mut self.pack).finish(PackId(rand::random()));
+        let (bucket, name) = (&self.catalog.bucket, file.name());
+        let buffers = [table.bytes().clone()].into_iter().chain(body);
+        let tag = bucket.put(&name, buffers.collect()).await?;
+        ensure!(
+            objects::check(bucket, &file, true).await?.is_intact(),
+            "the bucket returns other bytes for {name} than were written"
+        );
+        let parsed = Table::parse(&file, table.bytes())?;
+        self.catalog.tables.share(table).await;
+        Ok(self.catalog.add(file, tag, parsed).await?)
+    }
+
+    async fn flush_if_full(&mut self) -> anyhow::Result<()> {
+        match self.pack.is_full(self.pack_bytes) {
+            true => self.flush().await,
+            false => Ok(()),
+        }
+    }
+
+    fn is_purged(&self, blob: Digest) -> bool {
+        self.state.blob_purges.contains(&blob.hash)
+    }
+
+    /// Reads blobs in this order, and notes those that it omits.
+    async fn read_small(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
+        let mut read = self.blobs.peek_batch(blobs).await;
+        let rest = blobs.iter().filter(|blob| !read.contains_key(*blob));
+        let archived = self.catalog.read(&Vec::from_iter(rest.copied())).await?;
+        let mut found = Vec::with_capacity(blobs.len());
+        for blob in blobs {
+            let bytes = match read.remove(blob).map_or_else(|| archived.get(*blob), Ok) {
+                Err(absent) => self
+                    .blobs
+                    .peek_whole(*blob)
+                    .await
+                    .map_err(|it| worse(it, absent)),
+                bytes => bytes,
+            };
+            match bytes {
+                Ok(bytes) => found.push((*blob, bytes)),
+                Err(error) => gaps.note(error),
+            }
+        }
+        let check = |(blob, bytes)| Verified::check(blob, bytes);
+        let checked = blocking(move || found.into_iter().map(check).collect::<Result<_, _>>());
+        Ok(checked.await??)
+    }
+
+    async fn append(&mut self, blobs: Vec<Verified>) -> anyhow::Result<()> {
+        for (blob, stored) in blocking(move || pack::encode(blobs)).await?? {
+            if self.in_pack.insert(blob) {
+                self.pack.add(blob, stored);
+                self.flush_if_full().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cuts a blob into pieces, and adds the new ones and the list.
+    async fn add_large(&mut self, blob: Digest, gaps: &mut Gaps) -> anyhow::Result<()> {
+        let mut source = LargeBlob::new(blob);
+        let mut pieces = Vec::new();
+        while let Some(window) = source.next(&*self.blobs, &self.catalog).await.transpose() {
+            let mut window = match window {
+                Ok(window) => window,
+                Err(error) => {
+                    gaps.note(error);
+                    return Ok(());
+                }
+            };
+            let digests: Vec<_> = window.iter().map(Verified::digest).collect();
+            if digests.iter().any(|piece| self.is_purged(*piece)) {
+                gaps.note(SourceError::Failed(format!(
+                    "{blob} contains a purged blob"
+                )));
+                return Ok(());
+            }
+            let new = self.missing(&digests).await?;
+            window.retain(|piece| new.contains(&piece.digest()));
+            self.append(window).await?;
+            pieces.extend(digests);
+        }
+        self.add_list(&List { blob, pieces }).await
+    }
+}
+
+/// Reads a large blob as windows of pieces, and verifies the whole before it ends.
+struct LargeBlob {
+    blob: Digest,
+    stream: Option<SourceStream>,
+    /// None after the last window.
+    stage: Option<Stage>,
+    /// Bytes after the last cut.
+    rest: Bytes,
+}
+
+impl LargeBlob {
+    fn new(blob: Digest) -> Self {
+        Self {
+            blob,
+            stream: None,
+            stage: Some(Stage::new(blob)),
+            rest: Bytes::new(),
+        }
+    }
+
+    async fn next(
+        &mut self,
+        blobs: &dyn ClusterBlobs,
+        catalog: &Catalog,
+    ) -> Result<Option<Vec<Verified>>, SourceError> {
+        let failed = |error: Error| SourceError::Failed(error.to_string());
+        let Some(mut stage) = self.stage.take() else {
+            return Ok(None);
+        };
+        let blob = self.blob;
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            unopened => unopened.insert(match blobs.peek(blob).await {
+                Ok(stream) => stream.map_err(failed).boxed(),
+                Err(error) => {
+                    let on_nodes = move |absent| worse(error.clone(), absent);
+                    let stream = catalog.open(blob).await.map_err(&on_nodes)?;
+                    stream.map_err(on_nodes).boxed()
+                }
+            }),
+        };
+        let (mut window, known) = (BytesMut::from(&self.rest[..]), self.rest.len());
+        let mut is_end = false;
+        while !is_end && ((window.len() - known) as u64) < BATCH_BYTES {
+            match stream.try_next().await? {
+                Some(buffer) => window.extend_from_slice(&buffer),
+                None => is_end = true,
+            }
+        }
+        let cut = move || {
+            let mut rest = window.freeze();
+            stage.update(&rest[known..])?;
+            let stage = match is_end {
+                true => stage.finish().map(|_| None)?,
+                false => Some(stage),
+            };
+            let lengths = chunk_lengths(&rest, is_end).into_iter();
+            let pieces = lengths.map(|len| Verified::of_within(rest.split_to(len), blob.space));
+            Ok((pieces.collect(), rest, stage))
+        };
+        let pieces;
+        (pieces, self.rest, self.stage) = blocking(cut).await?.map_err(failed)?;
+        Ok(Some(pieces))
+    }
+}

@@ -1,0 +1,310 @@
+//! The document of the access rules, as operators write it (TOML).
+
+use std::{borrow::Cow, collections::HashMap};
+
+use serde::Deserialize;
+use sha2::{Digest, Sha256};
+use weir_core::types::toml_error::toml_message;
+
+use super::{
+    Permission,
+    identity::Who,
+    isolation::{Instance, InstanceEntry},
+    jwt::{self, Issuer, IssuerEntry, TokenError},
+};
+
+/// Longest name of a token. It is kept with each ref that is pushed with it.
+const NAME_BYTES: usize = 64;
+
+const LABEL: &str = "expected a name of letters, digits, - _ . and @";
+const TWICE: &str = "there are two of this name";
+
+/// The access rules of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    pub(super) rules: Vec<Rule>,
+    /// Names of tokens by their SHA-256.
+    pub(super) tokens: HashMap<[u8; 32], String>,
+    /// Services that sign tokens.
+    pub(super) issuers: Vec<Issuer>,
+    /// Instances that say whether their blobs are shared.
+    pub(super) instances: Vec<Instance>,
+    /// The first key or spelling that nodes before cluster version 6 would reject.
+    #[doc(hidden)]
+    pub newer_syntax: Option<String>,
+}
+
+/// A rule. What it leaves open fits everybody.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Rule {
+    pub(super) who: Vec<Who>,
+    /// Instance name, and those below it.
+    pub(super) instance: Option<String>,
+    /// Port of the node that the caller connected to.
+    pub(super) port: Option<u16>,
+    /// None for nothing.
+    pub(super) may: Option<Permission>,
+    /// Uploads and pushes beyond the right are answered OK, and not kept.
+    pub(super) skips: bool,
+}
+
+/// A document that cannot be read.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DocumentError {
+    #[error("{0}")]
+    Toml(String),
+    #[error("rule {number}: {fault}")]
+    Rule { number: usize, fault: String },
+    #[error("token {name:?}: {fault}")]
+    Token { name: String, fault: &'static str },
+    #[error("jwt {name:?}: {fault}")]
+    Issuer { name: String, fault: String },
+    #[error("instance {name:?}: {fault}")]
+    Instance { name: String, fault: String },
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    #[serde(default, rename = "rule")]
+    rules: Vec<RuleEntry>,
+    #[serde(default, rename = "token")]
+    tokens: Vec<TokenEntry>,
+    #[serde(default, rename = "jwt")]
+    issuers: Vec<IssuerEntry>,
+    #[serde(default, rename = "instance")]
+    instances: Vec<InstanceEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RuleEntry {
+    who: OneOrMore,
+    instance: Option<String>,
+    port: Option<u16>,
+    may: OneOrMore,
+    #[serde(default)]
+    denied: DeniedEntry,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a string, or a list of strings")]
+enum OneOrMore {
+    One(String),
+    More(Vec<String>),
+}
+
+impl OneOrMore {
+    fn all(&self) -> &[String] {
+        match self {
+            Self::One(one) => std::slice::from_ref(one),
+            Self::More(more) => more,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum DeniedEntry {
+    #[default]
+    Refuse,
+    Skip,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TokenEntry {
+    name: String,
+    /// Of the token, in hexadecimal digits.
+    sha256: String,
+}
+
+impl Access {
+    /// Reads a document. An empty one has no rules: then everybody may do everything.
+    pub fn parse(text: &str) -> Result<Self, DocumentError> {
+        let document: Document = toml::from_str(text)
+            .map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
+        let newer_syntax = document.newer_syntax();
+        let mut tokens = HashMap::new();
+        for TokenEntry { name, sha256 } in document.tokens {
+            let fault = match hash_of(&sha256) {
+                _ if !is_label(&name) => LABEL,
+                _ if tokens.values().any(|known| *known == name) => TWICE,
+                Some(hash) if !tokens.contains_key(&hash) => {
+                    tokens.insert(hash, name);
+                    continue;
+                }
+                Some(_) => "another name has the same token",
+                None => "expected sha256 to have 64 hexadecimal digits",
+            };
+            return Err(DocumentError::Token { name, fault });
+        }
+        let mut issuers: Vec<Issuer> = Vec::new();
+        for entry in document.issuers {
+            let name = entry.name.clone();
+            let issuer = match () {
+                () if !is_label(&name) => Err(LABEL.into()),
+                () if issuers.iter().any(|known| known.name == name) => Err(TWICE.into()),
+                () => entry.read(),
+            };
+            issuers.push(issuer.map_err(|fault| DocumentError::Issuer { name, fault })?);
+        }
+        let mut instances = Vec::new();
+        for entry in document.instances {
+            let name = entry.name.clone();
+            let instance = entry.read(&instances);
+            let instance = instance.map_err(|fault| DocumentError::Instance { name, fault })?;
+            instances.push(instance);
+        }
+        let is_known = |name: &str| match name.split_once(':') {
+            Some((issuer, _)) => issuers.iter().any(|known| known.name == issuer),
+            None => tokens.values().any(|known| known == name),
+        };
+        let mut rules = Vec::new();
+        for (index, entry) in document.rules.into_iter().enumerate() {
+            let rule = entry.read(is_known).map_err(|fault| DocumentError::Rule {
+                number: index + 1,
+                fault,
+            })?;
+            rules.push(rule);
+        }
+        Ok(Self {
+            rules,
+            tokens,
+            issuers,
+            instances,
+            newer_syntax,
+        })
+    }
+
+    /// Refuses a rule with a pattern for its instance: one that denies would do nothing. For new
+    /// rules only, since a node that cannot read the agreed ones allows nothing.
+    #[doc(hidden)]
+    pub fn check_instances(self) -> Result<Self, DocumentError> {
+        for (number, rule) in (1..).zip(&self.rules) {
+            if let Some(name) = &rule.instance
+                && (name.contains('*') || name.ends_with('/'))
+            {
+                let fault = format!(
+                    "instance = {name:?}: expected a name without * or a last /; it includes those below it"
+                );
+                return Err(DocumentError::Rule { number, fault });
+            }
+        }
+        Ok(self)
+    }
+
+    /// The names of the tokens, in no order.
+    #[doc(hidden)]
+    pub fn token_names(&self) -> impl Iterator<Item = &str> {
+        self.tokens.values().map(String::as_str)
+    }
+
+    /// The name of a token; or why it is not accepted.
+    pub(crate) fn token_name(&self, token: &str) -> Result<Cow<'_, str>, TokenError> {
+        // Found by its hash: how long it takes says nothing about the token.
+        match self.tokens.get(&sha256(token)) {
+            Some(name) => Ok(Cow::Borrowed(name)),
+            None => jwt::verify(&self.issuers, token).map(Cow::Owned),
+        }
+    }
+}
+
+impl Document {
+    fn newer_syntax(&self) -> Option<String> {
+        let rules = self.rules.iter().filter_map(RuleEntry::newer_syntax);
+        let issuers = self.issuers.iter().filter_map(IssuerEntry::newer_syntax);
+        let instances = self
+            .instances
+            .iter()
+            .filter_map(InstanceEntry::newer_syntax);
+        rules.chain(issuers).chain(instances).next()
+    }
+}
+
+impl RuleEntry {
+    /// The right; of a list, the highest.
+    fn may(&self) -> Result<Option<Permission>, String> {
+        let rights = self.may.all().iter().map(|name| Permission::parse(name));
+        let rights: Vec<_> = rights
+            .collect::<Result<_, _>>()
+            .map_err(|fault| format!("may = {fault}"))?;
+        match rights.iter().max() {
+            Some(Some(_)) if rights.contains(&None) => {
+                Err("may lists \"nothing\" beside a permission".into())
+            }
+            Some(highest) => Ok(*highest),
+            None => Err(
+                "may is an empty list; write \"nothing\", or a permission such as \"pull\"".into(),
+            ),
+        }
+    }
+
+    fn newer_syntax(&self) -> Option<String> {
+        let name = self.may().ok()?.map_or("nothing", Permission::name);
+        match &self.may {
+            OneOrMore::One(written) if written == name => None,
+            OneOrMore::One(written) => Some(format!("may = {written:?} (write {name:?})")),
+            OneOrMore::More(written) => Some(format!("may = {written:?} (write {name:?})")),
+        }
+    }
+
+    fn read(self, is_known: impl Fn(&str) -> bool) -> Result<Rule, String> {
+        let who: Vec<Who> = self
+            .who
+            .all()
+            .iter()
+            .map(|name| Who::parse(name))
+            .collect::<Result<_, _>>()?;
+        if who.is_empty() {
+            return Err("who names nobody".into());
+        }
+        for name in who.iter().filter_map(Who::token) {
+            if !is_known(name) {
+                return Err(match name.split_once(':') {
+                    Some((issuer, _)) => format!("there is no [[jwt]] with the name {issuer:?}"),
+                    None => {
+                        format!(
+                            "there is no token {name:?}; create it with `weir access token create {name}`"
+                        )
+                    }
+                });
+            }
+        }
+        Ok(Rule {
+            who,
+            may: self.may()?,
+            instance: self.instance,
+            port: self.port,
+            skips: self.denied == DeniedEntry::Skip,
+        })
+    }
+}
+
+/// `true` for a name that a token may have.
+pub(crate) fn is_label(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+    (1..=NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
+/// The hash of a token, as the document has it.
+pub fn token_hash(token: &str) -> String {
+    let digits = sha256(token).map(|byte| format!("{byte:02x}"));
+    digits.concat()
+}
+
+fn sha256(text: &str) -> [u8; 32] {
+    Sha256::digest(text).into()
+}
+
+fn hash_of(digits: &str) -> Option<[u8; 32]> {
+    if digits.len() != 64 || !digits.is_ascii() {
+        return None;
+    }
+    let mut hash = [0; 32];
+    for (byte, pair) in hash.iter_mut().zip(digits.as_bytes().chunks(2)) {
+        let pair = std::str::from_utf8(pair).ok()?;
+        *byte = u8::from_str_radix(pair, 16).ok()?;
+    }
+    Some(hash)
+}

@@ -1,0 +1,172 @@
+//! Changes of the access rules that commands make: tokens, their rules, and keys.
+//!
+//! The text is spliced, so everything else keeps its comments, order and layout. Invariants: a new
+//! rule can apply; and no change alters what other callers may do, unless that was asked for.
+
+mod splice;
+#[cfg(test)]
+mod tests;
+
+use anyhow::{Context, bail, ensure};
+use serde::Serialize;
+use toml_edit::Value;
+
+use self::splice::Text;
+use super::{Access, Identity, Permission, identity::Who, is_label, token_hash};
+
+/// The rule for a new token.
+pub struct Grant {
+    pub may: Permission,
+    pub instance: Option<String>,
+    /// What everybody else may do, if this is the first rule. The inner `None` is nothing.
+    pub others: Option<Option<Permission>>,
+}
+
+/// A rule that can decide for a token.
+#[derive(Serialize, PartialEq, Eq, Debug)]
+pub struct TokenRule {
+    /// Its number, from 1 on.
+    pub rule: usize,
+    pub may: &'static str,
+    pub instance: Option<String>,
+    pub port: Option<u16>,
+}
+
+/// Adds a token, and a rule for it if there is a grant.
+pub fn add_token(
+    rules: &str,
+    name: &str,
+    token: &str,
+    grant: Option<&Grant>,
+) -> anyhow::Result<String> {
+    let access = Access::parse(rules)?;
+    ensure!(
+        is_label(name),
+        "{name:?}: expected a name of letters, digits, - _ . and @"
+    );
+    ensure!(
+        !access.has_token(name),
+        "there is a token {name:?} already; choose another name, or rotate it with --replace"
+    );
+    let mut text = Text::new(rules);
+    if let Some(grant) = grant {
+        add_rule(&mut text, &access, name, grant)?;
+    }
+    let entry = [("name", name.into()), ("sha256", token_hash(token).into())];
+    text.insert("token", None, &entry)?;
+    finish(text)
+}
+
+/// Puts the rule as late as it can be and still apply. So earlier rules for single instances or
+/// ports, which may keep everybody out of them, go on deciding there.
+fn add_rule(text: &mut Text, access: &Access, name: &str, grant: &Grant) -> anyhow::Result<()> {
+    let who = Who::parse(&format!("token:{name}")).map_err(anyhow::Error::msg)?;
+    let instance = grant.instance.as_deref();
+    let position = access
+        .rules
+        .iter()
+        .position(|rule| rule.covers(&who, instance, None));
+    text.insert("rule", position, &rule(&who, instance, Some(grant.may)))?;
+    match (access.rules.is_empty(), grant.others) {
+        (true, Some(may)) => text.insert("rule", None, &rule(&Who::Anyone, None, may)),
+        (true, None) => bail!(
+            "there are no rules yet, so everyone may do everything, and a first rule would lock \
+             everyone else out. Say what they may do: --others pull, or --others nothing"
+        ),
+        (false, None) => Ok(()),
+        (false, Some(may)) => {
+            let now = access.decide(&Identity::Anonymous, 0, "").may;
+            ensure!(
+                now == may,
+                "--others is for the first rule. The rules say that others may {}; change that \
+                 with `weir access set`",
+                now.map_or("do nothing", Permission::name)
+            );
+            Ok(())
+        }
+    }
+}
+
+fn rule(who: &Who, instance: Option<&str>, may: Option<Permission>) -> Vec<(&'static str, Value)> {
+    let mut fields = vec![("who", who.to_string().into())];
+    fields.extend(instance.map(|instance| ("instance", instance.into())));
+    fields.push(("may", may.map_or("nothing", Permission::name).into()));
+    fields
+}
+
+/// Gives an existing token a new secret.
+pub fn replace_token(rules: &str, name: &str, token: &str) -> anyhow::Result<String> {
+    let mut text = Text::new(rules);
+    let index = token_index(&text, name)?;
+    text.set("token", index, "sha256", &token_hash(token).into())?;
+    finish(text)
+}
+
+/// Removes a token, its name from all rules, and the rules that name nobody else.
+pub fn remove_token(rules: &str, name: &str) -> anyhow::Result<String> {
+    let had_rules = !Access::parse(rules)?.rules.is_empty();
+    let mut text = Text::new(rules);
+    let index = token_index(&text, name)?;
+    text.remove("token", index)?;
+    text.remove_from("rule", "who", &format!("token:{name}"))?;
+    if had_rules && Access::parse(text.as_str())?.rules.is_empty() {
+        // Without any rule, everybody could do everything.
+        text.insert("rule", None, &rule(&Who::Anyone, None, None))?;
+    }
+    finish(text)
+}
+
+/// Replaces the keys of an issuer that has them in the rules.
+pub fn replace_keys(rules: &str, name: &str, keys: &str) -> anyhow::Result<String> {
+    let mut text = Text::new(rules);
+    let index = text.find("jwt", name)?;
+    let index = index.with_context(|| format!("the rules have no [[jwt]] named {name:?}"))?;
+    let changed = text.set("jwt", index, "keys", &keys.into());
+    changed.with_context(|| format!("the nodes fetch the keys of {name:?} from its keys_url"))?;
+    finish(text)
+}
+
+fn token_index(text: &Text, name: &str) -> anyhow::Result<usize> {
+    let index = text.find("token", name)?;
+    index.with_context(|| format!("there is no token {name:?}; see `weir access token list`"))
+}
+
+fn finish(text: Text) -> anyhow::Result<String> {
+    Access::parse(text.as_str())?;
+    Ok(text.as_str().to_owned())
+}
+
+impl Access {
+    #[doc(hidden)]
+    pub fn has_token(&self, name: &str) -> bool {
+        self.token_names().any(|known| known == name)
+    }
+
+    /// `true` unless everybody may do everything.
+    #[doc(hidden)]
+    pub fn has_rules(&self) -> bool {
+        !self.rules.is_empty()
+    }
+
+    /// The rules that decide for a token somewhere, in their order.
+    #[doc(hidden)]
+    pub fn rules_for_token(&self, name: &str) -> Vec<TokenRule> {
+        let Ok(who) = Who::parse(&format!("token:{name}")) else {
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for (index, rule) in self.rules.iter().enumerate() {
+            let mut all = self.rules.iter();
+            let first = all.position(|any| any.covers(&who, rule.instance.as_deref(), rule.port));
+            if first == Some(index) {
+                found.push(TokenRule {
+                    rule: index + 1,
+                    may: rule.may.map_or("nothing", Permission::name),
+                    instance: rule.instance.clone(),
+                    port: rule.port,
+                });
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,126 @@
+//! One GET request to an identity provider: for its public keys, or for a token.
+//!
+//! Only the configured address is called: redirects are not followed.
+
+use std::{fmt, net::IpAddr, time::Duration};
+
+use anyhow::{anyhow, ensure};
+use bytes::Bytes;
+use http::{
+    Request, StatusCode, Uri,
+    header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT},
+};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use rustls::pki_types::CertificateDer;
+use tokio::time::timeout;
+use weir_core::task::spawn_blocking;
+use weir_net::outbound::{self, Destination, Outbound, TlsClient};
+
+/// Timeout of the whole request. A build may be waiting for it.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Largest response. A set of keys with their certificates has some 10 KiB.
+const MAX_BYTES: usize = 256 << 10;
+
+/// A URL whose responses nobody on the network can change: HTTPS, or HTTP on loopback.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SecureUrl {
+    uri: Uri,
+    /// Without the brackets of an IPv6 address.
+    host: String,
+    is_tls: bool,
+}
+
+impl SecureUrl {
+    /// An error says what is expected.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let expected = "expected a URL that begins with https:// (or http:// for loopback)";
+        let uri: Uri = text.trim().parse().map_err(|_| expected)?;
+        let authority = uri.authority().ok_or(expected)?;
+        if authority.as_str().contains('@') {
+            return Err("expected a URL without a user name or password");
+        }
+        if authority.port().is_none() && authority.as_str() != authority.host() {
+            return Err("expected a port from 1 to 65535");
+        }
+        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_tls = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") if is_loopback => false,
+            _ => return Err(expected),
+        };
+        Ok(Self { uri, host, is_tls })
+    }
+
+    pub(super) fn with_query(&self) -> String {
+        self.uri.to_string()
+    }
+
+    /// The body of the response, which must have the status 200. The server's certificate has to be
+    /// issued by one of `cas`, or if there are none, by a CA that the system trusts.
+    pub async fn get(
+        &self,
+        cas: &[CertificateDer<'static>],
+        bearer: Option<&str>,
+    ) -> anyhow::Result<Bytes> {
+        let response = timeout(TIMEOUT, self.request(cas, bearer)).await;
+        response
+            .map_err(|_| anyhow!("no complete response within {} seconds", TIMEOUT.as_secs()))?
+    }
+
+    async fn request(
+        &self,
+        cas: &[CertificateDer<'static>],
+        bearer: Option<&str>,
+    ) -> anyhow::Result<Bytes> {
+        let port = self
+            .uri
+            .port_u16()
+            .unwrap_or(if self.is_tls { 443 } else { 80 });
+        let cas = cas.to_vec();
+        let tls = match self.is_tls {
+            true => Some(spawn_blocking(|| TlsClient::http1(cas)).await??),
+            false => None,
+        };
+        let (host, tls) = (&*self.host, tls.as_ref());
+        let socket = Outbound::current()
+            .connect(Destination { host, port, tls })
+            .await?;
+        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
+        let mut request = Request::get(path)
+            .header(HOST, self.uri.authority().map_or("", |host| host.as_str()))
+            .header(ACCEPT, "application/json")
+            .header(USER_AGENT, outbound::USER_AGENT);
+        if let Some(token) = bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let (response, _connection) = outbound::send(socket, request.body(())?).await?;
+        let status = response.status();
+        ensure!(
+            !status.is_redirection(),
+            "the response is {status}; use the URL that it leads to"
+        );
+        ensure!(status == StatusCode::OK, "the response is {status}");
+        match Limited::new(response.into_body(), MAX_BYTES)
+            .collect()
+            .await
+        {
+            Ok(body) => Ok(body.to_bytes()),
+            Err(error) if error.is::<LengthLimitError>() => Err(anyhow!(
+                "the response is larger than {} KiB",
+                MAX_BYTES >> 10
+            )),
+            Err(error) => Err(anyhow::Error::from_boxed(error)),
+        }
+    }
+}
+
+/// Without the query, which may hold a secret.
+impl fmt::Display for SecureUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let whole = self.with_query();
+        f.write_str(whole.split('?').next().unwrap_or_default())
+    }
+}

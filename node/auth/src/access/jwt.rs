@@ -1,0 +1,267 @@
+//! Tokens that another service signs, as GitLab and GitHub do for each job (JWT, RFC 7519).
+//!
+//! The access rules hold the keys, or the URL to fetch them from: a token cannot bring its own, or
+//! say where to get them. Only signatures by a public key count, so that these keys are no secrets.
+
+mod fetched;
+#[cfg(test)]
+mod fetched_tests;
+mod keys;
+#[cfg(test)]
+mod tests;
+
+use std::{path::Path, sync::Arc};
+
+use futures::future::{BoxFuture, FutureExt, join_all};
+use jsonwebtoken::{dangerous::insecure_decode_claims, decode, decode_header, errors::ErrorKind};
+use serde::Deserialize;
+use weir_net::pem::certificates_in;
+
+use self::{
+    fetched::{FetchedKeys, KeySource},
+    keys::{Expected, Key},
+};
+use super::{Access, https::SecureUrl};
+
+/// Longest subject. OpenID Connect allows 255 bytes, but services put names of any length into it.
+const SUBJECT_BYTES: usize = 4_096;
+
+/// See [`IssuerEntry::leeway_seconds`].
+const LEEWAY_SECONDS: u64 = 60;
+
+/// A service whose tokens are accepted.
+#[derive(Clone, Debug)]
+pub(super) struct Issuer {
+    pub(super) name: String,
+    /// `iss` of its tokens.
+    pub(super) url: String,
+    keys: Keys,
+}
+
+#[derive(Clone, Debug)]
+enum Keys {
+    Fixed(Arc<Vec<Key>>),
+    Fetched(Arc<FetchedKeys>),
+}
+
+/// Why a token gives no identity.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum TokenError {
+    /// An issuer has signed it, and its time is over.
+    Expired,
+    Invalid(&'static str),
+}
+
+#[derive(Deserialize)]
+struct Claims {
+    /// Missing ones are refused with the other claims.
+    #[serde(default)]
+    sub: String,
+}
+
+/// `[[jwt]]` of the access rules.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct IssuerEntry {
+    /// The name in rules.
+    pub(super) name: String,
+    /// `iss` of its tokens.
+    issuer: String,
+    /// `aud` of those that are for this cluster.
+    audience: String,
+    /// Its public keys, as a JSON Web Key Set (RFC 7517).
+    keys: Option<String>,
+    /// The URL at which it publishes them.
+    #[serde(alias = "jwks_url", alias = "jwks_uri")]
+    keys_url: Option<String>,
+    /// The CAs (PEM) that the certificate at that URL is verified with, instead of the system's.
+    keys_ca: Option<String>,
+    /// Seconds for which a token is accepted after its end, and before its beginning: clocks
+    /// differ.
+    #[serde(default = "leeway_seconds")]
+    leeway_seconds: u64,
+}
+
+fn leeway_seconds() -> u64 {
+    LEEWAY_SECONDS
+}
+
+impl IssuerEntry {
+    /// What nodes before cluster version 6 would reject in this entry.
+    pub(super) fn newer_syntax(&self) -> Option<String> {
+        match &self.keys {
+            Some(keys) => keys
+                .contains('\u{feff}')
+                .then(|| "a byte order mark in keys".into()),
+            None => Some("keys_url".into()),
+        }
+    }
+
+    /// Reads the keys, or their URL; an error says what is expected.
+    pub(super) fn read(self) -> Result<Issuer, String> {
+        let expected = Expected {
+            issuer: self.issuer.clone(),
+            audience: self.audience,
+            leeway_seconds: self.leeway_seconds,
+        };
+        let keys = match (self.keys, self.keys_url, self.keys_ca) {
+            (Some(keys), None, None) if SecureUrl::parse(&keys).is_ok() => {
+                return Err("keys is a URL; write keys_url instead".into());
+            }
+            (Some(keys), None, None) => {
+                let keys = expected
+                    .keys(&keys)
+                    .map_err(|fault| format!("keys {fault}"))?;
+                Keys::Fixed(Arc::new(keys))
+            }
+            (None, Some(url), cas) => {
+                let url = SecureUrl::parse(&url).map_err(|fault| format!("keys_url: {fault}"))?;
+                let cas = cas
+                    .map(|text| certificates_in("keys_ca", &text))
+                    .transpose();
+                let cas = cas.map_err(|error| format!("{error}; paste the PEM text of the CA"))?;
+                let cas = cas.unwrap_or_default();
+                Keys::Fetched(FetchedKeys::new(KeySource { url, cas, expected }))
+            }
+            (Some(_), None, Some(_)) => return Err("keys_ca is only for keys_url".into()),
+            (Some(_), Some(_), _) => return Err("expected keys or keys_url, not both".into()),
+            (None, None, _) => {
+                return Err(
+                    "expected keys_url with the URL of the issuer's JSON Web Key Set, or \
+                            keys with its content"
+                        .into(),
+                );
+            }
+        };
+        Ok(Issuer {
+            name: self.name,
+            url: self.issuer,
+            keys,
+        })
+    }
+}
+
+impl Issuer {
+    fn keys(&self) -> Arc<Vec<Key>> {
+        match &self.keys {
+            Keys::Fixed(keys) => Arc::clone(keys),
+            Keys::Fetched(fetched) => fetched.current(),
+        }
+    }
+
+    fn fetched(&self) -> Option<&Arc<FetchedKeys>> {
+        match &self.keys {
+            Keys::Fixed(_) => None,
+            Keys::Fetched(fetched) => Some(fetched),
+        }
+    }
+}
+
+impl Access {
+    /// Starts to fetch the keys of issuers with a URL, and takes over those that `previous` has
+    /// already. Copies are kept in the directory `cache`.
+    pub(super) fn follow_keys(&mut self, previous: Option<&Self>, cache: Option<&Path>) {
+        for issuer in &mut self.issuers {
+            let Keys::Fetched(fetched) = &mut issuer.keys else {
+                continue;
+            };
+            match previous.and_then(|previous| previous.fetched_like(fetched)) {
+                Some(running) => *fetched = Arc::clone(running),
+                None => fetched.follow(cache),
+            }
+        }
+    }
+
+    /// Fetches once from each URL that `previous` does not have; returns a line for each failure.
+    #[doc(hidden)]
+    pub async fn try_new_key_urls(&self, previous: &Self) -> Vec<String> {
+        let attempts = self.issuers.iter().map(|issuer| async move {
+            let fetched = issuer.fetched()?;
+            if previous.fetched_like(fetched).is_some() {
+                return None;
+            }
+            let error = fetched.source.fetch().await.err()?;
+            Some(format!("jwt {:?}: {error:#}", issuer.name))
+        });
+        join_all(attempts).await.into_iter().flatten().collect()
+    }
+
+    fn fetched_like(&self, other: &FetchedKeys) -> Option<&Arc<FetchedKeys>> {
+        let mut all = self.issuers.iter().filter_map(Issuer::fetched);
+        all.find(|fetched| fetched.source == other.source)
+    }
+}
+
+/// The name of whoever a token was issued for, `ISSUER:SUBJECT`; or why the token is not
+/// accepted.
+pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenError> {
+    use TokenError::{Expired, Invalid};
+    let unknown = Invalid("the token is unknown to this cluster, or was removed");
+    let Ok(header) = decode_header(token) else {
+        return Err(unknown);
+    };
+    let mut reason = None;
+    for issuer in issuers {
+        let keys = issuer.keys();
+        for key in keys.iter().filter(|key| key.may_be(header.kid.as_deref())) {
+            // The signature is verified first: any other reason is about a token of this key.
+            reason = Some(match decode::<Claims>(token, &key.key, &key.validation) {
+                Ok(token) if is_valid(&token.claims.sub) => {
+                    return Ok(format!("{}:{}", issuer.name, token.claims.sub));
+                }
+                Ok(_) => Invalid(
+                    "the token's subject is empty, has control characters, or exceeds 4096 bytes",
+                ),
+                Err(error) => match error.kind() {
+                    ErrorKind::ExpiredSignature => Expired,
+                    ErrorKind::ImmatureSignature => Invalid("the token is not valid yet"),
+                    ErrorKind::InvalidAudience => Invalid("the token is for another audience"),
+                    ErrorKind::InvalidIssuer => Invalid("the token is from another issuer"),
+                    ErrorKind::MissingRequiredClaim(_) | ErrorKind::InvalidClaimFormat(_) => {
+                        Invalid("the token is missing one of the claims iss, aud, exp and sub")
+                    }
+                    _ => continue,
+                },
+            });
+        }
+    }
+    Err(
+        reason.unwrap_or_else(|| match claimed(issuers, token).next() {
+            Some(issuer) if issuer.keys().is_empty() => Invalid(
+                "this node could not fetch the keys of the token's issuer yet; its log says why",
+            ),
+            Some(_) => Invalid("the token is not signed by any known key of its issuer"),
+            None => unknown,
+        }),
+    )
+}
+
+/// If a token names a key that its issuer may have published since the last fetch: a future that
+/// ends when it is worth verifying the token again.
+pub(super) fn missing_key(issuers: &[Issuer], token: &str) -> Option<BoxFuture<'static, ()>> {
+    let id = decode_header(token).ok()?.kid;
+    let fetched = claimed(issuers, token).filter_map(Issuer::fetched);
+    let lacking = fetched.filter(|fetched| !fetched.has(id.as_deref()));
+    let waits: Vec<_> = lacking
+        .map(|fetched| Arc::clone(fetched).look_for(id.clone()))
+        .collect();
+    (!waits.is_empty()).then(|| join_all(waits).map(drop).boxed())
+}
+
+/// The issuers that a token says it is from. Nothing has verified that.
+fn claimed<'a>(issuers: &'a [Issuer], token: &str) -> impl Iterator<Item = &'a Issuer> + use<'a> {
+    #[derive(Deserialize)]
+    struct Origin {
+        iss: String,
+    }
+    let url = insecure_decode_claims(token)
+        .ok()
+        .map(|origin: Origin| origin.iss);
+    issuers
+        .iter()
+        .filter(move |issuer| Some(&issuer.url) == url.as_ref())
+}
+
+fn is_valid(subject: &str) -> bool {
+    (1..=SUBJECT_BYTES).contains(&subject.len()) && !subject.contains(char::is_control)
+}

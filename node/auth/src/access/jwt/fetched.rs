@@ -1,0 +1,209 @@
+//! Keys that a node fetches from the URL at which their issuer publishes them.
+//!
+//! Each node fetches for itself: at its start, periodically, and when a token names an unknown key.
+//! Invariants:
+//!
+//! - only a usable set replaces the current one, and the last is kept on disk for the next start;
+//! - a request with a known key never waits for the issuer;
+//! - whatever callers send, they cause at most one fetch per [`DEMAND_INTERVAL`].
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow, ensure};
+use arc_swap::ArcSwap;
+use rustls::pki_types::CertificateDer;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep, timeout},
+};
+use weir_core::{
+    task::{spawn, spawn_blocking},
+    text_file,
+};
+
+use super::keys::{Expected, Key};
+use crate::{
+    access::{
+        https::{self, SecureUrl},
+        token_hash,
+    },
+    tls::authority::{self, PUBLIC},
+};
+
+/// Interval of fetches, and so the time for which a key that was withdrawn is still accepted.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The same after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Least pause between two fetches for unknown keys, which anybody can name.
+pub(super) const DEMAND_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Most keys in a set. A token without a key id is tried against each.
+const MAX_KEYS: usize = 100;
+
+/// Everything in the rules that fetched keys depend on.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct KeySource {
+    pub(super) url: SecureUrl,
+    pub(super) cas: Vec<CertificateDer<'static>>,
+    pub(super) expected: Expected,
+}
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(super) struct FetchedKeys {
+    pub(super) source: KeySource,
+    keys: ArcSwap<Vec<Key>>,
+    /// Held during a fetch, so that there is one at a time and others can wait for its end.
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default, Debug)]
+struct State {
+    /// The copy on disk, and its content.
+    file: Option<PathBuf>,
+    saved: String,
+    /// End of the last fetch for an unknown key.
+    demanded: Option<Instant>,
+}
+
+impl KeySource {
+    /// The set as text, and its keys.
+    pub(super) async fn fetch(&self) -> anyhow::Result<(String, Vec<Key>)> {
+        let fetch = async {
+            let json = text_file::decode(&self.url.get(&self.cas, None).await?)?;
+            let keys = self.expected.keys(&json);
+            let keys = keys.map_err(|fault| anyhow!("the response {fault}"))?;
+            ensure!(
+                keys.len() <= MAX_KEYS,
+                "the response has more than {MAX_KEYS} keys"
+            );
+            Ok((json, keys))
+        };
+        fetch
+            .await
+            .with_context(|| format!("cannot fetch keys from {}", self.url))
+    }
+}
+
+impl FetchedKeys {
+    /// Without keys yet. Calls nobody.
+    pub(super) fn new(source: KeySource) -> Arc<Self> {
+        Arc::new(Self {
+            source,
+            keys: ArcSwap::default(),
+            state: Arc::default(),
+        })
+    }
+
+    pub(super) fn current(&self) -> Arc<Vec<Key>> {
+        self.keys.load_full()
+    }
+
+    pub(super) fn has(&self, id: Option<&str>) -> bool {
+        self.keys.load().iter().any(|key| key.may_be(id))
+    }
+
+    /// Loads the copy in the directory `cache`, and then refreshes the keys until they are dropped.
+    pub(super) fn follow(self: &Arc<Self>, cache: Option<&Path>) {
+        // Locked before any request can see the keys, so that the first one waits for the copy.
+        let Ok(mut state) = Arc::clone(&self.state).try_lock_owned() else {
+            return;
+        };
+        let name = token_hash(&self.source.url.with_query());
+        state.file = cache.map(|cache| cache.join(format!("{name}.json")));
+        let this = Arc::clone(self);
+        spawn(async move {
+            this.load(&mut state).await;
+            let weak = Arc::downgrade(&this);
+            drop((state, this));
+            refresh_periodically(weak).await;
+        });
+    }
+
+    /// Fetches the set if it lacks a key and the rate limit allows it, or waits for a fetch in
+    /// progress.
+    pub(super) async fn look_for(self: Arc<Self>, id: Option<String>) {
+        let look = async {
+            let mut state = Arc::clone(&self.state).lock_owned().await;
+            let is_due = state
+                .demanded
+                .is_none_or(|at| at.elapsed() >= DEMAND_INTERVAL);
+            if is_due && !self.has(id.as_deref()) {
+                // In a task: a caller that disconnects must not cancel it, or evade the limit.
+                let fetch = spawn(async move {
+                    self.refresh(&mut state).await;
+                    state.demanded = Some(Instant::now());
+                });
+                drop(fetch.await);
+            }
+        };
+        drop(timeout(https::TIMEOUT, look).await);
+    }
+
+    async fn load(&self, state: &mut State) {
+        let Some(file) = state.file.clone() else {
+            return;
+        };
+        // A copy that is missing or damaged is replaced by the next fetch.
+        if let Ok(Ok(json)) = spawn_blocking(move || text_file::read(&file)).await
+            && let Ok(keys) = self.source.expected.keys(&json)
+        {
+            self.keys.store(Arc::new(keys));
+            state.saved = json;
+        }
+    }
+
+    /// Returns `true` if the fetch has succeeded.
+    async fn refresh(&self, state: &mut State) -> bool {
+        let (json, keys) = match self.source.fetch().await {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                let kept_keys = self.keys.load().len();
+                let error = format!("{error:#}");
+                tracing::warn!(?error, kept_keys, "cannot refresh the keys of an issuer");
+                return false;
+            }
+        };
+        let count = keys.len();
+        self.keys.store(Arc::new(keys));
+        if json != state.saved {
+            tracing::info!(url = %self.source.url, keys = count, "fetched the keys of an issuer");
+            match save(state.file.clone(), json.clone()).await {
+                Ok(()) => state.saved = json,
+                Err(error) => tracing::warn!("cannot save the keys for the next start: {error:#}"),
+            }
+        }
+        true
+    }
+}
+
+async fn refresh_periodically(keys: Weak<FetchedKeys>) {
+    while let Some(keys) = keys.upgrade() {
+        let has_succeeded = keys.refresh(&mut *keys.state.lock().await).await;
+        drop(keys);
+        sleep(if has_succeeded {
+            REFRESH_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        })
+        .await;
+    }
+}
+
+async fn save(file: Option<PathBuf>, json: String) -> anyhow::Result<()> {
+    let Some(file) = file else {
+        return Ok(());
+    };
+    spawn_blocking(move || {
+        file.parent().map(fs::create_dir_all).transpose()?;
+        authority::write(&file, &json, PUBLIC)
+    })
+    .await?
+}

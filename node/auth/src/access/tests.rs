@@ -1,0 +1,290 @@
+//! Protects: the first rule that fits decides, in the right instance and on the right port;
+//! refusals say what to do; no credentials pass that are not the cluster's.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderMap, Uri, header::AUTHORIZATION};
+use tokio::{sync::watch, time::sleep};
+use weir_core::ClusterId;
+use weir_state::ClusterState;
+
+use super::{Access, AccessSource, Denied, Identity, Permission, Permit, token_hash};
+use crate::tls::CertificateNames;
+
+const PORT: u16 = 8980;
+
+fn certificate(name: &str) -> Identity {
+    Identity::Certificate(Arc::new(CertificateNames {
+        alternative: vec![name.into()],
+        common: Some("runner".into()),
+        issuer: Some("build CA".into()),
+    }))
+}
+
+fn token(name: &str) -> Identity {
+    Identity::Token(name.into())
+}
+
+fn may(rules: &str, identity: &Identity, instance: &str) -> Option<Permission> {
+    let access = Access::parse(rules).unwrap();
+    access.decide(identity, PORT, instance).may
+}
+
+#[test]
+fn the_first_rule_that_fits_decides() {
+    let rules = format!(
+        r#"
+        rule = [
+            {{ who = "certificate:*.ci.example", may = "push" }},
+            {{ who = ["token:laptops", "ca:build *"], may = "store" }},
+            {{ who = "anyone", instance = "secret", may = "nothing" }},
+            {{ who = "anyone", port = 8983, may = "push" }},
+            {{ who = "anyone", may = "pull" }},
+        ]
+        token = [{{ name = "laptops", sha256 = "{}" }}]
+        "#,
+        token_hash("t")
+    );
+    let ci = certificate("7.ci.example");
+    for (identity, instance, expected) in [
+        (&ci, "", Some(Permission::Push)),
+        (&ci, "secret", Some(Permission::Push)),
+        (&certificate("ci.example"), "", Some(Permission::Store)),
+        (&token("laptops"), "secret/a", Some(Permission::Store)),
+        (&token("other"), "secret/a", None),
+        (&Identity::Anonymous, "secret", None),
+        (&Identity::Anonymous, "secrets", Some(Permission::Pull)),
+        (&Identity::Anonymous, "", Some(Permission::Pull)),
+    ] {
+        assert_eq!(
+            may(&rules, identity, instance),
+            expected,
+            "{identity} in {instance:?}"
+        );
+    }
+    let access = Access::parse(&rules).unwrap();
+    let other_port = access.decide(&Identity::Anonymous, 8983, "");
+    assert_eq!(
+        (other_port.may, other_port.rule),
+        (Some(Permission::Push), Some(4))
+    );
+    // Nothing is allowed by nobody's silence.
+    let only_ci = r#"rule = [{ who = "certificate:ci", may = "admin" }]"#;
+    assert_eq!(may(only_ci, &Identity::Anonymous, ""), None);
+    assert_eq!(may("", &Identity::Anonymous, ""), Some(Permission::Admin));
+}
+
+#[test]
+fn a_refusal_says_who_may_do_what_and_why() {
+    let rules = r#"
+        rule = [
+            { who = "certificate:ci", may = "pull" },
+            { who = "ca:*", may = "pull", denied = "skip" },
+        ]
+    "#;
+    let access = Access::parse(rules).unwrap();
+    let check = |identity: &Identity, right| {
+        let verdict = access.decide(identity, PORT, "main");
+        verdict.check(right, identity, "main")
+    };
+    let Err(Denied::Forbidden(why)) = check(&certificate("ci"), Permission::Push) else {
+        panic!("it may push");
+    };
+    assert_eq!(
+        why,
+        "certificate:ci may not push in instance \"main\", only pull: access rule 1 says so"
+    );
+    assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
+    assert_eq!(check(&certificate("x"), Permission::Pull), Ok(Permit::Keep));
+    // A change of the cluster is never passed over: it is refused.
+    let admin = check(&certificate("x"), Permission::Admin);
+    assert!(matches!(admin, Err(Denied::Forbidden(_))), "{admin:?}");
+    let anonymous = check(&Identity::Anonymous, Permission::Pull);
+    assert!(matches!(anonymous, Err(Denied::Unauthenticated(_))));
+    let wrong = check(&Identity::Rejected("no such token"), Permission::Pull);
+    assert_eq!(wrong, Err(Denied::Unauthenticated("no such token".into())));
+}
+
+#[test]
+fn rights_are_read_as_people_write_them() {
+    let parse =
+        |written: &str| Access::parse(&format!("rule = [{{ who = 'anyone', may = {written} }}]"));
+    for (written, expected, is_newer) in [
+        ("'nothing'", None, false),
+        ("'store'", Some(Permission::Store), false),
+        ("'none'", None, true),
+        ("'read'", Some(Permission::Pull), true),
+        ("'write'", Some(Permission::Push), true),
+        ("'Push'", Some(Permission::Push), true),
+        ("' ADMIN '", Some(Permission::Admin), true),
+        ("['pull']", Some(Permission::Pull), true),
+        ("['push', 'read']", Some(Permission::Push), true),
+    ] {
+        let access = parse(written).unwrap();
+        let read = (access.rules[0].may, access.newer_syntax.is_some());
+        assert_eq!(read, (expected, is_newer), "{written}");
+    }
+    for (written, cause) in [
+        (
+            "'all'",
+            r#"rule 1: may = "all": expected "nothing", "pull", "store", "push" or "admin""#,
+        ),
+        ("['nothing', 'push']", "beside a permission"),
+        ("[]", "empty list"),
+        ("true", "expected a string, or a list"),
+    ] {
+        let error = parse(written).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+    for (age, is_newer) in [("30d", false), ("30 days", true), ("2w", true)] {
+        let access = Access::parse(&format!(
+            "instance = [{{ name = 'kv', max_age = '{age}' }}]"
+        ));
+        assert_eq!(access.unwrap().newer_syntax.is_some(), is_newer, "{age}");
+    }
+}
+
+#[test]
+fn an_expired_token_reads_what_anybody_may_and_writes_nothing() {
+    for (rule, pull, push) in [
+        ("who = 'anyone', may = 'pull'", Some(Permit::Keep), None),
+        ("who = 'anyone', may = 'push'", Some(Permit::Keep), None),
+        (
+            "who = 'anyone', may = 'pull', denied = 'skip'",
+            Some(Permit::Keep),
+            Some(Permit::Skip),
+        ),
+        ("who = 'token:*', may = 'push'", None, None),
+    ] {
+        let access = Access::parse(&format!("rule = [{{ {rule} }}]")).unwrap();
+        let verdict = access.decide(&Identity::Expired, PORT, "");
+        for (right, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
+            match (verdict.check(right, &Identity::Expired, ""), expected) {
+                (Err(Denied::Unauthenticated(why)), None) => assert!(why.contains("has expired")),
+                (found, _) => assert_eq!(found, Ok(expected.unwrap()), "{rule}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn tokens_are_found_in_every_place_where_clients_put_them() {
+    let text = format!(
+        r#"
+        rule = [{{ who = "token:ci", may = "push" }}]
+        token = [{{ name = "ci", sha256 = "{}" }}]
+        "#,
+        token_hash("se?cret>")
+    );
+    let access = Access::parse(&text).unwrap();
+    let identify = |header: Option<&str>, uri: &str| {
+        let mut headers = HeaderMap::new();
+        if let Some(header) = header {
+            headers.insert(AUTHORIZATION, header.parse().unwrap());
+        }
+        access.identify(
+            &certificate("machine"),
+            &headers,
+            &Uri::try_from(uri).unwrap(),
+        )
+    };
+    // "user:se?cret>" in both alphabets, with and without padding.
+    for header in [
+        "Bearer se?cret>",
+        "bearer  se?cret>",
+        "Basic dXNlcjpzZT9jcmV0Pg==",
+        "basic dXNlcjpzZT9jcmV0Pg",
+    ] {
+        assert_eq!(identify(Some(header), "/"), token("ci"), "{header}");
+    }
+    assert_eq!(
+        identify(None, "https://u:se%3Fcret@host/"),
+        identify(Some("Bearer x"), "/")
+    );
+    assert_eq!(identify(None, "https://host/"), certificate("machine"));
+    for header in [
+        "",
+        "Bearer",
+        "Bearer x",
+        "Digest x",
+        "Basic x",
+        "Basic dXNlcg==",
+    ] {
+        let identity = identify(Some(header), "/");
+        assert!(
+            matches!(identity, Identity::Rejected(_)),
+            "{header}: {identity}"
+        );
+    }
+}
+
+/// A proxy in front may have asked for them, and passes them on.
+#[test]
+fn without_rules_credentials_of_others_are_no_obstacle() {
+    let mut headers = HeaderMap::new();
+    headers.insert(AUTHORIZATION, "Basic dXNlcjpwYXNz".parse().unwrap());
+    let identify = |rules| {
+        let access = Access::parse(rules).unwrap();
+        access.identify(&Identity::Anonymous, &headers, &Uri::from_static("/"))
+    };
+    assert_eq!(identify(""), Identity::Anonymous);
+    let rules = r#"rule = [{ who = "anyone", may = "pull" }]"#;
+    assert!(matches!(identify(rules), Identity::Rejected(_)));
+}
+
+#[test]
+fn a_document_that_makes_no_sense_is_refused() {
+    for (text, why) in [
+        ("rul = []", "unknown field"),
+        (r#"rule = [{ who = "anyone", may = "all" }]"#, "may"),
+        (
+            r#"rule = [{ who = "ci", may = "pull" }]"#,
+            "rule 1: who = \"ci\": expected",
+        ),
+        (
+            r#"rule = [{ who = "ca:", may = "pull" }]"#,
+            "expected a name after ca:",
+        ),
+        (
+            r#"rule = [{ who = "ca:*a*", may = "pull" }]"#,
+            "one * at most",
+        ),
+        (r#"rule = [{ who = [], may = "pull" }]"#, "names nobody"),
+        (
+            r#"rule = [{ who = "token:x", may = "pull" }]"#,
+            "weir access token create x",
+        ),
+        (
+            r#"token = [{ name = "a b", sha256 = "" }]"#,
+            "expected a name of letters",
+        ),
+        (
+            r#"token = [{ name = "a", sha256 = "12" }]"#,
+            "64 hexadecimal digits",
+        ),
+    ] {
+        let error = Access::parse(text).unwrap_err().to_string();
+        assert!(error.contains(why), "{text}: {error}");
+    }
+    let twice = format!(r#"{{ name = "a", sha256 = "{}" }}"#, token_hash("t"));
+    let error = Access::parse(&format!("token = [{twice}, {twice}]")).unwrap_err();
+    assert!(error.to_string().contains("two of this name"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_that_change_while_a_node_starts_are_applied() {
+    let (states, watched) = watch::channel(Arc::new(ClusterState {
+        cluster: Some(ClusterId(1)),
+        ..ClusterState::default()
+    }));
+    let source = AccessSource::follow(watched);
+    states.send_modify(|state| {
+        let access = &mut Arc::make_mut(state).access;
+        access.text = "rule = [{ who = 'anyone', may = 'pull' }]".into();
+        access.revision = 7;
+    });
+    sleep(Duration::from_secs(1)).await;
+    let rules = source.now().unwrap().rules;
+    let verdict = rules.decide(&Identity::Anonymous, PORT, "");
+    assert_eq!(verdict.may, Some(Permission::Pull));
+}

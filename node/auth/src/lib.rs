@@ -1,0 +1,5 @@
+//! Who is calling and what they may do: [`tls`] has the certificates, and [`access`] the rules.
+//! Internal to Weir, except for what `weir_node` exports.
+
+pub mod access;
+pub mod tls;

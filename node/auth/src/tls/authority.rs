@@ -1,0 +1,286 @@
+//! A certificate authority in a folder, for those who have none.
+//!
+//! ```text
+//! DIR/
+//!   ca.pem      certificate of the CA: for clients, and tls.client_ca
+//!   ca.key      its private key
+//!   issued.pem  all certificates that it has issued, so that earlier ones can be revoked
+//!   crl.pem     revoked certificates: for tls.client_crl
+//! ```
+//!
+//! Private keys are for their owner alone. Files are replaced in one step, so that a
+//! node that reads them meanwhile finds the old or the new one.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context, ensure};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber,
+};
+use rustls::pki_types::CertificateDer;
+use x509_parser::{
+    parse_x509_certificate, parse_x509_crl, pem::parse_x509_pem,
+    revocation_list::CertificateRevocationList,
+};
+
+use super::{CertificateNames, read_certificates};
+
+/// Common name of these CAs, before the suffix that makes each unique.
+pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
+
+const CA_CERTIFICATE: &str = "ca.pem";
+const CA_KEY: &str = "ca.key";
+const ISSUED: &str = "issued.pem";
+const REVOKED: &str = "crl.pem";
+
+/// Permissions of certificates, and of what holds a private key.
+pub const PUBLIC: u32 = 0o644;
+pub const PRIVATE: u32 = 0o600;
+
+pub const DAY: Duration = Duration::from_secs(86_400);
+/// Lifetime of the CA, and of its revocation lists.
+pub const CA_DAYS: u32 = 3_650;
+/// Validity before the time of issue, for machines whose clock is slow.
+const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
+
+/// `true` for a name whose certificate would take the place of a file of the CA.
+pub fn is_reserved(name: &str) -> bool {
+    let own = [CA_CERTIFICATE, CA_KEY, ISSUED, REVOKED].map(Path::new);
+    own.iter()
+        .any(|file| file.file_stem() == Some(name.as_ref()))
+}
+
+/// A certificate authority.
+pub struct Authority {
+    dir: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// `true` for the file in which a CA keeps copies of what it has issued.
+pub fn is_record(file: &Path) -> bool {
+    file.ends_with(ISSUED)
+}
+
+/// Purpose of a certificate. It is refused for anything else.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    Server,
+    Client,
+}
+
+/// A certificate and its private key, both PEM.
+pub struct Issued {
+    pub certificate: String,
+    pub key: String,
+}
+
+impl Authority {
+    /// `true` if the folder holds a CA.
+    pub fn is_in(dir: &Path) -> bool {
+        dir.join(CA_KEY).exists()
+    }
+
+    /// Opens the CA in a folder, or creates one.
+    pub fn open(dir: &Path) -> anyhow::Result<Self> {
+        let (certificate, key) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
+        if !Self::is_in(dir) {
+            ensure!(
+                !certificate.exists(),
+                "{} has no key beside it: name the directory of the CA that issued your \
+                 certificates, or an empty one for a new CA",
+                certificate.display()
+            );
+            create(dir)?;
+        }
+        let key = KeyPair::from_pem(&read(&key)?)
+            .with_context(|| format!("{} is not a private key", key.display()))?;
+        let issuer = Issuer::from_ca_cert_pem(&read(&certificate)?, key)
+            .with_context(|| format!("{} is not a certificate", certificate.display()))?;
+        let dir = dir.to_owned();
+        let authority = Self { dir, issuer };
+        if !authority.revoked().exists() {
+            authority.write_revoked(Vec::new())?;
+        }
+        Ok(authority)
+    }
+
+    /// The CA's own certificate.
+    pub fn certificate(&self) -> PathBuf {
+        self.dir.join(CA_CERTIFICATE)
+    }
+
+    /// The list of revoked certificates. It is there from the beginning, so that nodes can be
+    /// told of it.
+    pub fn revoked(&self) -> PathBuf {
+        self.dir.join(REVOKED)
+    }
+
+    /// Issues a certificate for these names: of hosts, IP addresses, or people.
+    pub fn issue_for(
+        &self,
+        purpose: Purpose,
+        names: &[String],
+        lifetime: Duration,
+    ) -> anyhow::Result<Issued> {
+        let mut params = CertificateParams::new(names)?;
+        set_validity(&mut params, lifetime);
+        let first = names.first().context("a certificate needs a name")?;
+        params.distinguished_name.push(DnType::CommonName, first);
+        params.extended_key_usages = vec![match purpose {
+            Purpose::Server => ExtendedKeyUsagePurpose::ServerAuth,
+            Purpose::Client => ExtendedKeyUsagePurpose::ClientAuth,
+        }];
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?.pem();
+        let issued = self.dir.join(ISSUED);
+        let before = match issued.exists() {
+            true => read(&issued)?,
+            false => String::new(),
+        };
+        write(&issued, &(before + &certificate), PUBLIC)?;
+        Ok(Issued {
+            certificate,
+            key: key.serialize_pem(),
+        })
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn issue(&self, purpose: Purpose, names: &[String], days: u32) -> anyhow::Result<Issued> {
+        self.issue_for(purpose, names, days * DAY)
+    }
+
+    /// Revokes every certificate that was issued for a name; returns their number.
+    pub fn revoke_name(&self, name: &str) -> anyhow::Result<usize> {
+        let issued = self.dir.join(ISSUED);
+        let all = match issued.exists() {
+            true => read_certificates(&issued)?,
+            false => Vec::new(),
+        };
+        let is_it = |certificate: &CertificateDer<'_>| {
+            let known = CertificateNames::of(certificate);
+            known.common.as_deref() == Some(name)
+        };
+        let found: Vec<_> = all.into_iter().filter(is_it).collect();
+        if !found.is_empty() {
+            self.revoke(&found)?;
+        }
+        Ok(found.len())
+    }
+
+    /// Adds certificates to the list of revoked ones.
+    pub fn revoke(&self, certificates: &[CertificateDer<'_>]) -> anyhow::Result<()> {
+        let mut revoked_certs = self.revoked_before()?;
+        for certificate in certificates {
+            let (_, parsed) = parse_x509_certificate(certificate)?;
+            let serial_number = SerialNumber::from_slice(parsed.raw_serial());
+            if revoked_certs
+                .iter()
+                .any(|known| known.serial_number == serial_number)
+            {
+                continue;
+            }
+            revoked_certs.push(RevokedCertParams {
+                serial_number,
+                revocation_time: SystemTime::now().into(),
+                reason_code: None,
+                invalidity_date: None,
+            });
+        }
+        self.write_revoked(revoked_certs)
+    }
+
+    fn write_revoked(&self, revoked_certs: Vec<RevokedCertParams>) -> anyhow::Result<()> {
+        let now = SystemTime::now();
+        let list = CertificateRevocationListParams {
+            this_update: now.into(),
+            next_update: (now + CA_DAYS * DAY).into(),
+            crl_number: SerialNumber::from(revoked_certs.len() as u64),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        write(
+            &self.revoked(),
+            &list.signed_by(&self.issuer)?.pem()?,
+            PUBLIC,
+        )
+    }
+
+    fn revoked_before(&self) -> anyhow::Result<Vec<RevokedCertParams>> {
+        let text = read(&self.revoked())?;
+        let (_, pem) = parse_x509_pem(text.as_bytes())?;
+        let (_, list): (_, CertificateRevocationList<'_>) = parse_x509_crl(&pem.contents)?;
+        let revoked = list
+            .iter_revoked_certificates()
+            .map(|revoked| RevokedCertParams {
+                serial_number: SerialNumber::from_slice(revoked.raw_serial()),
+                revocation_time: revoked.revocation_date.to_datetime(),
+                reason_code: None,
+                invalidity_date: None,
+            });
+        Ok(revoked.collect())
+    }
+}
+
+fn create(dir: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let mut params = ca(CA_NAME);
+    set_validity(&mut params, CA_DAYS * DAY);
+    let key = KeyPair::generate()?;
+    let certificate = params.self_signed(&key)?;
+    write(&dir.join(CA_CERTIFICATE), &certificate.pem(), PUBLIC)?;
+    // Last: a CA is there once its key is.
+    write(&dir.join(CA_KEY), &key.serialize_pem(), PRIVATE)
+}
+
+/// Parameters of a CA that issues leaf certificates alone, and does not expire. Its name gets a
+/// random suffix, since verifiers find the revocation list of a CA by its subject.
+pub(super) fn ca(name: &str) -> CertificateParams {
+    let name = format!("{name} {:016x}", rand::random::<u64>());
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
+    let now = SystemTime::now();
+    params.not_before = (now - CLOCK_SKEW).into();
+    params.not_after = (now + lifetime).into();
+}
+
+/// Reads a file as text.
+pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Writes a file in one step and durably, with these permissions.
+pub fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let new = path.with_extension("new");
+    let writing = || -> io::Result<()> {
+        // One that was left by a crash may have other permissions.
+        match fs::remove_file(&new) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut options = OpenOptions::new();
+        let options = options.write(true).create_new(true).mode(mode);
+        let mut file = options.open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+    };
+    writing().with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,140 @@
+//! Validation of the files of `[tls]`, for `weir check-config`.
+
+use std::path::Path;
+
+use weir_core::types::units::display::time_text;
+use weir_net::pem::PemFile;
+use x509_parser::{
+    certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate, time::ASN1Time,
+};
+
+use crate::tls::{ClusterCa, Tls, TlsConfig, TlsError, read_certificates, read_identity};
+
+/// Seconds before the expiry of a certificate from which on it gets a warning.
+const EXPIRY_NOTICE: i64 = 30 * 86_400;
+
+/// The result of [`check`]. Each message begins with the key that it is about.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct TlsFindings {
+    /// Faults with which the node does not start.
+    pub errors: Vec<String>,
+    /// Faults with which the node starts, and clients cannot connect, now or soon.
+    pub warnings: Vec<String>,
+}
+
+/// Reads every file of the section as a node would, and reports the faults of all of them.
+#[must_use]
+pub fn check(config: &TlsConfig) -> TlsFindings {
+    let mut findings = TlsFindings::default();
+    if let Some(path) = &config.certificate {
+        match read_identity(path, config.key.as_ref().unwrap_or(path)) {
+            Ok((chain, _)) => findings.check_chain(path, &parse(&chain)),
+            Err(error) => findings.error("tls.certificate", error),
+        }
+    }
+    if let Some(path) = &config.client_ca
+        && let Err(error) = read_certificates(path)
+    {
+        findings.error("tls.client_ca", error);
+    }
+    if let Some(path) = &config.client_crl
+        && let Err(error) = PemFile::read(path).and_then(|file| file.crls())
+    {
+        findings.error("tls.client_crl", error);
+    }
+    if findings.errors.is_empty() {
+        match load(config) {
+            Ok(warning) => {
+                let warning = warning.map(|text| format!("tls.client_ca: {text}"));
+                findings.warnings.extend(warning);
+            }
+            Err(error) => findings.errors.push(format!("tls: {error:#}")),
+        }
+    }
+    findings
+}
+
+/// Loads the files together. With `tls.names`, any certificate will do to check the others.
+fn load(config: &TlsConfig) -> anyhow::Result<Option<String>> {
+    let issue = || ClusterCa::create()?.issue_for_clients(vec!["localhost".into()]);
+    let issued = config.is_issued().then(issue).transpose()?;
+    Ok(Tls::load(config, issued)?.and_then(|tls| tls.warning()))
+}
+
+fn parse(chain: &[impl AsRef<[u8]>]) -> Vec<X509Certificate<'_>> {
+    let parsed = chain.iter().map(|der| parse_x509_certificate(der.as_ref()));
+    parsed.flatten().map(|(_, parsed)| parsed).collect()
+}
+
+impl TlsFindings {
+    fn error(&mut self, key: &str, error: TlsError) {
+        let error = anyhow::Error::from(error);
+        self.errors.push(format!("{key}: {error:#}"));
+    }
+
+    fn check_chain(&mut self, path: &Path, chain: &[X509Certificate<'_>]) {
+        let mut warn = |subject: &str, fault: &str| {
+            let text = format!("tls.certificate: {subject} in {} {fault}", path.display());
+            self.warnings.push(text);
+        };
+        let Some((leaf, issuers)) = chain.split_first() else {
+            return;
+        };
+        let faults = [validity_fault(leaf), name_fault(leaf), usage_fault(leaf)];
+        for fault in faults.iter().flatten() {
+            warn("the certificate", fault);
+        }
+        for issuer in issuers {
+            if let Some(fault) = validity_fault(issuer) {
+                warn(
+                    &format!("the CA {:?}", issuer.subject().to_string()),
+                    &fault,
+                );
+            }
+        }
+    }
+}
+
+fn validity_fault(certificate: &X509Certificate<'_>) -> Option<String> {
+    let now = ASN1Time::now().timestamp();
+    let validity = certificate.validity();
+    let (start, end) = (
+        validity.not_before.timestamp(),
+        validity.not_after.timestamp(),
+    );
+    let text = |second: i64| time_text(u64::try_from(second).unwrap_or_default());
+    if end < now {
+        Some(format!(
+            "expired at {}, so clients reject it; renew it",
+            text(end)
+        ))
+    } else if now < start {
+        Some(format!(
+            "is not valid before {}; check the clock",
+            text(start)
+        ))
+    } else {
+        (end - now < EXPIRY_NOTICE).then(|| format!("expires at {}; renew it", text(end)))
+    }
+}
+
+fn name_fault(certificate: &X509Certificate<'_>) -> Option<String> {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let mut names = names.iter().flat_map(|names| &names.value.general_names);
+    let has_host =
+        names.any(|name| matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_)));
+    (!has_host).then(|| {
+        "has no host name or address in subjectAltName, and most clients ignore the common name; \
+         issue it again with subjectAltName=DNS:NAME, or use `weir certs server NAME`"
+            .into()
+    })
+}
+
+fn usage_fault(certificate: &X509Certificate<'_>) -> Option<String> {
+    let usage = certificate.extended_key_usage().ok()??.value;
+    (!usage.server_auth && !usage.any).then(|| {
+        "is not for servers (its extendedKeyUsage lacks serverAuth), so clients reject it; use \
+         one of `weir certs server NAME`"
+            .into()
+    })
+}

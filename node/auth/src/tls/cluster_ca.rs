@@ -1,0 +1,257 @@
+//! The CA of a cluster as a node stores it (`ca.pem`), and how each phase of a rotation changes it.
+//!
+//! ```text
+//! certificate, key    the current CA, which signs this node's certificate
+//! # next
+//! certificate, key    during a rotation: trusted, and not used yet
+//! # previous
+//! certificate         during a rotation: still trusted
+//! # clients
+//! certificate, key    a former CA that clients trust; nodes do not
+//! ```
+//!
+//! Only the first section is required. One file holds them all, so that a phase is one atomic write.
+//!
+//! A CA that clients trust keeps signing the certificates for `tls.names` until an operator ends
+//! that. The alternative, a new CA cross-signed by the old one, exceeds the old one's path length
+//! of zero, and makes the chain longer with each rotation.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use sha2::{Digest, Sha256};
+use weir_state::authority::{CaId, Phase, Rotation};
+
+use super::authority::{self, Issued};
+
+const NEXT: &str = "# next\n";
+const PREVIOUS: &str = "# previous\n";
+const CLIENTS: &str = "# clients\n";
+
+/// The CA of a cluster, with its private key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ClusterCa {
+    current: Section,
+    next: Option<Section>,
+    previous: Option<Section>,
+    clients: Option<Section>,
+}
+
+/// The PEM text of one CA.
+#[derive(Clone, PartialEq, Eq, Default)]
+struct Section(String);
+
+impl ClusterCa {
+    /// Creates a new CA.
+    pub fn create() -> anyhow::Result<Self> {
+        let params = authority::ca("Weir CA of a cluster");
+        let key = KeyPair::generate()?;
+        let certificate = params.self_signed(&key)?.pem();
+        Ok(Self::from_pem(certificate + &key.serialize_pem()))
+    }
+
+    /// Reads the CA from the data directory of a node.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        Ok(Self::from_pem(authority::read(path)?))
+    }
+
+    /// Writes it durably, for its owner alone.
+    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
+        authority::write(path, &self.pem(), authority::PRIVATE)
+    }
+
+    /// Removes what an unfinished rotation has added. For a new cluster, which would never finish it.
+    #[must_use]
+    pub fn without_rotation(self) -> Self {
+        Self {
+            next: None,
+            previous: None,
+            ..self
+        }
+    }
+
+    /// Parses the text of the file, which is also what a new node receives.
+    #[doc(hidden)]
+    pub fn from_pem(text: String) -> Self {
+        let (mut current, mut next, mut previous, mut clients) = Default::default();
+        let mut section: &mut Section = &mut current;
+        for line in text.split_inclusive('\n') {
+            match line {
+                NEXT => section = Option::get_or_insert_default(&mut next),
+                PREVIOUS => section = Option::get_or_insert_default(&mut previous),
+                CLIENTS => section = Option::get_or_insert_default(&mut clients),
+                line => section.0.push_str(line),
+            }
+        }
+        Self {
+            current,
+            next,
+            previous,
+            clients,
+        }
+    }
+
+    /// The text of the file, with the private keys.
+    #[doc(hidden)]
+    pub fn pem(&self) -> String {
+        let mut text = self.current.0.clone();
+        let others = [
+            (NEXT, &self.next),
+            (PREVIOUS, &self.previous),
+            (CLIENTS, &self.clients),
+        ];
+        for (heading, section) in others {
+            if let Some(Section(pem)) = section {
+                text = format!("{}\n{heading}{pem}", text.trim_end());
+            }
+        }
+        text
+    }
+
+    /// The fingerprint of the current CA.
+    #[doc(hidden)]
+    pub fn id(&self) -> anyhow::Result<CaId> {
+        self.current.id()
+    }
+
+    /// The certificate of the current CA (PEM).
+    #[doc(hidden)]
+    pub fn public_pem(&self) -> &str {
+        self.current.public_pem()
+    }
+
+    /// The certificates (PEM) for clients to trust: the current CA, and a former one while that
+    /// signs for `tls.names`.
+    pub(crate) fn client_bundle(&self) -> String {
+        let all = [Some(&self.current), self.clients.as_ref()];
+        Vec::from_iter(all.into_iter().flatten().map(Section::public_pem)).join("\n")
+    }
+
+    /// `true` if these certificates (PEM) include the current CA.
+    #[doc(hidden)]
+    pub fn is_in(&self, certificates: &str) -> bool {
+        let current = self.current.certificate().ok();
+        let mut all = CertificateDer::pem_slice_iter(certificates.as_bytes()).flatten();
+        all.any(|certificate| Some(certificate) == current)
+    }
+
+    /// `true` if a former CA signs for `tls.names`.
+    #[doc(hidden)]
+    pub fn has_former_client_ca(&self) -> bool {
+        self.clients.is_some()
+    }
+
+    /// `true` if the same CA signs for `tls.names` in both.
+    pub(super) fn has_client_ca_of(&self, other: &Self) -> bool {
+        self.client_ca().public_pem() == other.client_ca().public_pem()
+    }
+
+    /// The CAs whose certificates identify nodes.
+    pub(super) fn trusted(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+        let all = [&self.next, &self.previous].into_iter().flatten();
+        let all = all.chain([&self.current]);
+        all.map(Section::certificate).collect()
+    }
+
+    /// Issues a certificate for the client port, for these names and IP addresses; returns
+    /// it with its key, PEM.
+    pub fn issue_for_clients(&self, names: Vec<String>) -> anyhow::Result<String> {
+        let mut params = CertificateParams::new(names)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let Issued { certificate, key } = self.client_ca().sign(params, "Weir")?;
+        Ok(certificate + &key)
+    }
+
+    /// Signs a certificate with the current CA.
+    pub(super) fn sign(&self, params: CertificateParams, name: &str) -> anyhow::Result<Issued> {
+        self.current.sign(params, name)
+    }
+
+    /// The content after the phase that a rotation is in. `new` is the CA that was sent with it. A
+    /// phase that was carried out before changes nothing.
+    pub(crate) fn after(&self, rotation: Rotation, new: Option<Self>) -> anyhow::Result<Self> {
+        let is_new = |section: &Section| section.id().is_ok_and(|id| id == rotation.ca);
+        let mut after = self.clone();
+        match rotation.phase {
+            Phase::Trust => {
+                let new = new.map(|new| new.current).filter(is_new);
+                let new = new.context("the CA that was sent is not the committed one")?;
+                new.check_key()?;
+                after.next = Some(new);
+                return Ok(after);
+            }
+            Phase::Use => {
+                if let Some(new) = after.next.take_if(|next| is_new(next)) {
+                    after.current = new;
+                    after.previous = Some(Section(format!("{}\n", self.public_pem())));
+                    after.clients = rotation.keeps_client_ca.then(|| self.client_ca().clone());
+                }
+            }
+            Phase::Drop => after = after.without_rotation(),
+            Phase::Clients => after.clients = None,
+        }
+        ensure!(
+            is_new(&after.current),
+            "its ca.pem does not contain the new CA {}; stop it, and copy that file from another \
+             node",
+            rotation.ca
+        );
+        Ok(after)
+    }
+
+    fn client_ca(&self) -> &Section {
+        self.clients.as_ref().unwrap_or(&self.current)
+    }
+}
+
+impl Section {
+    fn id(&self) -> anyhow::Result<CaId> {
+        Ok(CaId(Sha256::digest(self.certificate()?).into()))
+    }
+
+    fn certificate(&self) -> anyhow::Result<CertificateDer<'static>> {
+        Ok(CertificateDer::from_pem_slice(self.0.as_bytes())?)
+    }
+
+    fn key(&self) -> anyhow::Result<KeyPair> {
+        let key = PrivateKeyDer::from_pem_slice(self.0.as_bytes())?;
+        Ok(KeyPair::try_from(&key)?)
+    }
+
+    fn public_pem(&self) -> &str {
+        const END: &str = "-----END CERTIFICATE-----";
+        let (start, end) = (self.0.find("-----BEGIN CERTIFICATE"), self.0.find(END));
+        let range = start.zip(end).map(|(start, end)| start..end + END.len());
+        range.and_then(|range| self.0.get(range)).unwrap_or("")
+    }
+
+    /// Fails unless the key belongs to the certificate. The fingerprint does not cover the key.
+    fn check_key(&self) -> anyhow::Result<()> {
+        let certificate = self.certificate()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate)?;
+        ensure!(
+            *parsed.public_key().subject_public_key.data == *self.key()?.public_key_raw(),
+            "the key that was sent does not belong to the new CA"
+        );
+        Ok(())
+    }
+
+    /// Signs a certificate that is valid for some thousand years, which is the default there.
+    fn sign(&self, mut params: CertificateParams, name: &str) -> anyhow::Result<Issued> {
+        let issuer = Issuer::from_ca_cert_der(&self.certificate()?, self.key()?)?;
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        Ok(Issued {
+            certificate: params.signed_by(&key, &issuer)?.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,68 @@
+//! Names in a client certificate.
+
+use std::fmt;
+
+use x509_parser::{extensions::GeneralName, parse_x509_certificate};
+
+use super::authority::CA_NAME;
+
+/// The names that a CA has confirmed for a client.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub struct CertificateNames {
+    /// DNS names, e-mail addresses and URIs of the subject (SAN), in their order.
+    pub alternative: Vec<String>,
+    /// Common name of the subject (CN).
+    pub common: Option<String>,
+    /// Common name of the CA that issued the certificate.
+    pub issuer: Option<String>,
+}
+
+impl CertificateNames {
+    /// The names in a certificate (DER). What cannot be read is left out: a certificate
+    /// that was verified is well-formed.
+    pub fn of(certificate: &[u8]) -> Self {
+        let Ok((_, parsed)) = parse_x509_certificate(certificate) else {
+            return Self::default();
+        };
+        let common = |name: &x509_parser::x509::X509Name<'_>| {
+            let first = name.iter_common_name().next();
+            first.and_then(|name| name.as_str().ok().map(str::to_owned))
+        };
+        let alternative = parsed.subject_alternative_name().ok().flatten();
+        let alternative = alternative.map(|names| &names.value.general_names[..]);
+        let text = |name: &GeneralName<'_>| match name {
+            GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
+                Some((*text).to_owned())
+            }
+            _ => None,
+        };
+        Self {
+            alternative: alternative
+                .unwrap_or_default()
+                .iter()
+                .filter_map(text)
+                .collect(),
+            common: common(parsed.subject()),
+            issuer: common(parsed.issuer()),
+        }
+    }
+
+    /// The names by which an access rule may refer to the issuer. A CA of `weir certs` also has its
+    /// name without the unique suffix, which is all that those of earlier releases have.
+    pub(crate) fn issuer_names(&self) -> impl Iterator<Item = &str> {
+        let issuer = self.issuer.as_deref();
+        let base = issuer.and_then(|name| Some(name.rsplit_once(' ')?.0));
+        let base = base.filter(|base| *base == CA_NAME);
+        issuer.into_iter().chain(base)
+    }
+}
+
+/// The name that says most, for logs.
+impl fmt::Display for CertificateNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.alternative.first().or(self.common.as_ref());
+        let name = name.map_or("a certificate without a name", String::as_str);
+        // Certificates are made by people whose terminals we do not know.
+        name.escape_debug().fmt(f)
+    }
+}

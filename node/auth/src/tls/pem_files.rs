@@ -1,0 +1,173 @@
+//! The files of `[tls]`, and the server configuration that is made of them.
+
+use std::{collections::HashMap, path::PathBuf, sync::Arc};
+
+use rustls::{
+    RootCertStore, ServerConfig,
+    crypto::CryptoProvider,
+    pki_types::CertificateRevocationListDer,
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::CertifiedKey,
+};
+use weir_net::pem::{PemFile, TlsError};
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+
+use crate::tls::{Loaded, TlsConfig, identity::identity, server_names::ServerCertificates};
+
+/// Protocols that are announced in the handshake (ALPN).
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// The bytes of all configured files.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct PemFiles {
+    /// The configured one, or else the one for `tls.names`.
+    certificate: PemFile,
+    /// The one for `tls.names`, if there are both.
+    fallback: Option<PemFile>,
+    /// None if the key is in the file of the certificate.
+    key: Option<PemFile>,
+    client_ca: Option<PemFile>,
+    client_crl: Option<PemFile>,
+}
+
+impl PemFiles {
+    /// Reads the files; none if there is no certificate. `issued` is the one, with its key,
+    /// that the node has issued itself where the configuration wants that.
+    pub(super) fn read(config: &TlsConfig, issued: Option<&str>) -> Result<Option<Self>, TlsError> {
+        let (certificate, fallback) = match (&config.certificate, issued.map(issued_file)) {
+            (Some(path), issued) => (PemFile::read(path)?, issued),
+            (None, Some(issued)) => (issued, None),
+            (None, None) => return Ok(None),
+        };
+        let read = |path: &Option<PathBuf>| path.as_deref().map(PemFile::read).transpose();
+        Ok(Some(Self {
+            certificate,
+            fallback,
+            key: read(&config.key)?,
+            client_ca: read(&config.client_ca)?,
+            client_crl: read(&config.client_crl)?,
+        }))
+    }
+
+    /// The same files, with another certificate for `tls.names`.
+    pub(super) fn with_issued(&self, issued: &str) -> Self {
+        let mut files = self.clone();
+        *files.fallback.as_mut().unwrap_or(&mut files.certificate) = issued_file(issued);
+        files
+    }
+
+    /// Checks that the files fit together, and makes a configuration of them.
+    pub(super) fn load(self) -> Result<Loaded, TlsError> {
+        let key_file = self.key.as_ref().unwrap_or(&self.certificate);
+        let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
+        let provider = super::provider();
+        let certified = |chain_file: &PemFile, key_file: &PemFile| {
+            let (chain, key) = identity(chain_file, key_file)?;
+            let certified = CertifiedKey::from_der(chain, key, &provider).map(Arc::new);
+            certified.map_err(|error| chain_file.malformed("a certificate", error))
+        };
+        let certificates = Arc::new(ServerCertificates {
+            main: certified(&self.certificate, key_file)?,
+            fallback: self
+                .fallback
+                .as_ref()
+                .map(|it| certified(it, it))
+                .transpose()?,
+        });
+        let expires_at = certificate_expiry(&certificates.main.cert[0]).map_err(invalid)?;
+        let verifier = self.verifier(&provider)?;
+        let builder = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(error.to_string()))?;
+        let builder = match verifier.clone() {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
+        };
+        let mut server = builder.with_cert_resolver(certificates.clone());
+        server.ignore_client_order = true;
+        server.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+        let warning = self.ambiguous_ca();
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
+        Ok(Loaded {
+            warning,
+            server: Arc::new(server),
+            certificates,
+            verifier,
+            expires_at,
+            files: self,
+        })
+    }
+
+    /// Describes two client CAs that have one subject and different keys, if a revocation list has
+    /// that subject as its issuer. A list is chosen by the subject, so the clients of one of them
+    /// are rejected. It is no error, since those of the other are served.
+    fn ambiguous_ca(&self) -> Option<String> {
+        let (cas, lists) = self.client_ca.as_ref().zip(self.client_crl.as_ref())?;
+        let lists = lists.crls().ok()?.into_iter();
+        let issuer = |list: CertificateRevocationListDer<'_>| {
+            Some(parse_x509_crl(&list).ok()?.1.issuer().to_string())
+        };
+        let issuers: Vec<_> = lists.filter_map(issuer).collect();
+        let mut keys = HashMap::new();
+        for ca in cas.certificates().ok()? {
+            let (_, ca) = parse_x509_certificate(&ca).ok()?;
+            let (subject, key) = (ca.subject().to_string(), ca.public_key().raw);
+            let other = keys.insert(subject.clone(), key.to_vec());
+            if other.is_some_and(|other| other != key) && issuers.contains(&subject) {
+                return Some(format!(
+                    "{} has two CAs with the subject {subject:?}. Revocation lists \
+                     (tls.client_crl) are chosen by subject, so all clients of one of them are \
+                     rejected. Replace one: `weir certs client NAME --dir NEW` creates a CA with \
+                     a unique subject",
+                    cas.path.display()
+                ));
+            }
+        }
+        None
+    }
+
+    /// Checks client certificates; clients without one are let in.
+    fn verifier(
+        &self,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+        let Some(client_ca) = &self.client_ca else {
+            return Ok(None);
+        };
+        let mut roots = RootCertStore::empty();
+        for root in client_ca.certificates()? {
+            let added = roots.add(root);
+            added.map_err(|error| client_ca.malformed("the certificate of a CA", error))?;
+        }
+        let crls = match &self.client_crl {
+            Some(file) => file.crls()?,
+            None => Vec::new(),
+        };
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
+                .with_crls(crls)
+                // Not every CA of a chain has a list.
+                .allow_unknown_revocation_status()
+                .allow_unauthenticated()
+                .build();
+        let file = self.client_crl.as_ref().unwrap_or(client_ca);
+        let verifier = verifier.map_err(|error| file.malformed("a valid file", error))?;
+        Ok(Some(verifier))
+    }
+}
+
+/// Unix second at which a certificate (DER) expires.
+pub fn certificate_expiry(certificate: &[u8]) -> Result<u64, String> {
+    let (_, parsed) = parse_x509_certificate(certificate).map_err(|error| error.to_string())?;
+    let expires_at = parsed.validity().not_after.timestamp();
+    Ok(u64::try_from(expires_at).unwrap_or_default())
+}
+
+fn issued_file(text: &str) -> PemFile {
+    PemFile {
+        path: "the certificate for tls.names".into(),
+        bytes: text.into(),
+    }
+}

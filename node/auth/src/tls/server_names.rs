@@ -1,0 +1,123 @@
+//! Choice between the configured certificate and the one for `tls.names`, by the name that a client
+//! asks for (SNI). So clients outside can have a public certificate, while those inside use names
+//! for which no public CA issues one.
+
+use std::sync::Arc;
+
+use rustls::{
+    client::verify_server_name,
+    pki_types::ServerName,
+    server::{ClientHello, ParsedCertificate, ResolvesServerCert},
+    sign::CertifiedKey,
+};
+
+/// The certificates of a node for clients.
+#[derive(Debug)]
+pub(super) struct ServerCertificates {
+    /// The configured one, or else the issued one.
+    pub(super) main: Arc<CertifiedKey>,
+    /// The issued one, if there are both.
+    pub(super) fallback: Option<Arc<CertifiedKey>>,
+}
+
+/// The hosts for which a node shows a certificate of the cluster's CA.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum IssuedNames {
+    /// It has no other certificate.
+    All,
+    Only(Vec<String>),
+}
+
+impl IssuedNames {
+    pub fn cover(&self, host: &str) -> bool {
+        let is_host = |name: &String| match name.strip_prefix("*.") {
+            Some(domain) => {
+                let parent = host.split_once('.').map(|(_, parent)| parent);
+                parent.is_some_and(|parent| parent.eq_ignore_ascii_case(domain))
+            }
+            None => name.eq_ignore_ascii_case(host),
+        };
+        match self {
+            Self::All => true,
+            Self::Only(names) => names.iter().any(is_host),
+        }
+    }
+}
+
+impl ServerCertificates {
+    /// The fallback, if only that is valid for a name. Clients send no IP address as a name.
+    pub(super) fn fallback_for(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
+        let fallback = self.fallback.as_ref()?;
+        let name = ServerName::DnsName(name.try_into().ok()?);
+        (is_for(fallback, &name) && !is_for(&self.main, &name)).then_some(fallback)
+    }
+}
+
+impl ResolvesServerCert for ServerCertificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let fallback = hello.server_name().and_then(|name| self.fallback_for(name));
+        Some(Arc::clone(fallback.unwrap_or(&self.main)))
+    }
+}
+
+fn is_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
+    let leaf = certificate
+        .end_entity_cert()
+        .and_then(ParsedCertificate::try_from);
+    leaf.is_ok_and(|leaf| verify_server_name(&leaf, name).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{
+        ClientConfig, RootCertStore,
+        pki_types::{CertificateDer, pem::PemObject},
+    };
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::*;
+    use crate::tls::{ClusterCa, Tls, TlsConfig, provider};
+
+    /// `true` if a client that trusts only this CA accepts the node under a name.
+    async fn is_trusted(tls: &Tls, name: &'static str, ca: &ClusterCa) -> bool {
+        let mut roots = RootCertStore::empty();
+        let root = CertificateDer::from_pem_slice(ca.client_bundle().as_bytes());
+        roots.add(root.unwrap()).unwrap();
+        let config = ClientConfig::builder_with_provider(provider());
+        let config = config.with_safe_default_protocol_versions().unwrap();
+        let config = config.with_root_certificates(roots).with_no_client_auth();
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let client = TlsConnector::from(Arc::new(config)).connect(name.try_into().unwrap(), near);
+        let (client, _) = tokio::join!(client, TlsAcceptor::from(tls.server()).accept(far));
+        client.is_ok()
+    }
+
+    #[tokio::test]
+    async fn the_issued_certificate_serves_only_names_that_the_configured_one_lacks() {
+        let [public, cluster, next] = [(); 3].map(|()| ClusterCa::create().unwrap());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let outside = ["cache.example", "192.0.2.1"].map(String::from).to_vec();
+        std::fs::write(&file, public.issue_for_clients(outside).unwrap()).unwrap();
+        let names = ["cache.example", "192.0.2.1", "weir", "*.weir.example"].map(String::from);
+        let config = TlsConfig {
+            certificate: Some(file.path().into()),
+            names: names.to_vec(),
+            ..TlsConfig::default()
+        };
+        let issue = |ca: &ClusterCa| ca.issue_for_clients(names.to_vec()).unwrap();
+        let tls = Tls::load(&config, Some(issue(&cluster))).unwrap().unwrap();
+        for inside in [&cluster, &next] {
+            for (name, is_inside) in [
+                ("cache.example", false),
+                ("192.0.2.1", false),
+                ("weir", true),
+                ("a.weir.example", true),
+            ] {
+                let ca = if is_inside { inside } else { &public };
+                assert!(is_trusted(&tls, name, ca).await, "{name}");
+                assert_eq!(tls.issued_names(&names).cover(name), is_inside, "{name}");
+            }
+            tls.reissue(issue(&next)).unwrap();
+        }
+    }
+}

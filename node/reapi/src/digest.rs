@@ -1,0 +1,61 @@
+//! Digests in the messages of the Remote Execution API, and in the directories that
+//! clients store.
+
+use weir_core::{Digest, DigestFunction};
+use weir_proto::reapi;
+
+/// A digest from a client that cannot name a blob.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidDigest(String);
+
+/// Parses a digest from a client.
+///
+/// A size of zero needs the hash of no bytes: stores take every digest of size zero
+/// for the empty blob, and would send bytes that do not hash to it.
+pub fn parse(wire: &reapi::Digest) -> Result<Digest, InvalidDigest> {
+    let digest = Digest::parse(&wire.hash, wire.size_bytes)
+        .map_err(|error| InvalidDigest(format!("digest is malformed: {error}")))?;
+    check_empty(digest)
+}
+
+/// Refuses a digest of size zero with a wrong hash; see [`parse`].
+pub fn check_empty(digest: Digest) -> Result<Digest, InvalidDigest> {
+    let is_of_nothing = |function: &DigestFunction| function.hash_of_nothing() == digest.hash;
+    if digest.size == 0 && !DigestFunction::ALL.iter().any(is_of_nothing) {
+        return Err(InvalidDigest(format!(
+            "digest {digest} names no blob: its size is 0, but its hash is not that of 0 bytes"
+        )));
+    }
+    Ok(digest)
+}
+
+/// Parses a digest field that the message must have.
+pub fn required(wire: Option<&reapi::Digest>, field: &str) -> Result<Digest, InvalidDigest> {
+    match wire {
+        Some(wire) => parse(wire),
+        None => Err(InvalidDigest(format!("{field} is not set"))),
+    }
+}
+
+/// Converts a digest to its Protobuf message.
+pub fn to_wire(digest: Digest) -> reapi::Digest {
+    reapi::Digest {
+        hash: digest.hash_hex(),
+        // Sizes come from the wire or from blobs in memory, so they fit.
+        size_bytes: i64::try_from(digest.size).unwrap_or(i64::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_of_zero_needs_the_hash_of_nothing() {
+        let mut wire = to_wire(Digest::EMPTY);
+        assert_eq!(parse(&wire).unwrap(), Digest::EMPTY);
+        wire.hash = Digest::of(b"a").hash_hex();
+        assert!(parse(&wire).is_err());
+    }
+}

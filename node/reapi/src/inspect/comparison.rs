@@ -1,0 +1,261 @@
+//! Why an element was built again: what differs between two of its artifacts, and between those of
+//! their changed dependencies, down to the elements where the change began.
+//!
+//! A cache key covers more than an artifact records. Commands and plugin options are never
+//! recorded, and sources only together with a build tree.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use weir_core::Digest;
+
+use super::{Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges};
+
+/// Most changed dependencies that are followed, and how many are read at once.
+const MAX_FOLLOWED: usize = 300;
+const READ_AT_ONCE: usize = 16;
+
+/// Limits of the differences that are kept of one element, and of each value in them.
+const MAX_DIFFERENCES: usize = 50;
+const MAX_VALUE_CHARACTERS: usize = 500;
+
+#[derive(Debug)]
+pub struct Comparison {
+    /// The compared element, then its changed dependencies, nearest first.
+    pub elements: Vec<Changed>,
+    /// `true` if more dependencies changed than were followed.
+    pub is_partial: bool,
+}
+
+/// Two artifacts of one element.
+#[derive(Clone, Debug, Serialize)]
+pub struct Changed {
+    /// The dependencies that lead here from the compared element, including this one.
+    pub path: Vec<String>,
+    /// Names of the artifacts.
+    pub old: String,
+    pub new: String,
+    pub differences: Vec<Difference>,
+    pub more_differences: usize,
+    pub changed_dependencies: Vec<ChangedDependency>,
+    pub files_differ: bool,
+    /// Why the artifacts could not be compared.
+    pub(crate) error: Option<String>,
+}
+
+/// A recorded input that was changed, added or removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Difference {
+    /// `variable`, `environment`, `sandbox`, `public data`, `source`, `dependency` or `workspace`.
+    pub kind: &'static str,
+    pub name: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+/// A dependency of both artifacts, with the names of its own.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ChangedDependency {
+    pub element: String,
+    pub old: String,
+    pub new: String,
+}
+
+impl Comparison {
+    /// Compares two artifacts, each with its name.
+    pub async fn of(
+        source: &dyn Source,
+        old: (&str, &Artifact),
+        new: (&str, &Artifact),
+    ) -> Result<Self, Error> {
+        let mut root = Changed::between(Vec::new(), old.0, new.0);
+        root.compare(source, old.1, new.1).await?;
+        let (mut elements, mut seen, mut followed) = (vec![root], HashSet::new(), 0);
+        while followed < elements.len() && seen.len() <= MAX_FOLLOWED {
+            let mut level = Vec::new();
+            for parent in &elements[followed..] {
+                for it in &parent.changed_dependencies {
+                    if seen.insert(it.new.clone()) && seen.len() <= MAX_FOLLOWED {
+                        let path = [&parent.path[..], std::slice::from_ref(&it.element)].concat();
+                        level.push(Changed::between(path, &it.old, &it.new).follow(source));
+                    }
+                }
+            }
+            followed = elements.len();
+            let level = stream::iter(level).buffered(READ_AT_ONCE);
+            elements.extend(level.try_collect::<Vec<_>>().await?);
+        }
+        let is_partial = seen.len() > MAX_FOLLOWED;
+        Ok(Self {
+            elements,
+            is_partial,
+        })
+    }
+
+    /// The elements where the change began: none of their dependencies changed, as far as is known.
+    pub fn first_causes(&self) -> impl Iterator<Item = &Changed> {
+        let elements = self.elements.iter();
+        elements.filter(|it| it.changed_dependencies.is_empty())
+    }
+
+    /// The other elements with differences of their own.
+    pub fn further_causes(&self) -> impl Iterator<Item = &Changed> {
+        let elements = self.elements.iter();
+        elements.filter(|it| !it.changed_dependencies.is_empty() && !it.differences.is_empty())
+    }
+}
+
+impl Changed {
+    fn between(path: Vec<String>, old: &str, new: &str) -> Self {
+        Self {
+            path,
+            old: old.to_owned(),
+            new: new.to_owned(),
+            differences: Vec::new(),
+            more_differences: 0,
+            changed_dependencies: Vec::new(),
+            files_differ: false,
+            error: None,
+        }
+    }
+
+    /// The element as its dependents name it, or else as its artifact does.
+    pub fn element(&self) -> &str {
+        let in_name = || self.new.split('/').nth(1).unwrap_or(&self.new);
+        self.path.last().map_or_else(in_name, String::as_str)
+    }
+
+    /// What to say if there are no differences to list.
+    pub fn verdict(&self) -> Option<String> {
+        match &self.error {
+            Some(error) => Some(format!("It cannot be compared: {error}")),
+            None if !self.differences.is_empty() => None,
+            None if self.old != self.new => Some(
+                "No recorded input differs, so its sources, commands or plugin options changed"
+                    .into(),
+            ),
+            None if self.files_differ => Some("The same key gave different files".into()),
+            None => Some("Both have the same key and the same files".into()),
+        }
+    }
+
+    /// An artifact that is gone ends the search on this path, and not the comparison.
+    async fn follow(mut self, source: &dyn Source) -> Result<Self, Error> {
+        let compared = async {
+            let old = Artifact::find(source, &self.old).await?;
+            let new = Artifact::find(source, &self.new).await?;
+            self.compare(source, &old, &new).await
+        };
+        match compared.await {
+            Err(error @ Error::Unavailable(_)) => return Err(error),
+            outcome => self.error = outcome.err().map(|error| error.to_string()),
+        }
+        Ok(self)
+    }
+
+    async fn compare(
+        &mut self,
+        source: &dyn Source,
+        old: &Artifact,
+        new: &Artifact,
+    ) -> Result<(), Error> {
+        self.files_differ = old.files != new.files;
+        self.compare_dependencies(old, new);
+        if old.is_workspaced != new.is_workspaced {
+            let [old, new] = [old, new].map(|it| it.is_workspaced.then(|| "open".to_owned()));
+            self.add("workspace", "", old, new);
+        }
+        for sides in old.metadata.into_iter().zip(new.metadata) {
+            self.compare_values(source, sides.into(), kind_of_metadata)
+                .await?;
+        }
+        let public = [old.public_data, new.public_data];
+        self.compare_values(source, public, |name| ("public data", name))
+            .await?;
+        if old.sources.is_some() && new.sources.is_some() {
+            let mut changes = FileChanges::new(old.sources, new.sources, "");
+            let changes = match changes.take(source, MAX_DIFFERENCES + 1).await {
+                // Retention rules may keep an artifact without them.
+                Err(Error::Missing(_) | Error::NotFound(_)) => Vec::new(),
+                changes => changes?,
+            };
+            for change in changes {
+                let how = format!("{} ({})", change.kind(), change.summary());
+                self.add("source", &change.path, None, Some(how));
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_dependencies(&mut self, old: &Artifact, new: &Artifact) {
+        let mut all = BTreeMap::<_, [Option<_>; 2]>::new();
+        for (side, artifact) in [old, new].into_iter().enumerate() {
+            for it in &artifact.dependencies {
+                all.entry((&it.project, &it.element)).or_default()[side] = Some(it);
+            }
+        }
+        for ((_, element), sides) in all {
+            match sides {
+                [Some(old), Some(new)] if old.key == new.key => {}
+                [Some(old), Some(new)] => self.changed_dependencies.push(ChangedDependency {
+                    element: element.clone(),
+                    old: old.artifact_name(),
+                    new: new.artifact_name(),
+                }),
+                sides => {
+                    let [old, new] = sides.map(|side| Some(side?.key.clone()));
+                    self.add("dependency", element, old, new);
+                }
+            }
+        }
+    }
+
+    async fn compare_values(
+        &mut self,
+        source: &dyn Source,
+        [old, new]: [Option<Digest>; 2],
+        kind_of: fn(&str) -> (&'static str, &str),
+    ) -> Result<(), Error> {
+        if old == new {
+            return Ok(());
+        }
+        let (old, new) = (
+            optional_yaml(source, old).await?,
+            optional_yaml(source, new).await?,
+        );
+        for path in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+            if old.get(path) != new.get(path) {
+                let (kind, name) = kind_of(path);
+                self.add(kind, name, old.get(path).cloned(), new.get(path).cloned());
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, kind: &'static str, name: &str, old: Option<String>, new: Option<String>) {
+        if self.differences.len() == MAX_DIFFERENCES {
+            self.more_differences += 1;
+            return;
+        }
+        let short = |text: String| match text.char_indices().nth(MAX_VALUE_CHARACTERS) {
+            Some((end, _)) => format!("{}…", &text[..end]),
+            None => text,
+        };
+        self.differences.push(Difference {
+            kind,
+            name: short(name.to_owned()),
+            old: old.map(short),
+            new: new.map(short),
+        });
+    }
+}
+
+fn kind_of_metadata(path: &str) -> (&'static str, &str) {
+    match path.split_once('.') {
+        Some(("variables", name)) => ("variable", name),
+        Some(("environment", name)) => ("environment", name),
+        Some(("sandbox-config", name)) => ("sandbox", name),
+        _ => ("metadata", path),
+    }
+}

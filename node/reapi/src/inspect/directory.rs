@@ -1,0 +1,136 @@
+//! Directories, decoded and checked: every name is one harmless segment of a path, and occurs once.
+
+use bytes::Bytes;
+use prost::Message;
+use weir_core::{Digest, task::spawn_blocking};
+use weir_proto::reapi::{DirectoryNode, FileNode, SymlinkNode};
+
+use super::{
+    Error, Source,
+    fields::{digest, fields},
+    read_one,
+};
+
+/// Limits of one directory. Its bytes suffice for some 300,000 files.
+pub(super) const MAX_BYTES: u64 = 32 << 20;
+const MAX_ENTRIES: usize = 500_000;
+const MAX_ENTRY_BYTES: usize = 16 << 10;
+
+/// More bytes are decoded on a thread of their own, so that requests and Raft do not wait.
+const INLINE_BYTES: u64 = 128 << 10;
+
+/// Longest path, as on Linux. It also limits the depth of a tree.
+pub(super) const MAX_PATH_BYTES: usize = 4_096;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Node {
+    File { digest: Digest, executable: bool },
+    Directory(Digest),
+    Symlink(String),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    /// From a walk, the whole path.
+    pub name: String,
+    pub node: Node,
+}
+
+/// The entries of a directory, sorted by name.
+pub async fn read_directory(source: &dyn Source, blob: Digest) -> Result<Vec<Entry>, Error> {
+    let bytes = read_one(source, blob, "directory", MAX_BYTES).await?;
+    compute(blob.size, move || decode(blob, bytes)).await
+}
+
+/// Runs work on so many bytes of directories.
+pub(super) async fn compute<T: Send + 'static>(
+    bytes: u64,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    match bytes <= INLINE_BYTES {
+        true => work(),
+        false => (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?,
+    }
+}
+
+/// The node at a path below a directory. Symlinks are not followed.
+pub async fn resolve(source: &dyn Source, root: Digest, path: &str) -> Result<Node, Error> {
+    check_path(path)?;
+    let missing = || Error::NotFound(format!("there is no file or directory {path:?}"));
+    let mut node = Node::Directory(root);
+    for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
+        let Node::Directory(directory) = node else {
+            return Err(missing());
+        };
+        let mut entries = read_directory(source, directory).await?.into_iter();
+        node = entries.find(|it| it.name == name).ok_or_else(missing)?.node;
+    }
+    Ok(node)
+}
+
+pub(super) fn check_path(path: &str) -> Result<(), Error> {
+    match path.len() <= MAX_PATH_BYTES {
+        true => Ok(()),
+        false => Err(Error::Unreadable(format!(
+            "a path is over the limit of {MAX_PATH_BYTES} bytes"
+        ))),
+    }
+}
+
+pub(super) fn join(directory: &str, name: &str) -> String {
+    match directory {
+        "" => name.to_owned(),
+        _ => [directory, "/", name].concat(),
+    }
+}
+
+pub fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
+    let invalid = |why: &str| Error::Unreadable(format!("directory {blob} {why}"));
+    let mut entries = Vec::new();
+    for field in fields(bytes) {
+        let (number, content) = field.map_err(|_| invalid("is malformed"))?;
+        if !(1..=3).contains(&number) {
+            continue;
+        }
+        let entry = entry(blob, number, content).ok_or_else(|| invalid("has a malformed entry"))?;
+        if matches!(&*entry.name, "" | "." | "..") || entry.name.contains(['/', '\0']) {
+            return Err(invalid(&format!("has the invalid name {:?}", entry.name)));
+        }
+        if entries.len() == MAX_ENTRIES {
+            return Err(invalid(&format!("has more than {MAX_ENTRIES} entries")));
+        }
+        entries.push(entry);
+    }
+    // The stable sort is fast on the three sorted lists that clients write.
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    // A symlink and a directory with one name would let a tar write through the link.
+    match entries.windows(2).find(|pair| pair[0].name == pair[1].name) {
+        Some(pair) => Err(invalid(&format!("has the name {:?} twice", pair[0].name))),
+        None => Ok(entries),
+    }
+}
+
+fn entry(directory: Digest, field: u32, content: Bytes) -> Option<Entry> {
+    let content = Some(content).filter(|it| it.len() <= MAX_ENTRY_BYTES)?;
+    let (name, node) = match field {
+        1 => {
+            let file = FileNode::decode(content).ok()?;
+            let node = Node::File {
+                digest: digest(file.digest.as_ref(), directory.space)?,
+                executable: file.is_executable,
+            };
+            (file.name, node)
+        }
+        2 => {
+            let child = DirectoryNode::decode(content).ok()?;
+            let digest = digest(child.digest.as_ref(), directory.space)?;
+            (child.name, Node::Directory(digest))
+        }
+        _ => {
+            let link = SymlinkNode::decode(content).ok();
+            let link = link.filter(|it| !it.target.is_empty() && !it.target.contains('\0'))?;
+            (link.name, Node::Symlink(link.target))
+        }
+    };
+    Some(Entry { name, node })
+}

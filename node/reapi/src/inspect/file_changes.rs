@@ -1,0 +1,136 @@
+//! The differences between two trees, in the order of their paths. Directories that are the same
+//! in both are not read.
+
+use std::collections::BTreeMap;
+
+use weir_core::{Digest, types::units::display::bytes_text};
+
+use super::{
+    Error, Node, Source,
+    directory::{check_path, join},
+    read_directory,
+};
+
+/// Memory for the changes in the directories that are open: some 700,000.
+const MAX_UNVISITED_BYTES: usize = 128 << 20;
+
+/// A path that differs. A directory that only one tree has stands for all of its contents.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FileChange {
+    pub path: String,
+    pub(crate) old: Option<Node>,
+    pub(crate) new: Option<Node>,
+}
+
+pub struct FileChanges {
+    /// The next is last.
+    unvisited: Vec<FileChange>,
+    after: String,
+}
+
+impl FileChange {
+    pub fn kind(&self) -> &'static str {
+        match (&self.old, &self.new) {
+            (None, _) => "added",
+            (_, None) => "removed",
+            _ => "changed",
+        }
+    }
+
+    /// What was there, and what is: `1.0 KiB → 1.2 KiB, executable`.
+    pub fn summary(&self) -> String {
+        let describe = |node: &Node| match node {
+            Node::File { digest, executable } => {
+                bytes_text(digest.size) + if *executable { ", executable" } else { "" }
+            }
+            Node::Directory(_) => "directory".into(),
+            Node::Symlink(target) => format!("link to {target}"),
+        };
+        let mut sides: Vec<_> = self.old.iter().chain(&self.new).map(describe).collect();
+        sides.dedup();
+        sides.join(" → ")
+    }
+}
+
+impl FileChanges {
+    /// Starts behind the path `after`, or at the beginning if that is empty. An absent tree counts
+    /// as an empty one.
+    pub fn new(old: Option<Digest>, new: Option<Digest>, after: &str) -> Self {
+        let root = |tree: Option<Digest>| Some(Node::Directory(tree.unwrap_or(Digest::EMPTY)));
+        let roots = FileChange {
+            path: String::new(),
+            old: root(old),
+            new: root(new),
+        };
+        Self {
+            unvisited: vec![roots],
+            after: after.to_owned(),
+        }
+    }
+
+    pub async fn next(&mut self, source: &dyn Source) -> Result<Option<FileChange>, Error> {
+        while let Some(change) = self.unvisited.pop() {
+            let is_ahead = change.path.split('/').gt(self.after.split('/'));
+            let leads_to_start =
+                || change.path.is_empty() || self.after.starts_with(&format!("{}/", change.path));
+            match (&change.old, &change.new) {
+                (old, new) if old == new => {}
+                (Some(Node::Directory(old)), Some(Node::Directory(new)))
+                    if is_ahead || leads_to_start() =>
+                {
+                    self.open(source, &change.path, [*old, *new]).await?;
+                }
+                _ if is_ahead => return Ok(Some(change)),
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Up to `most` further changes.
+    pub async fn take(
+        &mut self,
+        source: &dyn Source,
+        most: usize,
+    ) -> Result<Vec<FileChange>, Error> {
+        let mut changes = Vec::new();
+        while changes.len() < most
+            && let Some(change) = self.next(source).await?
+        {
+            changes.push(change);
+        }
+        Ok(changes)
+    }
+
+    async fn open(
+        &mut self,
+        source: &dyn Source,
+        path: &str,
+        sides: [Digest; 2],
+    ) -> Result<(), Error> {
+        check_path(path)?;
+        let mut names = BTreeMap::<String, [Option<Node>; 2]>::new();
+        for (side, directory) in sides.into_iter().enumerate() {
+            for entry in read_directory(source, directory).await? {
+                names.entry(entry.name).or_default()[side] = Some(entry.node);
+            }
+        }
+        names.retain(|_, [old, new]| old != new);
+        let each = size_of::<FileChange>() + path.len();
+        if (self.unvisited.len() + names.len()) * each > MAX_UNVISITED_BYTES {
+            let text = "the trees have too many differences in too few directories";
+            return Err(Error::Unreadable(text.into()));
+        }
+        self.unvisited.extend(
+            names
+                .into_iter()
+                .rev()
+                .map(|(name, [old, new])| FileChange {
+                    path: join(path, &name),
+                    old,
+                    new,
+                }),
+        );
+        Ok(())
+    }
+}

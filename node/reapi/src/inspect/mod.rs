@@ -1,0 +1,105 @@
+//! Reads what artifacts and action results contain, for the web pages and for `weir ref`.
+//!
+//! Everything works on a [`Source`], which is the cluster on a node and a connection in a command.
+//! Clients wrote all of it, so sizes and depths are limited, and names are checked before they can
+//! become paths.
+
+mod artifact;
+pub mod comparison;
+pub mod directory;
+mod fields;
+pub mod file_changes;
+pub mod log;
+mod outputs;
+pub mod tar;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+pub mod totals;
+mod walk;
+pub mod yaml;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use weir_core::{Digest, blob::batch_len};
+
+pub use self::artifact::Artifact;
+pub use self::artifact::Part;
+pub use self::artifact::Target;
+pub use self::directory::Entry;
+pub use self::directory::Node;
+pub use self::directory::read_directory;
+pub use self::directory::resolve;
+pub use self::outputs::Outputs;
+pub use self::walk::Walk;
+
+/// Limits of one call of [`Source::read`], except that a larger blob may be read alone.
+pub const BATCH_BYTES: u64 = 2 << 20;
+pub const BATCH_BLOBS: usize = 1_000;
+
+pub type Content = BoxStream<'static, Result<Bytes, Error>>;
+
+/// The refs and blobs of one instance.
+#[async_trait]
+pub trait Source: Send + Sync {
+    /// Finds the artifact with this name, `PROJECT/ELEMENT/KEY`.
+    async fn find(&self, name: &str) -> Result<Option<Target>, Error>;
+
+    /// Reads blobs into memory, in order. Fails if one is missing.
+    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error>;
+
+    async fn open(&self, blob: Digest) -> Result<Content, Error>;
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Error {
+    #[error("blob {0} is not in the cache: it was evicted, purged or never uploaded")]
+    Missing(Digest),
+    /// No such artifact, part or path.
+    #[error("{0}")]
+    NotFound(String),
+    /// Malformed, or over a limit.
+    #[error("{0}")]
+    Unreadable(String),
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<weir_core::Error> for Error {
+    fn from(error: weir_core::Error) -> Self {
+        match error {
+            weir_core::Error::NotFound(blob) => Self::Missing(blob),
+            error => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+/// Reads one blob of at most `limit` bytes. `what` names it in an error.
+async fn read_one(
+    source: &dyn Source,
+    blob: Digest,
+    what: &str,
+    limit: u64,
+) -> Result<Bytes, Error> {
+    check_size(blob, what, limit)?;
+    let mut read = source.read(&[blob]).await?;
+    read.pop().ok_or(Error::Missing(blob))
+}
+
+fn check_size(blob: Digest, what: &str, limit: u64) -> Result<(), Error> {
+    match blob.size <= limit {
+        true => Ok(()),
+        false => Err(Error::Unreadable(format!(
+            "{what} {blob} is over the limit of {limit} bytes"
+        ))),
+    }
+}
+
+/// The first blobs that fit into one call of [`Source::read`], at least one.
+fn next_batch(blobs: &[Digest]) -> &[Digest] {
+    let sizes = blobs.iter().take(BATCH_BLOBS).map(|blob| blob.size);
+    &blobs[..batch_len(sizes, BATCH_BYTES)]
+}

@@ -1,0 +1,153 @@
+//! A tree as a stream in the tar format.
+//!
+//! Its paths are relative, and none leads through a symlink: [`Walk`] returns only checked names.
+//! Symlinks keep their targets, which in an operating system are often absolute.
+
+use std::{collections::VecDeque, io, sync::Arc};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tar::{Builder, EntryType, Header};
+use weir_core::Digest;
+
+use super::{BATCH_BLOBS, BATCH_BYTES, Content, Entry, Error, Node, Source, Walk, totals::Totals};
+
+/// Most files, directories and symlinks of one archive.
+const MAX_ENTRIES: u64 = 10_000_000;
+const MAX_WALK_BYTES: u64 = 64 << 20;
+
+/// Larger files are streamed, and smaller ones read in batches.
+const SMALL_FILE_BYTES: u64 = 256 << 10;
+
+const BLOCK_BYTES: u64 = 512;
+
+/// The time that BuildStream gives to all files.
+const MODIFIED_AT: u64 = 1_321_009_871;
+
+/// Checks that a tree may be archived, and returns the most memory that this takes.
+pub fn check(totals: Totals) -> Result<u64, Error> {
+    if totals.entries > MAX_ENTRIES || totals.walk_bytes > MAX_WALK_BYTES {
+        return Err(Error::Unreadable(format!(
+            "the tree has more than {MAX_ENTRIES} entries, or nested directories of more than \
+             {MAX_WALK_BYTES} bytes; download its directories one by one"
+        )));
+    }
+    Ok(3 * BATCH_BYTES + 3 * totals.walk_bytes)
+}
+
+/// The archive of a directory that has passed [`check`]. After an error it is incomplete.
+pub fn stream(source: Arc<dyn Source>, root: Digest) -> Content {
+    let writer = Writer {
+        source,
+        walk: Walk::new(root),
+        pieces: VecDeque::new(),
+        is_complete: false,
+    };
+    let pieces = stream::try_unfold(writer, |mut writer| async move {
+        Ok(writer.next().await?.map(|bytes| (bytes, writer)))
+    });
+    pieces.boxed()
+}
+
+struct Writer {
+    source: Arc<dyn Source>,
+    walk: Walk,
+    pieces: VecDeque<Piece>,
+    is_complete: bool,
+}
+
+enum Piece {
+    Bytes(Bytes),
+    File(Content),
+}
+
+impl Writer {
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        loop {
+            match self.pieces.pop_front() {
+                Some(Piece::Bytes(bytes)) => return Ok(Some(bytes)),
+                Some(Piece::File(mut file)) => {
+                    if let Some(bytes) = file.try_next().await? {
+                        self.pieces.push_front(Piece::File(file));
+                        return Ok(Some(bytes));
+                    }
+                }
+                None if self.is_complete => return Ok(None),
+                None => self.write_batch().await?,
+            }
+        }
+    }
+
+    /// Prepares the entries up to a large file, or as many as fit into a batch.
+    async fn write_batch(&mut self) -> Result<(), Error> {
+        let (mut entries, mut small, mut large, mut bytes) = (Vec::new(), Vec::new(), None, 0);
+        while large.is_none()
+            && entries.len() < BATCH_BLOBS
+            && bytes + SMALL_FILE_BYTES <= BATCH_BYTES
+        {
+            let Some(entry) = self.walk.next(&*self.source).await? else {
+                self.is_complete = true;
+                break;
+            };
+            bytes += entry.name.len() as u64;
+            match &entry.node {
+                Node::File { digest, .. } if digest.size > SMALL_FILE_BYTES => {
+                    large = Some(*digest)
+                }
+                Node::File { digest, .. } => {
+                    bytes += digest.size;
+                    small.push(*digest);
+                }
+                Node::Symlink(target) => bytes += target.len() as u64,
+                Node::Directory(_) => {}
+            }
+            entries.push(entry);
+        }
+        let mut contents = self.source.read(&small).await?.into_iter();
+        let mut archive = Builder::new(Vec::new());
+        for entry in &entries {
+            let is_file = matches!(entry.node, Node::File { .. });
+            // The large file is the last, and gets only its header here.
+            let content = is_file.then(|| contents.next()).flatten();
+            append(&mut archive, entry, &content.unwrap_or_default()).map_err(|error| {
+                Error::Unreadable(format!("cannot archive {:?}: {error}", entry.name))
+            })?;
+        }
+        if self.is_complete {
+            archive.get_mut().extend([0; 2 * BLOCK_BYTES as usize]);
+        }
+        let written = std::mem::take(archive.get_mut());
+        self.pieces.push_back(Piece::Bytes(written.into()));
+        if let Some(file) = large {
+            let padding = vec![0; (file.size.wrapping_neg() % BLOCK_BYTES) as usize];
+            let file = Piece::File(self.source.open(file).await?);
+            self.pieces.extend([file, Piece::Bytes(padding.into())]);
+        }
+        Ok(())
+    }
+}
+
+fn append(archive: &mut Builder<Vec<u8>>, entry: &Entry, content: &[u8]) -> io::Result<()> {
+    let (kind, mode, size) = match entry.node {
+        Node::File { digest, executable } => {
+            let mode = if executable { 0o755 } else { 0o644 };
+            (EntryType::Regular, mode, digest.size)
+        }
+        Node::Directory(_) => (EntryType::Directory, 0o755, 0),
+        Node::Symlink(_) => (EntryType::Symlink, 0o777, 0),
+    };
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(mode);
+    header.set_size(size);
+    header.set_mtime(MODIFIED_AT);
+    header.set_uid(0);
+    header.set_gid(0);
+    match &entry.node {
+        // Only this way stores a short target without normalizing it.
+        Node::Symlink(target) if header.set_link_name_literal(target).is_err() => {
+            archive.append_link(&mut header, &entry.name, target)
+        }
+        _ => archive.append_data(&mut header, &entry.name, content),
+    }
+}

@@ -1,0 +1,79 @@
+//! The YAML files in which BuildStream records how an artifact was built, as flat lists.
+
+use std::collections::BTreeMap;
+
+use saphyr_parser::{Event, Parser};
+use weir_core::Digest;
+
+use super::{Error, Source, read_one};
+
+const MAX_BYTES: u64 = 1 << 20;
+const MAX_DEPTH: usize = 32;
+/// Of all names and values. Each name repeats those of its parents.
+const MAX_FLAT_BYTES: usize = 4 << 20;
+
+/// Values by their path, such as `environment.PATH` or `split-rules.devel.0`.
+pub(crate) type Values = BTreeMap<String, String>;
+
+/// An open collection, with the name of the value that comes next.
+enum Level {
+    /// None while a key comes next.
+    Mapping(Option<String>),
+    Sequence(usize),
+}
+
+pub(super) async fn read(source: &dyn Source, blob: Digest) -> Result<Values, Error> {
+    let bytes = read_one(source, blob, "metadata", MAX_BYTES).await?;
+    flatten(&String::from_utf8_lossy(&bytes))
+        .map_err(|why| Error::Unreadable(format!("metadata {blob} cannot be read: {why}")))
+}
+
+/// Aliases are not expanded: that could take any amount of memory.
+pub fn flatten(text: &str) -> Result<Values, String> {
+    let (mut values, mut levels, mut bytes) = (Values::new(), Vec::new(), 0);
+    for event in Parser::new_from_str(text) {
+        let value = match event.map_err(|error| error.to_string())?.0 {
+            Event::MappingStart(..) | Event::SequenceStart(..) if levels.len() == MAX_DEPTH => {
+                return Err(format!("it has more than {MAX_DEPTH} levels"));
+            }
+            Event::MappingStart(..) => {
+                levels.push(Level::Mapping(None));
+                continue;
+            }
+            Event::SequenceStart(..) => {
+                levels.push(Level::Sequence(0));
+                continue;
+            }
+            Event::MappingEnd | Event::SequenceEnd => levels.pop().and(None),
+            Event::Scalar(text, ..) => Some(text.into_owned()),
+            Event::Alias(_) => Some("(an alias)".to_owned()),
+            _ => continue,
+        };
+        if let Some(Level::Mapping(key @ None)) = levels.last_mut() {
+            *key = Some(value.unwrap_or_default());
+            continue;
+        }
+        if let Some(value) = value {
+            let path = path(&levels);
+            bytes += path.len() + value.len() + size_of::<(String, String)>();
+            if bytes > MAX_FLAT_BYTES {
+                return Err("it has too many values".into());
+            }
+            values.insert(path, value);
+        }
+        match levels.last_mut() {
+            Some(Level::Mapping(key)) => *key = None,
+            Some(Level::Sequence(index)) => *index += 1,
+            None => {}
+        }
+    }
+    Ok(values)
+}
+
+fn path(levels: &[Level]) -> String {
+    let names = levels.iter().map(|level| match level {
+        Level::Mapping(key) => key.clone().unwrap_or_default(),
+        Level::Sequence(index) => index.to_string(),
+    });
+    names.collect::<Vec<_>>().join(".")
+}

@@ -1,0 +1,245 @@
+//! The log of recent builds: what each looked up, pushed and transferred on this node.
+//!
+//! Calls belong to one build if they have the same instance, identity and invocation id. Without
+//! an id the address stands in for it, and a build ends with a pause or with the probe that
+//! BuildStream sends when it starts. [`merge`] joins the parts that different nodes have seen.
+//!
+//! Nothing depends on the log. It is bounded, drops the clients that were idle longest, and is
+//! saved now and then, so a crash loses its end.
+
+pub mod merge;
+mod recorded;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::VecDeque, io, path::Path};
+
+use lru::LruCache;
+use parking_lot::Mutex;
+use prost::Message;
+use weir_core::disk::{Disk, read_exact_at, replace_file};
+use weir_proto::cluster::{Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls};
+
+pub use self::merge::merge;
+pub use self::recorded::Class;
+pub use self::recorded::NAMES_PER_CLASS;
+use self::recorded::Recorded;
+use crate::listen::notes::Noted;
+
+const FILE: &str = "builds.pb";
+
+/// Limits of one node's log.
+const MAX_BUILDS: usize = 1_000;
+const MAX_BYTES: usize = 15 << 20;
+const MAX_REBUILDS: usize = 500;
+/// One busy client must not push out all others.
+const MAX_BUILDS_PER_CLIENT: usize = 100;
+
+/// Builds with entries in one response. A build that moved between nodes has several parts on each.
+const MAX_DETAILED_BUILDS: usize = 4;
+
+/// Without an invocation id, a build ends after such a pause, or at this age.
+const PAUSE_MS: u64 = 15 * 60_000;
+const LONGEST_BUILD_MS: u64 = 12 * 3_600_000;
+
+/// A call that has ended.
+pub struct Call<'a> {
+    pub client: BuildClient,
+    pub at_ms: u64,
+    pub noted: Noted,
+    pub sent_bytes: u64,
+    pub rejected: Option<RejectedCalls>,
+    /// The client's address and tool, which only the first call of a build needs.
+    pub origin: &'a dyn Fn() -> (String, String),
+}
+
+/// See the [module](self).
+#[derive(Debug)]
+pub struct BuildLog(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    clients: LruCache<BuildClient, ClientBuilds>,
+    rebuilds: VecDeque<Rebuild>,
+    builds: usize,
+    bytes: usize,
+    is_saved: bool,
+}
+
+#[derive(Default, Debug)]
+struct ClientBuilds {
+    /// Oldest first.
+    builds: VecDeque<Recorded>,
+    /// Time of its last probe.
+    probed_ms: u64,
+}
+
+impl Default for BuildLog {
+    fn default() -> Self {
+        Self(Mutex::new(State {
+            clients: LruCache::unbounded(),
+            rebuilds: VecDeque::new(),
+            builds: 0,
+            bytes: 0,
+            is_saved: true,
+        }))
+    }
+}
+
+impl BuildLog {
+    /// Reads the saved log; an empty one if there is none that can be read.
+    pub fn load(directory: &dyn Disk) -> Self {
+        let file = directory.open(Path::new(FILE));
+        let bytes = file.and_then(|file| read_exact_at(&*file, file.len()? as usize, 0));
+        let saved = BuildRecords::decode(&*bytes.unwrap_or_default()).unwrap_or_default();
+        let log = Self::default();
+        let mut state = log.0.lock();
+        state.rebuilds = saved.rebuilds.into();
+        for build in saved.builds {
+            let (client, build) = (build.client.clone(), Recorded::new(build));
+            state.builds += 1;
+            state.bytes += build.bytes();
+            let builds = &mut state.of(client.unwrap_or_default()).builds;
+            builds.push_back(build);
+        }
+        state.trim();
+        drop(state);
+        log
+    }
+
+    /// Blocks. Calls wait for the encoding of one client at most.
+    pub fn save(&self, directory: &dyn Disk) -> io::Result<()> {
+        let (clients, rebuilds) = {
+            let mut state = self.0.lock();
+            if std::mem::replace(&mut state.is_saved, true) {
+                return Ok(());
+            }
+            let clients = state.clients.iter().rev().map(|(client, _)| client.clone());
+            (Vec::from_iter(clients), state.rebuilds.clone().into())
+        };
+        let builds = Vec::new();
+        let mut bytes = BuildRecords { builds, rebuilds }.encode_to_vec();
+        for client in clients {
+            let state = self.0.lock();
+            for build in state.clients.peek(&client).iter().flat_map(|it| &it.builds) {
+                // As the field `builds`.
+                prost::encoding::message::encode(1, &build.build, &mut bytes);
+            }
+        }
+        let saved = replace_file(directory, Path::new(FILE), &bytes);
+        saved.inspect_err(|_| self.0.lock().is_saved = false)
+    }
+
+    pub fn record(&self, mut call: Call<'_>) {
+        let mut state = self.0.lock();
+        if let Some(rebuild) = call.noted.rebuild.take() {
+            // Two machines that each have their own build replace each other's in every run.
+            let is_other =
+                |it: &Rebuild| it.name != rebuild.name || it.instance != rebuild.instance;
+            state.rebuilds.retain(is_other);
+            state.rebuilds.push_back(*rebuild);
+        }
+        state.is_saved = false;
+        state.add(call);
+        state.trim();
+    }
+
+    pub fn read(&self, query: &BuildQuery) -> BuildRecords {
+        let (mut state, mut records) = (self.0.lock(), BuildRecords::default());
+        let is_in = |instance: &String| query.instance.as_ref().is_none_or(|it| it == instance);
+        let is_asked = |build: &&mut Recorded| is_in(&build.build.instance);
+        if query.rebuilds {
+            let rebuilds = state.rebuilds.iter().filter(|it| is_in(&it.instance));
+            records.rebuilds = rebuilds.cloned().collect();
+        } else if let Some(client) = &query.client {
+            let builds = state.clients.peek_mut(client).into_iter();
+            let builds = builds.flat_map(|it| &mut it.builds).filter(is_asked);
+            let builds = builds.filter(|it| it.build.last_ms >= query.since_ms);
+            let builds = builds.take(MAX_DETAILED_BUILDS);
+            records.builds = builds.map(|it| it.build.clone()).collect();
+        } else {
+            let builds = state.clients.iter_mut().flat_map(|(_, it)| &mut it.builds);
+            records.builds = builds.filter(is_asked).map(Recorded::summary).collect();
+        }
+        records
+    }
+}
+
+impl State {
+    fn of(&mut self, client: BuildClient) -> &mut ClientBuilds {
+        (self.clients).get_or_insert_mut(client, ClientBuilds::default)
+    }
+
+    fn add(&mut self, call: Call<'_>) {
+        let client = (self.clients).get_or_insert_mut_ref(&call.client, ClientBuilds::default);
+        if call.noted.is_probe {
+            client.probed_ms = call.at_ms;
+            return;
+        }
+        let current = client.current(&call).unwrap_or_else(|| {
+            if client.builds.len() == MAX_BUILDS_PER_CLIENT
+                && let Some(oldest) = client.builds.pop_front()
+            {
+                self.builds -= 1;
+                self.bytes -= oldest.bytes();
+            }
+            let new = client.begin(&call);
+            self.builds += 1;
+            self.bytes += new.bytes();
+            client.builds.push_back(new);
+            client.builds.len() - 1
+        });
+        self.bytes += client.builds[current].add(call);
+    }
+
+    fn trim(&mut self) {
+        let excess = self.rebuilds.len().saturating_sub(MAX_REBUILDS);
+        self.rebuilds.drain(..excess);
+        while (self.builds.max(self.clients.len()) > MAX_BUILDS || self.bytes > MAX_BYTES)
+            && let Some((client, mut builds)) = self.clients.pop_lru()
+        {
+            if let Some(oldest) = builds.builds.pop_front() {
+                self.builds -= 1;
+                self.bytes -= oldest.bytes();
+            }
+            if !builds.builds.is_empty() {
+                self.clients.put(client.clone(), builds);
+                self.clients.demote(&client);
+            }
+        }
+    }
+}
+
+impl ClientBuilds {
+    /// Index of the build that a call continues. One that was rejected before it named an instance
+    /// continues the last build in any.
+    fn current(&self, call: &Call<'_>) -> Option<usize> {
+        let instance = call.noted.instance.as_ref();
+        let is_in = |it: &Recorded| instance.is_none_or(|name| *name == it.build.instance);
+        let index = self.builds.iter().rposition(is_in)?;
+        let build = &self.builds[index].build;
+        let has_ended = self.probed_ms > build.first_ms || is_over(build, call.at_ms);
+        (!call.client.invocation.is_empty() || !has_ended).then_some(index)
+    }
+
+    fn begin(&self, call: &Call<'_>) -> Recorded {
+        let (address, tool) = (call.origin)();
+        let previous_ms = self.builds.back().map_or(0, |it| it.build.first_ms);
+        Recorded::new(Build {
+            client: Some(call.client.clone()),
+            instance: call.noted.instance.clone().unwrap_or_default(),
+            address,
+            tool,
+            first_ms: call.at_ms.max(self.probed_ms),
+            last_ms: call.at_ms,
+            is_new_run: self.probed_ms > previous_ms,
+            ..Build::default()
+        })
+    }
+}
+
+/// `true` if a call at this time is too late to continue a build without an invocation id.
+fn is_over(build: &Build, at_ms: u64) -> bool {
+    at_ms > build.last_ms.saturating_add(PAUSE_MS)
+        || at_ms > build.first_ms.saturating_add(LONGEST_BUILD_MS)
+}

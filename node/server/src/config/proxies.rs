@@ -1,0 +1,180 @@
+//! The entries of `listen.trusted_proxies`.
+
+use std::{
+    collections::HashMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    str::FromStr,
+};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// Most entries. Each new connection is compared with all of them.
+const MAX_PROXIES: usize = 1_024;
+
+const EXPECTED: &str = "an IP address or network and one of x-forwarded-for, forwarded and \
+                        proxy-protocol, such as \"10.0.0.0/24 x-forwarded-for\"";
+
+/// The addresses of a proxy, and how it names its clients. Written as `ADDRESS[/BITS] MECHANISM`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct TrustedProxy {
+    network: IpNet,
+    mechanism: ProxyMechanism,
+}
+
+/// The way in which a proxy passes on the address and the scheme of a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ProxyMechanism {
+    /// The headers `X-Forwarded-For` and `X-Forwarded-Proto`.
+    XForwardedFor,
+    /// The header `Forwarded` (RFC 7239).
+    Forwarded,
+    /// A header of the PROXY protocol, version 1 or 2, before the first byte of the client.
+    ProxyProtocol,
+}
+
+impl ProxyMechanism {
+    const ALL: [Self; 3] = [Self::XForwardedFor, Self::Forwarded, Self::ProxyProtocol];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::XForwardedFor => "x-forwarded-for",
+            Self::Forwarded => "forwarded",
+            Self::ProxyProtocol => "proxy-protocol",
+        }
+    }
+
+    /// The mechanism of the narrowest entry that has this address; none if it is not listed.
+    pub(crate) fn of(address: IpAddr, proxies: &[TrustedProxy]) -> Option<Self> {
+        let address = address.to_canonical();
+        let listed = proxies.iter().filter(|it| it.network.contains(&address));
+        let narrowest = listed.max_by_key(|it| it.network.prefix_len());
+        narrowest.map(|it| it.mechanism)
+    }
+}
+
+impl TrustedProxy {
+    /// Describes an effect of this entry that its author is unlikely to want.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        let local = [
+            IpAddr::from(Ipv4Addr::LOCALHOST),
+            Ipv6Addr::LOCALHOST.into(),
+        ];
+        let effect = if self.network.prefix_len() == 0 {
+            "trusts every machine, so any client can claim any address; list only the proxies"
+        } else if local.iter().any(|address| self.network.contains(address)) {
+            "also applies to weir commands on this machine, which then need credentials; let the \
+             proxy connect from 127.0.0.2 and list that instead"
+        } else {
+            return None;
+        };
+        Some(format!("\"{self}\" {effect}"))
+    }
+}
+
+/// The faults of a whole list.
+pub(crate) fn faults(proxies: &[TrustedProxy]) -> Vec<String> {
+    if proxies.len() > MAX_PROXIES {
+        return vec![format!("expected at most {MAX_PROXIES} entries")];
+    }
+    let mut mechanisms = HashMap::new();
+    let conflicts = proxies.iter().filter(|proxy| {
+        *mechanisms.entry(proxy.network).or_insert(proxy.mechanism) != proxy.mechanism
+    });
+    let describe = |proxy: &TrustedProxy| {
+        let network = proxy.network;
+        format!(
+            "{network} is listed with two mechanisms; expected only the one that the proxy uses"
+        )
+    };
+    conflicts.map(describe).collect()
+}
+
+impl FromStr for TrustedProxy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let reject = |cause: &str| format!("{text:?}: {cause}; expected {EXPECTED}");
+        let words = text.split(|letter: char| letter.is_whitespace() || letter == '=');
+        let (address, name) = match words.filter(|it| !it.is_empty()).collect::<Vec<_>>()[..] {
+            [address, name] => (address, name.to_ascii_lowercase().replace('_', "-")),
+            [] => return Err(reject("the entry is empty")),
+            [_] => return Err(reject("the address or the mechanism is missing")),
+            _ => return Err(reject("an entry has one address and one mechanism")),
+        };
+        let mechanism = ProxyMechanism::ALL.into_iter().find(|it| it.name() == name);
+        let address = address.replace(['[', ']'], "");
+        let single = address.parse().map(|it: IpAddr| it.to_canonical().into());
+        let network = single.or_else(|_| address.parse::<IpNet>());
+        let network =
+            network.map_err(|_| reject("the address is not valid (no names or ports)"))?;
+        Ok(Self {
+            network: network.trunc(),
+            mechanism: mechanism.ok_or_else(|| reject("the mechanism is unknown"))?,
+        })
+    }
+}
+
+impl TryFrom<String> for TrustedProxy {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<TrustedProxy> for String {
+    fn from(proxy: TrustedProxy) -> Self {
+        proxy.to_string()
+    }
+}
+
+impl fmt::Display for TrustedProxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.network, self.mechanism.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_read_as_people_write_them() {
+        for (text, expected) in [
+            ("10.0.0.5 forwarded", "10.0.0.5/32 forwarded"),
+            (
+                " 10.0.0.5/24\tX-Forwarded-For ",
+                "10.0.0.0/24 x-forwarded-for",
+            ),
+            ("[fd00::1]=proxy_protocol", "fd00::1/128 proxy-protocol"),
+            ("::ffff:10.0.0.5 forwarded", "10.0.0.5/32 forwarded"),
+        ] {
+            assert_eq!(text.parse::<TrustedProxy>().unwrap().to_string(), expected);
+        }
+        for (text, cause) in [
+            ("", "empty"),
+            ("10.0.0.5", "missing"),
+            ("10.0.0.5 forwarded proxy-protocol", "one mechanism"),
+            ("10.0.0.5 x-real-ip", "mechanism is unknown"),
+            ("lb.example forwarded", "address is not valid"),
+            ("10.0.0.5/33 forwarded", "address is not valid"),
+        ] {
+            let error = text.parse::<TrustedProxy>().unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_narrowest_entry_decides() {
+        let proxies = ["10.0.0.5 forwarded", "10.0.0.0/8 proxy-protocol"];
+        let proxies = proxies.map(|text| text.parse().unwrap());
+        let of = |address: &str| ProxyMechanism::of(address.parse().unwrap(), &proxies);
+        assert_eq!(of("::ffff:10.0.0.5"), Some(ProxyMechanism::Forwarded));
+        assert_eq!(of("10.0.0.6"), Some(ProxyMechanism::ProxyProtocol));
+        assert_eq!(of("11.0.0.5"), None);
+    }
+}

@@ -1,0 +1,8 @@
+//! What happens to every request before and after its handler: [`listen`] accepts, identifies and
+//! admits it, and [`telemetry`] counts it. Internal to Weir, except for what `weir_node` exports.
+
+pub mod build_log;
+pub mod config;
+pub mod listen;
+pub mod readiness;
+pub mod telemetry;

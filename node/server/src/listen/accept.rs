@@ -1,0 +1,227 @@
+//! Accepted connections, each with what is known of its other end.
+
+use std::{
+    future::{poll_fn, ready},
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::{Buf, Bytes};
+use futures::{FutureExt, Stream, StreamExt, stream};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
+    net::{TcpListener, TcpStream},
+    time::{Sleep, sleep, timeout},
+};
+use tokio_rustls::server::TlsStream;
+use tokio_util::{either::Either, sync::CancellationToken};
+use weir_auth::tls::Revocation;
+use weir_core::task::spawn;
+use weir_net::http2::ReadAhead;
+
+use super::{
+    caller::Connection,
+    connections::Place,
+    flood::{self, FloodMeter},
+    handshake::Handshake,
+    port::Port,
+};
+
+/// Pause after an error that is not of one connection, as when no file can be opened.
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
+
+/// The first bytes of an HTTP/2 connection (RFC 9113, section 3.4).
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Deadline for the bytes that show the protocol of a connection. What follows has its own: for
+/// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
+const PREFACE_LIMIT: Duration = Duration::from_secs(10);
+
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
+
+/// Accepts the connections of a port. Greetings go on side by side, so that no client
+/// waits for another one. At `stop` the socket is closed, and those under way may finish.
+pub(super) fn accept(
+    socket: TcpListener,
+    handshake: Handshake,
+    stop: CancellationToken,
+) -> impl Stream<Item = Accepted> + Send {
+    let handshake = Arc::new(handshake);
+    let sockets = stream::unfold((socket, stop.clone()), async |(socket, stop)| {
+        let stream = stop.run_until_cancelled(next(&socket)).await?;
+        Some((stream, (socket, stop)))
+    });
+    let greeted = sockets.map(move |stream| {
+        let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
+        // The first poll closes a connection that is one too many. Left to a task, a burst of
+        // them could take all open files before any was refused.
+        if let Some(outcome) = (&mut greeted).now_or_never() {
+            return ready(outcome).left_future();
+        }
+        // A handshake takes a millisecond of CPU: not on the thread that accepts.
+        let greeted = spawn(greeted);
+        greeted.map(|outcome| outcome.ok().flatten()).right_future()
+    });
+    // The port's limit of connections bounds them.
+    let greeted = greeted.buffer_unordered(usize::MAX);
+    greeted
+        .filter_map(ready)
+        .take_until(first_request_deadline(stop))
+}
+
+/// Ends when a stopping node gives up on connections that have sent no request. A proxy sends one as
+/// soon as it has connected, and cannot retry it once it has.
+pub(super) async fn first_request_deadline(stop: CancellationToken) {
+    stop.cancelled().await;
+    sleep(FIRST_REQUEST_GRACE).await;
+}
+
+async fn next(socket: &TcpListener) -> TcpStream {
+    loop {
+        match socket.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept connections; trying again");
+                tokio::time::sleep(ERROR_PAUSE).await;
+            }
+        }
+    }
+}
+
+fn is_of_one_connection(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionRefused
+            | io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::ConnectionReset
+    )
+}
+
+/// The bytes of a connection, which may come by TLS.
+pub(super) type Transport = Either<ReadAhead<TcpStream>, Box<TlsStream<ReadAhead<TcpStream>>>>;
+
+/// An accepted connection. Every request on it carries the [`Connection`] as an
+/// extension.
+pub(super) struct Accepted {
+    stream: Transport,
+    /// Bytes that were read to detect the protocol, and are read again.
+    peeked: Bytes,
+    connection: Connection,
+    /// None if the other end has no certificate.
+    revocation: Option<Revocation>,
+    meter: FloodMeter,
+    /// Nothing is read until it ends.
+    pause: Option<Pin<Box<Sleep>>>,
+    _place: Place,
+}
+
+impl Accepted {
+    pub(super) fn new(
+        stream: Transport,
+        connection: Connection,
+        revocation: Option<Revocation>,
+        place: Place,
+    ) -> Self {
+        Self {
+            stream,
+            peeked: Bytes::new(),
+            connection,
+            revocation,
+            meter: FloodMeter::new(),
+            pause: None,
+            _place: place,
+        }
+    }
+
+    pub(super) fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// Waits for the first bytes, and returns `true` if they are those of HTTP/2.
+    pub(super) async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut first = Vec::with_capacity(PREFACE.len());
+        let reading = async {
+            while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
+                if self.read_buf(&mut first).await? == 0 {
+                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+                }
+            }
+            Ok(())
+        };
+        timeout(PREFACE_LIMIT, reading).await??;
+        self.peeked = first.into();
+        Ok(self.peeked.starts_with(PREFACE))
+    }
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // The server always waits for more to read, also while it answers.
+        if let Some(revocation) = &mut self.revocation
+            && Pin::new(revocation).poll(context).is_ready()
+        {
+            // It may be asked again.
+            self.revocation = Some(poll_fn(|_| Poll::Ready(())).boxed());
+            let why = "the peer's certificate is no longer accepted";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
+        }
+        if !self.peeked.is_empty() {
+            let len = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&self.peeked[..len]);
+            self.peeked.advance(len);
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(pause) = &mut self.pause {
+            std::task::ready!(pause.as_mut().poll(context));
+        }
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        // Peers have no limit of streams that the meter could go by.
+        let is_flood =
+            self.connection.port != Port::Peer && self.meter.receive(&buffer.filled()[before..]);
+        self.pause = is_flood.then(|| Box::pin(sleep(flood::PAUSE)));
+        read
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, pieces);
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.meter.send(bytes);
+        }
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

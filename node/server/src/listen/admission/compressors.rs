@@ -1,0 +1,44 @@
+//! Threads that compress responses.
+//!
+//! Compression is optional: when all threads are busy, bytes are sent as they are. So a node under
+//! load spends bandwidth instead of making clients queue for its processors.
+
+use std::{num::NonZero, sync::Arc, thread::available_parallelism, time::Duration};
+
+use tokio::{sync::Semaphore, time::timeout};
+use weir_core::task::spawn_blocking;
+
+/// Longest wait for a thread: about the time to compress 1 MiB with gzip, so that a short burst
+/// is still compressed.
+const PATIENCE: Duration = Duration::from_millis(10);
+
+/// One permit for each core. Clones share them.
+#[derive(Clone)]
+pub struct Compressors(Arc<Semaphore>);
+
+impl Default for Compressors {
+    fn default() -> Self {
+        Self::new(available_parallelism().map_or(1, NonZero::get))
+    }
+}
+
+impl Compressors {
+    pub fn new(threads: usize) -> Self {
+        Self(Arc::new(Semaphore::new(threads)))
+    }
+
+    /// Runs `work` on a blocking thread; `None` if none is free in time.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let permit = timeout(PATIENCE, Arc::clone(&self.0).acquire_owned()).await;
+        let permit = permit.ok()?.ok()?;
+        let done = spawn_blocking(move || {
+            // Held by the thread, which continues if the call is cancelled.
+            let _permit = permit;
+            work()
+        });
+        done.await.ok()
+    }
+}

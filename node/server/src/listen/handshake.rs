@@ -1,0 +1,299 @@
+//! First bytes of a connection: the PROXY header, the TLS handshake, and clients that speak another
+//! protocol than the port.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rustls::{
+    AlertDescription, CertificateError, Error as RustlsError, ServerConfig,
+    pki_types::CertificateDer,
+};
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+use weir_auth::{
+    access::Identity,
+    tls::{CertificateNames, Revocation},
+};
+use weir_net::http2::{self, TLS_BUFFER_BYTES};
+
+use super::{
+    accept::Accepted,
+    caller::Connection,
+    connections::{Connections, Place},
+    port::{Port, PortTls},
+    proxies::{Proxies, Route},
+    proxy_protocol, wrong_protocol,
+};
+use crate::config::ProxyMechanism;
+
+/// Deadline for the first byte of a connection, and for its TLS handshake.
+const GREETING_LIMIT: Duration = Duration::from_secs(10);
+
+/// Shortest time between two log lines about clients that cannot connect.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The usual reason of a client to end a handshake.
+const TRUST: &str = "trust this node's certificate: name the CA in its configuration, and the host \
+                     as the certificate does";
+
+/// First byte of a TLS connection: the type of a handshake record.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Greets the clients of one port.
+pub(super) struct Handshake {
+    pub(super) port: Port,
+    pub(super) tls: PortTls,
+    /// Plain text is accepted beside TLS.
+    pub(super) plain: bool,
+    pub(super) proxies: Proxies,
+    pub(super) connections: Arc<Connections>,
+    pub(super) logged: Mutex<Option<Instant>>,
+}
+
+/// A client that is not let in.
+#[derive(Debug, thiserror::Error)]
+enum HandshakeError {
+    #[error("it speaks TLS, and this port plain text; use http://, or set tls.certificate")]
+    TlsOnPlainPort,
+    #[error("it speaks plain text, and this port TLS; use https://")]
+    PlainOnTlsPort,
+    #[error(
+        "too many connections are open, of all clients, or of this address or certificate \
+         (listen.connections)"
+    )]
+    TooMany,
+    #[error(
+        "it sends a PROXY header, and listen.trusted_proxies has no proxy-protocol entry for it"
+    )]
+    UnexpectedProxyHeader,
+    #[error("it sends no PROXY header, and listen.trusted_proxies lists it with proxy-protocol")]
+    MissingProxyHeader,
+    #[error("its PROXY header is malformed: {0}")]
+    MalformedProxyHeader(io::Error),
+    #[error("TLS handshake failed: {0}")]
+    Handshake(String),
+    /// It is gone, or has said nothing. Health checks do that.
+    #[error(transparent)]
+    Silent(#[from] io::Error),
+}
+
+impl Handshake {
+    /// Lets a client in; none if it cannot be served, which is logged.
+    pub(super) async fn greet(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
+        let address = stream.peer_addr().ok()?;
+        match timeout(GREETING_LIMIT, self.connect(stream, address)).await {
+            Ok(Ok(accepted)) => return Some(accepted),
+            Ok(Err(HandshakeError::Silent(error))) => {
+                tracing::debug!(%address, port = %self.port, %error, "a client disconnected");
+            }
+            Ok(Err(refused)) if self.may_log() => {
+                tracing::warn!(%address, port = %self.port, "a client cannot connect: {refused}");
+            }
+            Ok(Err(_)) => {}
+            Err(_) => tracing::debug!(%address, port = %self.port, "a client sent nothing"),
+        }
+        None
+    }
+
+    async fn connect(
+        &self,
+        mut stream: TcpStream,
+        address: SocketAddr,
+    ) -> Result<Accepted, HandshakeError> {
+        let mut place = self.connections.admit().ok_or(HandshakeError::TooMany)?;
+        let mut connection = self.connection(&stream, address);
+        let client = match connection.route.trusted {
+            None => Some(address),
+            Some(ProxyMechanism::XForwardedFor | ProxyMechanism::Forwarded) => None,
+            Some(ProxyMechanism::ProxyProtocol) => {
+                self.read_proxy_header(&mut stream, &mut connection).await?;
+                connection.address
+            }
+        };
+        if let Some(client) = client {
+            place = place.at(client.ip()).ok_or(HandshakeError::TooMany)?;
+        }
+        let mut first = [0; 8];
+        let length = stream.peek(&mut first).await?;
+        match (&first[..length], &self.tls) {
+            ([], _) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            ([TLS_HANDSHAKE, ..], _) => self.shake_hands(stream, connection, place).await,
+            (first, _) if proxy_protocol::begins(first) => {
+                Err(HandshakeError::UnexpectedProxyHeader)
+            }
+            (_, PortTls::Outside(_) | PortTls::BetweenNodes(_)) if !self.plain => {
+                wrong_protocol::answer(stream).await;
+                Err(HandshakeError::PlainOnTlsPort)
+            }
+            _ => {
+                let is_local = address.ip().to_canonical().is_loopback();
+                connection.is_secure = is_local || self.proxies.allow_insecure_push;
+                let stream = Either::Left(http2::prepare(stream)?);
+                Ok(Accepted::new(stream, connection, None, place))
+            }
+        }
+    }
+
+    /// On a client port the header is required: if a proxy could omit it, its clients could send
+    /// their own. Balancers differ in whether their health checks have one, so the admin port skips it.
+    async fn read_proxy_header(
+        &self,
+        stream: &mut TcpStream,
+        connection: &mut Connection,
+    ) -> Result<(), HandshakeError> {
+        let client = proxy_protocol::read(stream).await;
+        let client = client.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => HandshakeError::MalformedProxyHeader(error),
+            _ => error.into(),
+        })?;
+        if self.port == Port::Client {
+            let client = client.ok_or(HandshakeError::MissingProxyHeader)?;
+            client.apply(connection);
+        }
+        Ok(())
+    }
+
+    async fn shake_hands(
+        &self,
+        stream: TcpStream,
+        connection: Connection,
+        place: Place,
+    ) -> Result<Accepted, HandshakeError> {
+        let server = match &self.tls {
+            PortTls::None => return Err(HandshakeError::TlsOnPlainPort),
+            PortTls::Outside(tls) => tls.server(),
+            PortTls::BetweenNodes(tls) => tls.server(),
+        };
+        let stream = TlsAcceptor::from(Arc::clone(&server)).accept(http2::prepare(stream)?);
+        let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let (identity, revocation) = self.identify(chain, &server);
+        let place = place.identified(&identity).ok_or(HandshakeError::TooMany)?;
+        let connection = Connection {
+            identity,
+            is_secure: true,
+            is_tls: true,
+            ..connection
+        };
+        let stream = Either::Right(Box::new(stream));
+        Ok(Accepted::new(stream, connection, revocation, place))
+    }
+
+    /// The identity behind a verified certificate, if there is one.
+    fn identify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        used: &Arc<ServerConfig>,
+    ) -> (Identity, Option<Revocation>) {
+        match (&self.tls, chain.first()) {
+            (PortTls::Outside(tls), Some(own)) => {
+                let names = Arc::new(CertificateNames::of(own));
+                (Identity::Certificate(names), Some(tls.watch(chain, used)))
+            }
+            (PortTls::BetweenNodes(tls), own) => match own.and_then(|own| tls.node(own)).zip(own) {
+                Some((node, own)) => (Identity::Node(node), Some(tls.watch(node, own))),
+                None => (Identity::Rejected("it has no certificate of a node"), None),
+            },
+            (PortTls::None | PortTls::Outside(_), _) => (Identity::Anonymous, None),
+        }
+    }
+
+    fn connection(&self, stream: &TcpStream, address: SocketAddr) -> Connection {
+        Connection {
+            port: self.port,
+            local_port: stream.local_addr().map_or(0, |own| own.port()),
+            address: Some(address),
+            identity: Identity::Anonymous,
+            is_secure: false,
+            is_tls: false,
+            route: Route {
+                trusted: ProxyMechanism::of(address.ip(), &self.proxies.trusted),
+                ..Route::default()
+            },
+            access: None,
+            notes: None,
+            via: Default::default(),
+        }
+    }
+
+    /// `true` at most once in [`LOG_INTERVAL`]: a client that cannot connect tries again.
+    fn may_log(&self) -> bool {
+        let mut logged = self.logged.lock();
+        let is_due = logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            *logged = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// The reason of a failed handshake, with what to do about the usual ones.
+    fn refusal(&self, error: &io::Error) -> HandshakeError {
+        use AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
+        let is_between_nodes = matches!(self.tls, PortTls::BetweenNodes(_));
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        HandshakeError::Handshake(match cause {
+            Some(RustlsError::AlertReceived(UnknownCA | BadCertificate | CertificateUnknown)) => {
+                format!("the client does not {TRUST}")
+            }
+            // A node says so if it distrusts. This one has ceased to wait, as for a port that is
+            // bound and not served yet.
+            None if is_between_nodes => return HandshakeError::Silent(error.kind().into()),
+            // Not all clients say why.
+            None => format!("the client ended it; it may not {TRUST}"),
+            Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                match is_between_nodes {
+                    true => {
+                        "it has no certificate of this cluster; clients use listen.client, and a node \
+                         with a ca.pem from before a rotation needs the current one".into()
+                    }
+                    false => {
+                        "the client's certificate is not from a CA in tls.client_ca".into()
+                    }
+                }
+            }
+            Some(error) => error.to_string(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+    use weir_auth::tls::{ClusterCa, NodeTls, PeerTlsMode};
+    use weir_core::{ClusterId, NodeId};
+
+    use super::*;
+    use crate::listen::ConnectionCounts;
+
+    #[test]
+    fn a_node_that_gives_up_a_handshake_is_no_warning() {
+        let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
+        let (_, state) = watch::channel(Arc::default());
+        let tls = NodeTls::new(PeerTlsMode::Required, &ca, ids, state).unwrap();
+        let handshake = Handshake {
+            port: Port::Peer,
+            tls: PortTls::BetweenNodes(tls),
+            plain: false,
+            proxies: Proxies::default(),
+            connections: Connections::new(Port::Peer, 1, &ConnectionCounts::default()),
+            logged: Mutex::default(),
+        };
+        for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
+            let left = handshake.refusal(&kind.into());
+            assert!(matches!(left, HandshakeError::Silent(_)), "{left}");
+        }
+        let alert = RustlsError::AlertReceived(AlertDescription::UnknownCA);
+        let stranger = handshake.refusal(&io::Error::other(alert));
+        assert!(
+            matches!(stranger, HandshakeError::Handshake(_)),
+            "{stranger}"
+        );
+    }
+}

@@ -1,0 +1,123 @@
+//! Instance names of the Remote Execution API.
+
+/// Longest instance name. It is part of every ref key, so it costs memory and
+/// log space on every node.
+pub const INSTANCE_BYTES: usize = 256;
+
+/// Reserved words, which may not be a segment of an instance name: they mark the end
+/// of the instance name in a resource name.
+pub const RESERVED: [&str; 7] = [
+    "blobs",
+    "uploads",
+    "actions",
+    "actionResults",
+    "operations",
+    "capabilities",
+    "compressed-blobs",
+];
+
+/// A checked instance name: nothing, or segments joined by slashes.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct InstanceScope(String);
+
+/// The fault of an instance name. The text does not repeat the name, which may be huge,
+/// or made to spoil a terminal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InstanceError {
+    #[error("instance name is longer than {INSTANCE_BYTES} bytes")]
+    TooLong,
+    #[error("instance name has a control character")]
+    Unprintable,
+    #[error("instance name has an empty segment")]
+    EmptySegment,
+    #[error("instance name has a segment of dots")]
+    Dots,
+    #[error("instance name has the reserved segment {0:?}")]
+    Reserved(&'static str),
+    #[error("instance name has a backslash")]
+    Backslash,
+}
+
+impl InstanceScope {
+    pub fn new(name: impl Into<String>) -> Result<Self, InstanceError> {
+        let name = name.into();
+        check(&name)?;
+        Ok(Self(name))
+    }
+
+    pub fn name(&self) -> &str {
+        &self.0
+    }
+}
+
+fn check(name: &str) -> Result<(), InstanceError> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    if name.len() > INSTANCE_BYTES {
+        return Err(InstanceError::TooLong);
+    }
+    if name.chars().any(is_unprintable) {
+        return Err(InstanceError::Unprintable);
+    }
+    name.split('/').try_for_each(|segment| {
+        if let Some(word) = RESERVED.iter().find(|word| **word == segment) {
+            return Err(InstanceError::Reserved(word));
+        }
+        match segment {
+            "" => Err(InstanceError::EmptySegment),
+            "." | ".." => Err(InstanceError::Dots),
+            _ if segment.contains('\\') => Err(InstanceError::Backslash),
+            _ => Ok(()),
+        }
+    })
+}
+
+/// `true` for control characters, and for those that change the text around them.
+pub fn is_unprintable(character: char) -> bool {
+    character.is_control()
+        || matches!(character,
+            '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instance_names_are_printable_segments() {
+        for name in [
+            "",
+            "main",
+            "a/b/c",
+            "Ünïcode",
+            "with space",
+            "a.b",
+            "...",
+            "x%2fy",
+        ] {
+            assert_eq!(check(name), Ok(()), "{name:?}");
+        }
+        for name in [
+            "/",
+            "a/",
+            "/a",
+            "a//b",
+            ".",
+            "..",
+            "a/../b",
+            "a/./b",
+            "blobs",
+            "a/uploads",
+            "x\0",
+            "x\n",
+            "\u{202e}txt",
+            "a\\b",
+            "compressed-blobs/zstd",
+            "operations",
+        ] {
+            assert!(check(name).is_err(), "{name:?}");
+        }
+        assert!(check(&"a".repeat(INSTANCE_BYTES + 1)).is_err());
+    }
+}

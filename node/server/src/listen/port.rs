@@ -1,0 +1,265 @@
+//! Settings of the ports of a node.
+
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+
+use weir_auth::tls::{NodeTls, Tls, TlsConfig};
+use weir_net::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX};
+
+use super::proxies::Proxies;
+use crate::config::{DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
+
+/// Limit of open streams on a connection. BuildStream opens tens, a
+/// proxy in front of a build farm some hundreds.
+const STREAMS: u32 = 256;
+
+/// Flow control window of a stream until its connection needs more, and when memory is short.
+const STREAM_WINDOW: u32 = 256 << 10;
+
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the buffers
+/// of the socket and of proxies; 4 MiB take 262 s at 128 kbit/s.
+const PING_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// HTTP/2 settings of the ports for clients and operators. The window of a connection, which has a
+/// limit, holds those of all its streams. So from a fixed window of 8 MiB on there are fewer streams.
+fn outside(stream_window: u32) -> Http2Settings {
+    Http2Settings {
+        streams: STREAMS.min(WINDOW_MAX / stream_window),
+        stream_window,
+        budget: None,
+        ping_interval: PING_INTERVAL,
+        ping_timeout: PING_TIMEOUT,
+    }
+}
+
+/// A port of a node. There are three, so that clients reach neither the services between
+/// nodes nor those for operators.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Port {
+    /// The public services.
+    Client,
+    /// Blobs and Raft between nodes.
+    Peer,
+    /// Status, joining, health.
+    Admin,
+}
+
+/// TLS of a port.
+#[derive(Clone)]
+pub(super) enum PortTls {
+    None,
+    /// By the certificates in the configuration.
+    Outside(Arc<Tls>),
+    /// By those that nodes issue themselves.
+    BetweenNodes(Arc<NodeTls>),
+}
+
+/// Extension of the requests on a listener that offers gzip for gRPC responses.
+#[derive(Clone, Copy)]
+pub struct GzipOffered;
+
+/// Settings of one port.
+#[derive(Clone)]
+pub struct PortSettings {
+    pub(super) port: Port,
+    pub(super) address: SocketAddr,
+    pub(super) http2: Http2Settings,
+    /// `true` if the operator has chosen the flow control window.
+    pub(super) has_fixed_window: bool,
+    /// `true` if HTTP/1.1 is accepted, too.
+    pub(super) http1: bool,
+    pub(super) tls: PortTls,
+    /// `true` if plain text is accepted, too, where there is TLS.
+    pub(super) plain: bool,
+    pub(super) proxies: Proxies,
+    /// `true` if gRPC responses may be compressed with gzip.
+    pub(super) gzip: bool,
+    /// Limit of open connections; one address may have half of them.
+    pub(super) connections: usize,
+    /// Time that callers get to finish their calls when the node stops.
+    pub(super) stop_limit: Duration,
+}
+
+impl PortSettings {
+    /// For clients.
+    #[must_use]
+    pub fn client(address: SocketAddr) -> Self {
+        Self {
+            port: Port::Client,
+            address,
+            http2: outside(STREAM_WINDOW),
+            has_fixed_window: false,
+            http1: true,
+            tls: PortTls::None,
+            plain: false,
+            proxies: Proxies::default(),
+            gzip: false,
+            connections: DEFAULT_CONNECTIONS,
+            stop_limit: ShutdownConfig::default().grace(),
+        }
+    }
+
+    /// For the other nodes, which retry elsewhere.
+    #[must_use]
+    pub fn peer(address: SocketAddr) -> Self {
+        Self {
+            port: Port::Peer,
+            address,
+            http2: BETWEEN_NODES,
+            has_fixed_window: false,
+            http1: false,
+            tls: PortTls::None,
+            plain: true,
+            proxies: Proxies::default(),
+            gzip: false,
+            connections: DEFAULT_CONNECTIONS,
+            stop_limit: Duration::from_secs(1),
+        }
+    }
+
+    /// For operators, who retry on another node. Health checks and the commands on the
+    /// node's own machine go on with plain text where there is TLS.
+    #[must_use]
+    pub fn admin(address: SocketAddr) -> Self {
+        Self {
+            port: Port::Admin,
+            address,
+            http2: outside(STREAM_WINDOW),
+            has_fixed_window: false,
+            http1: true,
+            tls: PortTls::None,
+            plain: true,
+            proxies: Proxies::default(),
+            gzip: false,
+            connections: DEFAULT_CONNECTIONS,
+            stop_limit: Duration::from_secs(1),
+        }
+    }
+
+    /// With this configuration of TLS, and what was loaded from its files.
+    #[must_use]
+    pub fn with_tls(mut self, config: &TlsConfig, tls: Option<&Arc<Tls>>) -> Self {
+        self.tls = tls.cloned().map_or(PortTls::None, PortTls::Outside);
+        self.proxies.allow_insecure_push = config.allow_insecure_push;
+        self
+    }
+
+    /// With these proxies, which are believed about their clients.
+    #[must_use]
+    pub fn with_trusted_proxies(mut self, proxies: &[TrustedProxy]) -> Self {
+        self.proxies.trusted = proxies.to_vec();
+        self
+    }
+
+    /// With this time for the calls in progress when the node stops.
+    #[must_use]
+    pub fn with_stop_limit(self, stop_limit: Duration) -> Self {
+        Self { stop_limit, ..self }
+    }
+
+    /// With this fixed flow control window for each upload of a client, unless it is 0. Nodes begin
+    /// with half of it, since a node receives two copies from them for each upload that it passes on.
+    #[must_use]
+    pub fn with_upload_window(mut self, bytes: u64) -> Self {
+        let bytes = bytes.min(WIDEST_WINDOW.into()) as u32;
+        match self.port {
+            _ if bytes == 0 => {}
+            Port::Client | Port::Admin => {
+                self.http2 = outside(bytes);
+                self.has_fixed_window = true;
+            }
+            Port::Peer => self.http2.stream_window = BETWEEN_NODES.stream_window.max(bytes / 2),
+        }
+        self
+    }
+
+    /// With or without gzip for the gRPC responses of clients that accept it.
+    #[must_use]
+    pub fn with_gzip(self, gzip: bool) -> Self {
+        Self { gzip, ..self }
+    }
+
+    /// With this limit of open connections.
+    #[must_use]
+    pub fn with_connections(self, connections: usize) -> Self {
+        Self {
+            connections,
+            ..self
+        }
+    }
+
+    /// With TLS between nodes.
+    pub(super) fn between_nodes(self, tls: Arc<NodeTls>) -> Self {
+        Self {
+            plain: tls.accepts_plain(),
+            tls: PortTls::BetweenNodes(tls),
+            ..self
+        }
+    }
+}
+
+impl Port {
+    /// The name as in the configuration: `listen.client`.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Peer => "peer",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures::FutureExt;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        time::timeout,
+    };
+    use weir_net::http2::serve;
+
+    use super::*;
+
+    /// To the server, a client whose ping is stuck behind a download looks like this one.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_has_minutes_to_respond_to_a_ping() {
+        let (mut client, socket) = tokio::io::duplex(1 << 16);
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into()).http2;
+        tokio::spawn(
+            async move { serve(socket, &settings, |_| pending().boxed(), pending()).await },
+        );
+        let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        client.write_all(preface_and_settings).await.unwrap();
+        let mut is_closed_within = async |seconds| {
+            let mut received = Vec::new();
+            let closing = client.read_to_end(&mut received);
+            timeout(Duration::from_secs(seconds), closing).await.is_ok()
+        };
+        assert!(!is_closed_within(280).await);
+        assert!(is_closed_within(120).await, "a client that is gone stays");
+    }
+
+    #[test]
+    fn the_window_of_a_connection_holds_those_of_all_its_streams() {
+        let address = ([127, 0, 0, 1], 0).into();
+        for (mib, streams, peer_mib) in [(1, 256, 1), (2, 256, 1), (8, 255, 4), (32, 63, 16)] {
+            let client = PortSettings::client(address).with_upload_window(mib << 20);
+            assert_eq!(client.http2.streams, streams);
+            assert_eq!(u64::from(client.http2.stream_window), mib << 20);
+            let all = u64::from(streams) * (mib << 20);
+            assert_eq!(u64::from(client.http2.connection_window()), all);
+            let peer = PortSettings::peer(address).with_upload_window(mib << 20);
+            assert_eq!(peer.http2.stream_window, peer_mib << 20);
+            assert_eq!(peer.http2.streams, BETWEEN_NODES.streams);
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Clients behind proxies: their address and scheme, as far as a trusted proxy vouches for them.
+//!
+//! A client can send any header, and proxies append to what they receive. So only the last entry
+//! counts, and only in the one header that `listen.trusted_proxies` names for the proxy. Walking on
+//! through entries that name other trusted proxies would let any client in a trusted network choose
+//! its address.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::{
+    HeaderMap, HeaderName,
+    header::{FORWARDED, VIA},
+};
+
+use super::caller::Connection;
+use crate::config::{ProxyMechanism, TrustedProxy};
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// What is known of the proxy that a request came through. The default is a direct connection.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Route {
+    /// The mechanism of the other end, if that is a trusted proxy.
+    pub(super) trusted: Option<ProxyMechanism>,
+    /// `true` if the request has a header that HTTP proxies add. Anybody can send one, so it must
+    /// not grant anything.
+    pub is_forwarded: bool,
+    /// Whether the client uses TLS, if a proxy has said so.
+    pub(super) is_https: Option<bool>,
+}
+
+impl Route {
+    /// `true` if the client has not seen this node's certificate.
+    pub fn ends_tls_at_proxy(self) -> bool {
+        self.is_forwarded || self.is_https.is_some()
+    }
+}
+
+/// What a proxy says about its client.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub(super) struct ProxiedClient {
+    pub(super) address: Option<SocketAddr>,
+    pub(super) is_https: Option<bool>,
+}
+
+impl ProxiedClient {
+    pub(super) fn apply(self, connection: &mut Connection) {
+        connection.address = self.address.or(connection.address);
+        connection.route.is_https = self.is_https;
+    }
+}
+
+/// The proxies of one port.
+#[derive(Clone, Default)]
+pub(super) struct Proxies {
+    pub(super) trusted: Vec<TrustedProxy>,
+    /// `true` if uploads are accepted without TLS, also from other machines.
+    pub(super) allow_insecure_push: bool,
+}
+
+impl Proxies {
+    /// Completes the connection of a request from its headers.
+    pub(super) fn resolve(&self, connection: &mut Connection, headers: &HeaderMap) {
+        let added = [X_FORWARDED_FOR, X_FORWARDED_PROTO, FORWARDED, VIA];
+        connection.route.is_forwarded = added.iter().any(|name| headers.contains_key(name));
+        match connection.route.trusted {
+            Some(ProxyMechanism::XForwardedFor) => x_forwarded(headers).apply(connection),
+            Some(ProxyMechanism::Forwarded) => forwarded(headers).apply(connection),
+            Some(ProxyMechanism::ProxyProtocol) => {}
+            None => {
+                // Without a list, anybody may ask for https:// links and a Secure cookie.
+                let scheme = headers.get(X_FORWARDED_PROTO);
+                if self.trusted.is_empty() && scheme.is_some_and(|scheme| scheme == "https") {
+                    connection.route.is_https = Some(true);
+                }
+                return;
+            }
+        }
+        // Both hops have to be secure.
+        connection.is_secure &= connection.is_https() || self.allow_insecure_push;
+    }
+}
+
+fn x_forwarded(headers: &HeaderMap) -> ProxiedClient {
+    ProxiedClient {
+        address: last_entry(headers, &X_FORWARDED_FOR).and_then(parse_address),
+        is_https: last_entry(headers, &X_FORWARDED_PROTO).map(is_https),
+    }
+}
+
+fn forwarded(headers: &HeaderMap) -> ProxiedClient {
+    let entry = last_entry(headers, &FORWARDED).unwrap_or_default();
+    let parameter = |wanted: &str| {
+        let mut pairs = split_from_end(entry.as_bytes(), b';');
+        pairs.find_map(|pair| {
+            let (name, value) = str::from_utf8(pair).ok()?.split_once('=')?;
+            let is_wanted = name.trim().eq_ignore_ascii_case(wanted);
+            is_wanted.then(|| value.trim().trim_matches('"'))
+        })
+    };
+    ProxiedClient {
+        address: parameter("for").and_then(parse_address),
+        is_https: parameter("proto").map(is_https),
+    }
+}
+
+/// The last entry of a list that may span several lines.
+fn last_entry<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+    let line = headers.get_all(name).iter().next_back()?;
+    let entry = split_from_end(line.as_bytes(), b',').next()?;
+    str::from_utf8(entry).ok().map(str::trim)
+}
+
+/// Splits at the separators outside quotes. It starts at the end, where the proxy has written, so
+/// that an open quote of the client cannot swallow that part.
+fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let mut is_quoted = false;
+    text.rsplit(move |byte| {
+        is_quoted ^= *byte == b'"';
+        *byte == separator && !is_quoted
+    })
+}
+
+/// An IP address with or without a port; none for `unknown` and obfuscated names.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let without_port = || text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let address = text.parse().ok();
+    address.or_else(|| Some((without_port()?, 0).into()))
+}
+
+fn is_https(scheme: &str) -> bool {
+    scheme.eq_ignore_ascii_case("https")
+}

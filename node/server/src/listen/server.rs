@@ -1,0 +1,220 @@
+//! Servers of the ports: bind, serve, stop in order.
+
+use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
+use http::{Request, Response};
+use parking_lot::Mutex;
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tower::{BoxError, Service};
+use weir_auth::{access::AccessSource, tls::NodeTls};
+use weir_core::task::spawn;
+use weir_net::http2::WindowBudget;
+
+use super::{
+    ConnectionCounts, accept::accept, connections::Connections, handshake::Handshake,
+    identify::Identified, port::PortSettings, protocols::Protocols,
+};
+
+/// A bound port, on which nothing is served yet.
+pub struct Listener {
+    settings: PortSettings,
+    socket: TcpListener,
+    counts: ConnectionCounts,
+}
+
+/// A port with its server task, which goes on until [`RunningServer::stop`].
+pub struct RunningServer {
+    task: JoinHandle<()>,
+    stop: CancellationToken,
+    stop_limit: Duration,
+}
+
+impl Listener {
+    pub async fn bind(settings: PortSettings) -> anyhow::Result<Self> {
+        let PortSettings { port, address, .. } = settings;
+        let socket = TcpListener::bind(address).await.with_context(|| {
+            format!(
+                "cannot listen on {address}; is another node running, or does listen.{port} name \
+                 a port that is in use?"
+            )
+        })?;
+        Ok(Self {
+            settings,
+            socket,
+            counts: ConnectionCounts::default(),
+        })
+    }
+
+    /// Encrypts the connections of other nodes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn between_nodes(self, tls: Arc<NodeTls>) -> Self {
+        let settings = self.settings.between_nodes(tls);
+        Self { settings, ..self }
+    }
+
+    /// Lets flow control windows grow with the distance, unless they are configured.
+    #[must_use]
+    pub fn with_window_budget(mut self, budget: &WindowBudget) -> Self {
+        if !self.settings.has_fixed_window {
+            self.settings.http2.budget = Some(budget.clone());
+        }
+        self
+    }
+
+    /// Counts its connections in these figures.
+    #[must_use]
+    pub fn counted(self, counts: ConnectionCounts) -> Self {
+        Self { counts, ..self }
+    }
+
+    /// The address that is bound, with its port where the settings have 0.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// Starts to serve: `service` gets every request of the port, whose callers may do
+    /// what `access` says. It has to be always ready, as routers are.
+    pub fn serve<S, B>(self, service: S, access: AccessSource) -> RunningServer
+    where
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+        S: Clone + Send + Sync + 'static,
+        S::Future: Send,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        let PortSettings {
+            port,
+            address: _,
+            http2,
+            has_fixed_window: _,
+            http1,
+            tls,
+            plain,
+            proxies,
+            gzip,
+            connections,
+            stop_limit,
+        } = self.settings;
+        let handshake = Handshake {
+            port,
+            tls,
+            plain,
+            proxies: proxies.clone(),
+            connections: Connections::new(port, connections, &self.counts),
+            logged: Mutex::default(),
+        };
+        let service = Identified {
+            inner: service,
+            access,
+            gzip,
+        };
+        let respond = move |request| {
+            let response = service.clone().call(request);
+            response.map(|Ok(response)| response.map(Body::new)).boxed()
+        };
+        let stop = CancellationToken::new();
+        let protocols = Arc::new(Protocols {
+            http2,
+            http1,
+            proxies,
+            respond: Box::new(respond),
+            stop: stop.clone(),
+        });
+        let server = async move {
+            let (all_closed, open) = watch::channel(());
+            let mut accepted = pin!(accept(self.socket, handshake, protocols.stop.clone()));
+            while let Some(stream) = accepted.next().await {
+                let open = open.clone();
+                spawn(Arc::clone(&protocols).serve(stream).map(|()| drop(open)));
+            }
+            drop(open);
+            all_closed.closed().await;
+        };
+        RunningServer {
+            task: spawn(server),
+            stop,
+            stop_limit,
+        }
+    }
+}
+
+impl RunningServer {
+    /// Accepts no more requests, and waits for the current ones as long as the settings
+    /// of the port say.
+    pub async fn stop(mut self) {
+        self.stop.cancel();
+        let stopped = tokio::time::timeout(self.stop_limit, &mut self.task);
+        if stopped.await.is_err() {
+            self.task.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpStream,
+    };
+    use weir_auth::access::Access;
+
+    use super::*;
+    use crate::listen::{Port, caller::Connection};
+
+    #[tokio::test]
+    async fn every_request_carries_its_connection() {
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
+        let listener = Listener::bind(settings).await.unwrap();
+        let address = listener.address().unwrap();
+        let service = tower::service_fn(async |request: Request<Body>| {
+            let connection = request.extensions().get::<Connection>().unwrap();
+            assert_eq!(connection.port, Port::Client);
+            let address = connection.address.unwrap().to_string();
+            Ok::<_, Infallible>(Response::new(http_body_util::Full::new(Bytes::from(
+                address,
+            ))))
+        });
+        let server = listener.serve(service, AccessSource::fixed(Access::default()));
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let own = client.local_addr().unwrap().to_string();
+        let request = b"GET / HTTP/1.1\r\nhost: weir\r\nconnection: close\r\n\r\n";
+        client.write_all(request).await.unwrap();
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.ends_with(&own), "{answer}");
+        server.stop().await;
+        assert!(TcpStream::connect(address).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_connection_from_before_the_stop_gets_its_first_response() {
+        let settings = PortSettings::client(([127, 0, 0, 1], 0).into());
+        let listener = Listener::bind(settings).await.unwrap();
+        let address = listener.address().unwrap();
+        let service =
+            tower::service_fn(async |_| Ok::<_, Infallible>(Response::new(Body::empty())));
+        let server = listener.serve(service, AccessSource::fixed(Access::default()));
+        let ask = async |mut client: TcpStream, rest: &[u8]| {
+            client.write_all(rest).await.unwrap();
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(response.contains(" 200 OK"), "{response:?}");
+        };
+        let request = b"PUT / HTTP/1.0\r\n\r\n";
+        let connect = async || TcpStream::connect(address).await.unwrap();
+        // One waits for its first byte, and one for those that tell HTTP/1 from HTTP/2.
+        let (silent, mut begun) = (connect().await, connect().await);
+        begun.write_all(&request[..1]).await.unwrap();
+        ask(connect().await, request).await;
+        tokio::join!(biased; server.stop(), async {
+            tokio::task::yield_now().await;
+            tokio::join!(ask(silent, request), ask(begun, &request[1..]))
+        });
+    }
+}

@@ -1,0 +1,302 @@
+//! Figures that are counted where things happen, for `/metrics`.
+//!
+//! All label values come from closed lists, and the series of requests have a limit, so that a
+//! node has less than a thousand lines.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, histogram::Histogram},
+    registry::Registry,
+};
+use weir_core::report::Traffic;
+use weir_proto::cluster::build_entry::Outcome;
+
+use super::{
+    activity::Activity,
+    blob_sizes::BlobSizes,
+    peer_bytes::PeerBytes,
+    request_names::{self, RequestName},
+};
+use crate::listen::ConnectionCounts;
+
+/// Bounds of the durations of requests, in seconds: from a question that is answered from
+/// memory to the upload of some gigabytes.
+const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
+
+/// Most series of requests beside the 34 that begin at zero and the four of [`overflow`]. Each is
+/// ten lines, and the rest of the page has up to 365.
+const FURTHER_SERIES: usize = 25;
+
+/// Everything that this node counts. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Metrics {
+    pub requests: RequestTimes,
+    pub activity: Activity,
+    pub lookups: Lookups,
+    pub sizes: BlobSizes,
+    /// Uploads and pushes that were answered OK and not kept, as an access rule says.
+    pub skipped: Counter,
+    pub connections: ConnectionCounts,
+    pub peer_bytes: PeerBytes,
+}
+
+impl Metrics {
+    /// Traffic of clients since the start.
+    #[doc(hidden)]
+    pub fn traffic(&self) -> Traffic {
+        let [hits, misses @ ..] = Lookup::ALL.map(|result| self.lookups.total(result));
+        Traffic {
+            hits,
+            lookups: hits + misses.iter().sum::<u64>(),
+            read_bytes: self.sizes.read.bytes(),
+            written_bytes: self.sizes.written.bytes(),
+            ..self.activity.requests()
+        }
+    }
+
+    /// Adds the figures to a page.
+    #[doc(hidden)]
+    pub fn register(&self, page: &mut Registry) {
+        page.register(
+            "requests_seconds",
+            "Time from the start of a request to the end of its response",
+            self.requests.series.clone(),
+        );
+        page.register(
+            "cache_lookups",
+            "Lookups by result: hit, absent, incomplete (a blob of it is gone) or unreachable \
+             (too few nodes respond)",
+            self.lookups.results.clone(),
+        );
+        page.register(
+            "unconfirmed_ref_misses",
+            "Ref lookups that returned a miss because the cluster is degraded, by reason",
+            self.lookups.unconfirmed.clone(),
+        );
+        self.sizes.register(page);
+        page.register(
+            "skipped_writes",
+            "Uploads and pushes acknowledged but dropped because of an access rule",
+            self.skipped.clone(),
+        );
+        self.connections.register(page);
+        self.peer_bytes.register(page);
+    }
+}
+
+/// Durations and number of requests, by method and status. Clones share them.
+#[derive(Clone, Debug)]
+pub struct RequestTimes {
+    series: Family<RequestLabels, Histogram>,
+    /// Series that may still be added. A blocking mutex: held to add one.
+    room: Arc<Mutex<usize>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct RequestLabels {
+    service: &'static str,
+    method: &'static str,
+    code: &'static str,
+}
+
+impl Default for RequestTimes {
+    fn default() -> Self {
+        let times = Self {
+            series: Family::new_with_constructor(|| Histogram::new(REQUEST_SECONDS)),
+            room: Arc::new(Mutex::new(FURTHER_SERIES)),
+        };
+        for name in request_names::beginning_at_zero() {
+            for code in ["OK", "UNAVAILABLE"] {
+                drop(times.series.get_or_create(&labels(name, code)));
+            }
+        }
+        times
+    }
+}
+
+impl RequestTimes {
+    pub(super) fn record(
+        &self,
+        name: RequestName,
+        code: &'static str,
+        is_fault: bool,
+        time: Duration,
+    ) {
+        let (mut labels, seconds) = (labels(name, code), time.as_secs_f64());
+        if let Some(histogram) = self.series.get(&labels) {
+            return histogram.observe(seconds);
+        }
+        let mut room = self.room.lock();
+        // Another request may have added it meanwhile.
+        if self.series.get(&labels).is_none() {
+            match *room {
+                0 => labels = overflow(name, is_fault),
+                _ => *room -= 1,
+            }
+        }
+        self.series.get_or_create(&labels).observe(seconds);
+    }
+}
+
+/// Labels of a request for whose own there is no room. They keep what alerts ask: whether it is of
+/// a client, and whether the server is to blame.
+fn overflow(name: RequestName, is_fault: bool) -> RequestLabels {
+    let is_of_client =
+        name.service.starts_with("http/") || request_names::of_clients().any(|known| known == name);
+    RequestLabels {
+        service: if is_of_client { "clients" } else { "other" },
+        method: "overflow",
+        code: if is_fault { "fault" } else { "other" },
+    }
+}
+
+fn labels(name: RequestName, code: &'static str) -> RequestLabels {
+    RequestLabels {
+        service: name.service,
+        // Each method and code is ten lines, and these have fifty methods.
+        method: match name.service {
+            "Peer" | "Raft" | "Admin" => "all",
+            _ => name.method,
+        },
+        code,
+    }
+}
+
+/// The cache that a lookup is in.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Cache {
+    Refs,
+    Actions,
+    Values,
+}
+
+/// Outcome of looking something up in the cache.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Lookup {
+    Hit,
+    /// Nobody has it.
+    Absent,
+    /// It is known, and lacks a blob.
+    Incomplete,
+    /// Too few nodes answer to tell.
+    Unreachable,
+}
+
+/// The reason why a lookup of a ref was answered as a miss although the ref may exist.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unconfirmed {
+    /// No majority confirmed that this node has the latest refs.
+    NoQuorum,
+    /// This node is still opening or reloading its refs or access rules.
+    NoState,
+    /// A blob of the ref is only on nodes that do not respond.
+    Unreadable,
+}
+
+impl Unconfirmed {
+    const ALL: [Self; 3] = [Self::NoQuorum, Self::NoState, Self::Unreadable];
+
+    /// The name in metrics and responses.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoQuorum => "no_quorum",
+            Self::NoState => "no_state",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
+impl Cache {
+    const ALL: [Self; 3] = [Self::Refs, Self::Actions, Self::Values];
+}
+
+impl Lookup {
+    const ALL: [Self; 4] = [Self::Hit, Self::Absent, Self::Incomplete, Self::Unreachable];
+}
+
+impl From<Lookup> for Outcome {
+    fn from(lookup: Lookup) -> Self {
+        match lookup {
+            Lookup::Hit => Self::Hit,
+            Lookup::Absent => Self::Absent,
+            Lookup::Incomplete => Self::Incomplete,
+            Lookup::Unreachable => Self::Unreachable,
+        }
+    }
+}
+
+/// Number of lookups by outcome. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Lookups {
+    results: Family<LookupLabels, Counter>,
+    unconfirmed: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct LookupLabels {
+    service: &'static str,
+    result: &'static str,
+}
+
+impl Default for Lookups {
+    fn default() -> Self {
+        let lookups = Self {
+            results: Family::default(),
+            unconfirmed: Family::default(),
+        };
+        for reason in Unconfirmed::ALL {
+            drop(
+                lookups
+                    .unconfirmed
+                    .get_or_create(&[("reason", reason.name())]),
+            );
+        }
+        for result in Lookup::ALL {
+            for cache in Cache::ALL {
+                drop(lookups.of(cache, result));
+            }
+        }
+        lookups
+    }
+}
+
+impl Lookups {
+    /// Counts a lookup.
+    pub fn count(&self, cache: Cache, result: Lookup) {
+        self.of(cache, result).inc();
+    }
+
+    /// Counts a lookup of a ref that was answered as a miss; its result is `unreachable`.
+    pub fn count_unconfirmed(&self, reason: Unconfirmed) {
+        self.count(Cache::Refs, Lookup::Unreachable);
+        let labels = [("reason", reason.name())];
+        self.unconfirmed.get_or_create(&labels).inc();
+    }
+
+    fn total(&self, result: Lookup) -> u64 {
+        Cache::ALL
+            .iter()
+            .map(|cache| self.of(*cache, result).get())
+            .sum()
+    }
+
+    fn of(&self, cache: Cache, result: Lookup) -> impl std::ops::Deref<Target = Counter> {
+        self.results.get_or_create(&LookupLabels {
+            service: match cache {
+                Cache::Refs => "refs",
+                Cache::Actions => "actions",
+                Cache::Values => "values",
+            },
+            result: match result {
+                Lookup::Hit => "hit",
+                Lookup::Absent => "absent",
+                Lookup::Incomplete => "incomplete",
+                Lookup::Unreachable => "unreachable",
+            },
+        })
+    }
+}

@@ -1,0 +1,339 @@
+//! Names of services, methods and status codes, as metrics and traces have them.
+//!
+//! The lists are closed, so that no client can add a label: whatever is in none of them
+//! is `other`.
+
+/// A method that is counted by its name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct RequestName {
+    pub(super) service: &'static str,
+    pub(super) method: &'static str,
+}
+
+pub(super) const OTHER: RequestName = RequestName {
+    service: "other",
+    method: "other",
+};
+
+/// Status of a call that ended before its answer did.
+pub(super) const CANCELLED: &str = "CANCELLED";
+/// Status of a call without one.
+pub(super) const UNKNOWN: &str = "UNKNOWN";
+
+/// gRPC status codes by number.
+const CODES: [&str; 17] = [
+    "OK",
+    CANCELLED,
+    UNKNOWN,
+    "INVALID_ARGUMENT",
+    "DEADLINE_EXCEEDED",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+    "FAILED_PRECONDITION",
+    "ABORTED",
+    "OUT_OF_RANGE",
+    "UNIMPLEMENTED",
+    "INTERNAL",
+    "UNAVAILABLE",
+    "DATA_LOSS",
+    "UNAUTHENTICATED",
+];
+
+/// A service: its package, its name, and its methods.
+type Service = (&'static str, &'static str, &'static [&'static str]);
+
+/// Services of clients.
+const CLIENT_SERVICES: &[Service] = &[
+    (
+        "build.bazel.remote.execution.v2",
+        "Capabilities",
+        &["GetCapabilities"],
+    ),
+    (
+        "build.bazel.remote.execution.v2",
+        "ContentAddressableStorage",
+        &[
+            "FindMissingBlobs",
+            "BatchUpdateBlobs",
+            "BatchReadBlobs",
+            "GetTree",
+            "SplitBlob",
+            "SpliceBlob",
+        ],
+    ),
+    (
+        "build.bazel.remote.execution.v2",
+        "ActionCache",
+        &["GetActionResult", "UpdateActionResult"],
+    ),
+    (
+        "google.bytestream",
+        "ByteStream",
+        &["Read", "Write", "QueryWriteStatus"],
+    ),
+    (
+        "build.bazel.remote.asset.v1",
+        "Fetch",
+        &["FetchBlob", "FetchDirectory"],
+    ),
+    (
+        "build.bazel.remote.asset.v1",
+        "Push",
+        &["PushBlob", "PushDirectory"],
+    ),
+    (
+        "buildstream.v2",
+        "ReferenceStorage",
+        &["GetReference", "UpdateReference", "Status"],
+    ),
+];
+
+/// Services of peers, operators and tools.
+const OTHER_SERVICES: &[Service] = &[
+    (
+        "weir.cluster.v1",
+        "Peer",
+        &[
+            "FindMissing",
+            "Lacking",
+            "NewestResult",
+            "SizeOf",
+            "FindResults",
+            "ResultEvents",
+            "Get",
+            "GetBatch",
+            "Put",
+            "PutBatch",
+            "Report",
+            "Summaries",
+            "List",
+            "Offer",
+            "CheckIn",
+            "Scrub",
+        ],
+    ),
+    (
+        "weir.cluster.v1",
+        "Raft",
+        &[
+            "Vote",
+            "PreVote",
+            "AppendEntries",
+            "TransferLeader",
+            "InstallSnapshot",
+            "Forward",
+            "ReadIndex",
+            "AgreedState",
+            "Compare",
+            "Locate",
+        ],
+    ),
+    (
+        "weir.cluster.v1",
+        "Admin",
+        &[
+            "Status",
+            "CreateJoinToken",
+            "RevokeJoinTokens",
+            "RotateCa",
+            "Drain",
+            "Remove",
+            "Relabel",
+            "Finalize",
+            "Settle",
+            "ListRefs",
+            "RemoveRefs",
+            "RestoreRefs",
+            "PinRefs",
+            "ListRemoved",
+            "ReadBlobs",
+            "PurgeBlobs",
+            "ListPurges",
+            "LiftPurges",
+            "ListResults",
+            "PurgeResults",
+            "ExplainResult",
+            "GetRetention",
+            "SetRetention",
+            "PlanRetention",
+            "GetAccess",
+            "SetAccess",
+            "Plan",
+            "Tail",
+            "Diagnostics",
+            "AddUpstream",
+            "RemoveUpstream",
+            "ListUpstreams",
+            "GetArchive",
+            "SetArchive",
+            "RemoveArchive",
+            "SyncArchive",
+            "VerifyArchive",
+            "VerifyRefs",
+            "Scrub",
+        ],
+    ),
+    (
+        "weir.cluster.v1",
+        "Pins",
+        &["AddPin", "RemovePins", "ListPins"],
+    ),
+    ("weir.cluster.v1", "Browse", &["FindArtifacts", "PeekBlobs"]),
+    ("weir.cluster.v1", "BuildLogs", &["Read"]),
+    ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
+    ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
+    ("grpc.health.v1", "Health", &["Check", "Watch"]),
+];
+
+impl RequestName {
+    /// `true` for the protocols that build tools use.
+    pub(super) fn is_of_build(self) -> bool {
+        let mut services = CLIENT_SERVICES.iter();
+        self.service.starts_with("http/") || services.any(|known| known.1 == self.service)
+    }
+}
+
+impl std::fmt::Display for RequestName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.service, self.method)
+    }
+}
+
+/// `true` for a status that is no error. A cache miss is none.
+pub fn is_success(code: &str) -> bool {
+    matches!(code, "OK" | "NOT_FOUND" | "2xx" | "3xx" | "404")
+}
+
+/// The name of a gRPC method by the path of its request, `/package.Service/Method`.
+pub(super) fn of_path(path: &str) -> RequestName {
+    let known = |path: &str| {
+        let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+        let (package, service) = service.rsplit_once('.')?;
+        let mut services = CLIENT_SERVICES.iter().chain(OTHER_SERVICES);
+        let (_, service, methods) =
+            services.find(|known| (known.0, known.1) == (package, service))?;
+        let method = methods.iter().find(|known| **known == method)?;
+        Some(RequestName { service, method })
+    };
+    known(path).unwrap_or(OTHER)
+}
+
+/// The name of a plain HTTP request. Those of the HTTP cache API are `http/cas`, `http/ac` and
+/// `http/kv`.
+pub(super) fn of_http(method: &http::Method, path: &str) -> RequestName {
+    const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PROPFIND", "MKCOL"];
+    let known = METHODS.iter().find(|known| **known == method.as_str());
+    RequestName {
+        service: match path.rsplit('/').skip(1).find(|part| !part.is_empty()) {
+            _ if path.trim_start_matches('/').starts_with("kv/") => "http/kv",
+            Some("cas") => "http/cas",
+            Some("ac") => "http/ac",
+            _ => "http",
+        },
+        method: known.copied().unwrap_or(OTHER.method),
+    }
+}
+
+/// The status of an answer by its `grpc-status`.
+pub(super) fn of_grpc_status(value: &[u8]) -> &'static str {
+    let number = std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse::<usize>().ok());
+    number
+        .and_then(|number| CODES.get(number).copied())
+        .unwrap_or(UNKNOWN)
+}
+
+/// The class of an HTTP status. A miss is one of its own: it is no error.
+pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
+    match status.as_u16() {
+        ..200 => "1xx",
+        200..300 => "2xx",
+        300..400 => "3xx",
+        404 => "404",
+        400..500 => "4xx",
+        500.. => "5xx",
+    }
+}
+
+/// Methods whose metrics begin at zero, so that the first error counts in a rate. Few clients use
+/// the two that are left out, and each would add twenty lines to every page.
+pub(super) fn beginning_at_zero() -> impl Iterator<Item = RequestName> {
+    of_clients().filter(|name| !matches!(name.method, "SplitBlob" | "SpliceBlob"))
+}
+
+/// Methods of the services of clients.
+pub(super) fn of_clients() -> impl Iterator<Item = RequestName> {
+    CLIENT_SERVICES.iter().flat_map(|(_, service, methods)| {
+        methods.iter().map(|method| RequestName { service, method })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    /// Services of the compiled protocols that no node has.
+    const NOT_SERVED: [&str; 2] = ["Execution", "Operations"];
+
+    #[test]
+    fn every_method_of_the_protocols_has_its_name() {
+        let own = FileDescriptorSet::decode(weir_proto::DESCRIPTORS).unwrap();
+        let health = FileDescriptorSet::decode(tonic_health::pb::FILE_DESCRIPTOR_SET).unwrap();
+        let mut count = 0;
+        for file in own.file.iter().chain(&health.file) {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let is_served = !NOT_SERVED.contains(&service.name());
+                    let name = of_path(&path);
+                    assert_eq!(name.method == method.name(), is_served, "{path}: {name:?}");
+                    count += usize::from(is_served);
+                }
+            }
+        }
+        let services = CLIENT_SERVICES.iter().chain(OTHER_SERVICES);
+        let named: usize = services.map(|(_, _, methods)| methods.len()).sum();
+        assert_eq!(named, count, "a method is named that nothing has");
+    }
+
+    #[test]
+    fn what_is_not_known_is_other() {
+        for path in [
+            "",
+            "/",
+            "/google.bytestream.ByteStream",
+            "/google.bytestream.ByteStream/Erase",
+            "/elsewhere.ByteStream/Read",
+            "google.bytestream.ByteStream/Read",
+        ] {
+            assert_eq!(of_path(path), OTHER, "{path}");
+        }
+        let brew = http::Method::from_bytes(b"BREW").unwrap();
+        assert_eq!(of_http(&brew, "/").method, "other");
+        for (path, service) in [
+            ("/main/cas/0123", "http/cas"),
+            ("/ac/0123", "http/ac"),
+            ("/kv/ccache/ac/0123", "http/kv"),
+            ("//kv/ccache/0123", "http/kv"),
+            ("/cas//0123", "http/cas"),
+            ("/cas", "http"),
+            ("/metrics", "http"),
+        ] {
+            assert_eq!(of_http(&http::Method::GET, path).service, service);
+        }
+        for (status, name) in [
+            ("0", "OK"),
+            ("14", "UNAVAILABLE"),
+            ("17", UNKNOWN),
+            ("", UNKNOWN),
+        ] {
+            assert_eq!(of_grpc_status(status.as_bytes()), name);
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Action cache: results of actions, by the hash of the action and the instance. The size of an
+//! action is no part of its name, since HTTP clients do not tell it.
+//!
+//! A result is answered only if every blob that it names is readable, now with a renewed lease:
+//! some clients fail a build, and others go on with empty files, when one is missing. Whatever
+//! is in doubt is a miss, after which clients run the action. A certain miss is passed on to the
+//! upstreams, unless an operator removed the result.
+
+mod update;
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message;
+use tracing::instrument;
+use weir_core::BlobHash;
+use weir_proto::{
+    cluster::{
+        ActionRecord,
+        build_entry::{Cache as Noted, Outcome},
+    },
+    reapi::{self, ActionResult},
+};
+
+pub use self::update::check_entries;
+use weir_auth::access::Denied;
+use weir_reapi::digest;
+use weir_server::{
+    config::ApiConfig,
+    listen::{admission::memory_budget::MemoryPermit, caller::Caller},
+    telemetry::metrics::{Cache, Lookup},
+};
+
+use crate::{
+    Error,
+    blobs::Blobs,
+    closure_builder::ClosureBuilder,
+    mirror::ResultMirror,
+    record_reads::{RECORD_BYTES, RecordReads},
+    result_bytes,
+    result_finder::{Finding, ResultFinder, memory_bytes},
+};
+
+/// Largest answer with contents inside; clients take messages up to 4 MiB.
+const RESPONSE_BYTES: usize = 3 << 20;
+
+/// Longest name of a program that is kept.
+const TOOL_BYTES: usize = 256;
+
+/// The results of actions, as callers may use them.
+#[derive(Clone)]
+pub struct ActionResults {
+    finder: ResultFinder,
+    blobs: Arc<Blobs>,
+    closures: ClosureBuilder,
+    mirror: Arc<ResultMirror>,
+    reads: RecordReads,
+    max_bytes: u64,
+}
+
+/// Contents that a client wants inside the answer, to spare a call for each.
+#[derive(Default, Debug)]
+pub struct Inline {
+    pub stdout: bool,
+    pub stderr: bool,
+    /// Paths of output files.
+    pub files: Vec<String>,
+}
+
+impl Inline {
+    fn is_empty(&self) -> bool {
+        !self.stdout && !self.stderr && self.files.is_empty()
+    }
+
+    /// Memory to reserve for the contents.
+    fn reserved_bytes(&self) -> u64 {
+        match self.is_empty() {
+            true => 0,
+            false => RESPONSE_BYTES as u64,
+        }
+    }
+}
+
+impl ActionResults {
+    pub(super) fn new(
+        finder: ResultFinder,
+        blobs: Arc<Blobs>,
+        closures: ClosureBuilder,
+        reads: RecordReads,
+        config: &ApiConfig,
+    ) -> Self {
+        let sources = blobs.sources.clone();
+        Self {
+            mirror: ResultMirror::new(sources, finder.clone(), closures.clone(), config),
+            finder,
+            blobs,
+            closures,
+            reads,
+            max_bytes: config.max_result_bytes,
+        }
+    }
+
+    /// For those who look at results without a caller.
+    pub fn finder(&self) -> ResultFinder {
+        self.finder.clone()
+    }
+
+    /// The result of an action, encoded, with the permit for its memory; none if it is not known
+    /// or lacks a blob. HTTP clients do not send the size of the action.
+    #[instrument(level = "debug", skip_all, fields(%caller, %action))]
+    pub async fn get(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        action_size: Option<u64>,
+        inline: &Inline,
+    ) -> Result<Option<(Bytes, MemoryPermit)>, Error> {
+        let action = action.within(caller.keyspace());
+        let note = |outcome| caller.note(Noted::Actions, outcome, || action.to_string());
+        let found = match caller.check_pull() {
+            Ok(()) => {
+                let lookup = self.find(caller, action, inline);
+                self.reads.leaderless.limit_lookup(lookup).await
+            }
+            Err(error @ Denied::NoRules) => Err(error.into()),
+            Err(denied) => {
+                note(Outcome::Denied);
+                return Err(denied.into());
+            }
+        };
+        let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
+        let ask_upstreams = |incomplete| {
+            Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))
+        };
+        let (miss, hit) = match found {
+            Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Some((result, permit))),
+            Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, None),
+            Ok((Finding::Absent, permit)) => {
+                drop(permit);
+                (Lookup::Absent, ask_upstreams(None).await)
+            }
+            Ok((Finding::Incomplete { record, blob }, permit)) => {
+                tracing::debug!(%blob, "a result has a missing blob");
+                drop(permit);
+                (Lookup::Incomplete, ask_upstreams(Some(record)).await)
+            }
+            Err(error) => {
+                tracing::debug!(%error, "a result counts as a miss");
+                (Lookup::Unreachable, None)
+            }
+        };
+        let outcome = if hit.is_some() { Lookup::Hit } else { miss };
+        self.reads.lookups.count(Cache::Actions, outcome);
+        note(if is_removed {
+            Outcome::Removed
+        } else {
+            outcome.into()
+        });
+        let Some((result, mut permit)) = hit else {
+            return Ok(None);
+        };
+        let filled = self.fill(caller, result, inline).await;
+        let filled = filled.map_err(malformed)?;
+        permit.shrink_to(filled.len() as u64);
+        Ok(Some((filled, permit)))
+    }
+
+    /// Finds a result at the upstreams. The caller holds no memory meanwhile, since they may be slow.
+    async fn find_upstream(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        action_size: Option<u64>,
+        inline: &Inline,
+        incomplete: Option<ActionRecord>,
+    ) -> Option<(Bytes, MemoryPermit)> {
+        let result = self.mirror.find(caller, action, action_size, incomplete);
+        let result = result.await?;
+        // The result, and its copy in the response.
+        let bytes = 2 * result.len() as u64 + inline.reserved_bytes();
+        Some((result, self.reads.reserve(caller, bytes).await.ok()?))
+    }
+
+    /// Finds a result within the memory budget. If it needs more than was reserved, the lookup
+    /// starts again with a larger permit: no call may wait for memory while it holds some.
+    async fn find(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        inline: &Inline,
+    ) -> Result<(Finding, MemoryPermit), Error> {
+        let contents_bytes = inline.reserved_bytes();
+        let mut reserved = RECORD_BYTES;
+        loop {
+            let mut permit = self
+                .reads
+                .reserve(caller, reserved + contents_bytes)
+                .await?;
+            let record = self.finder.newest(caller.instance(), action).await?;
+            let needed = record.as_ref().map_or(0, memory_bytes);
+            if needed <= reserved {
+                permit.shrink_to(needed + contents_bytes);
+                let finding = self.finder.check(record, action, &self.reads.readable);
+                return Ok((finding.await?, permit));
+            }
+            // At least doubled, so that updates in between cannot keep it going.
+            reserved = needed.max(2 * reserved);
+        }
+    }
+
+    /// Adds the contents that the client wants, as long as the answer stays small. What cannot
+    /// be read now the client reads itself.
+    async fn fill(
+        &self,
+        caller: &Caller,
+        result: Bytes,
+        inline: &Inline,
+    ) -> Result<Bytes, prost::DecodeError> {
+        if inline.is_empty() || result.len() >= RESPONSE_BYTES {
+            return result_bytes::with_metadata(result);
+        }
+        let message = ActionResult::decode(result.clone())?;
+        let space = caller.keyspace();
+        let mut room = RESPONSE_BYTES.saturating_sub(result.len());
+        let mut small = |digest: &Option<reapi::Digest>| {
+            let digest = digest::parse(digest.as_ref()?).ok()?.within(space);
+            room = room.checked_sub(usize::try_from(digest.size).ok()?)?;
+            Some(digest).filter(|digest| !digest.is_empty_blob())
+        };
+        let mut streams = Vec::new();
+        if inline.stdout && message.stdout_raw.is_empty() {
+            let digest = small(&message.stdout_digest);
+            streams.extend(digest.map(|digest| (result_bytes::STDOUT_RAW, digest)));
+        }
+        if inline.stderr && message.stderr_raw.is_empty() {
+            let digest = small(&message.stderr_digest);
+            streams.extend(digest.map(|digest| (result_bytes::STDERR_RAW, digest)));
+        }
+        // Contents are added by path: to each file that has it, whatever room is left.
+        let mut uses: HashMap<_, usize> = inline.files.iter().map(|path| (path, 0)).collect();
+        for file in &message.output_files {
+            uses.entry(&file.path).and_modify(|count| *count += 1);
+        }
+        let files = message.output_files.iter();
+        let files = files.filter(|it| it.contents.is_empty() && uses.get(&it.path) == Some(&1));
+        let files = files.filter_map(|file| Some((file.path.clone(), small(&file.digest)?)));
+        let files: Vec<_> = files.collect();
+        let digests = streams.iter().map(|(_, digest)| *digest);
+        let digests: Vec<_> = digests
+            .chain(files.iter().map(|(_, digest)| *digest))
+            .collect();
+        drop(message);
+        let store = self.blobs.sources.store_for(caller);
+        let read = store.get_batch(&digests).await;
+        let mut read = read.into_iter().map(Result::ok);
+        let mut answer = result;
+        for (field, _) in streams {
+            if let Some(bytes) = read.next().flatten() {
+                answer = result_bytes::with_bytes(&answer, field, &bytes);
+            }
+        }
+        let contents = files.into_iter().zip(read);
+        let contents = contents.filter_map(|((path, _), bytes)| Some((path, bytes?)));
+        let contents: HashMap<_, _> = contents.collect();
+        if !contents.is_empty() {
+            answer = result_bytes::with_contents(&answer, &contents)?;
+        }
+        result_bytes::with_metadata(answer)
+    }
+}
+
+/// Name of a client's program as records keep it: what can be printed of it.
+pub fn tool_name(name: &str) -> String {
+    let printable = name.chars().filter(|character| !character.is_control());
+    let name: String = printable.take(TOOL_BYTES / 4).collect();
+    name.trim().to_owned()
+}
+
+fn malformed(error: prost::DecodeError) -> Error {
+    Error::invalid(format!("the result cannot be read: {error}"))
+}

@@ -1,0 +1,133 @@
+//! Blobs for callers: presence and reads. Batches are in [`batches`](super::batches), streamed
+//! uploads in [`uploads`](super::uploads).
+
+use std::{borrow::Cow, sync::Arc};
+
+use tracing::instrument;
+use weir_core::{
+    BlobHash, Digest,
+    blob::{BlobStore, BlobStream, ByteRange},
+};
+use weir_replication::chunking::Chunked;
+use weir_server::{
+    config::ApiConfig,
+    listen::{admission::Limits, caller::Caller},
+};
+
+use super::{
+    Error, read_through::Sources, readable::ReadCheck, resumable_uploads::ResumableUploads,
+    settings::ClusterSettings,
+};
+
+/// The blobs of the cluster, as callers may use them.
+pub struct Blobs {
+    pub(super) store: Arc<dyn BlobStore>,
+    /// Reads go through these; presence checks and uploads do not.
+    pub(super) sources: Sources,
+    /// The chunking layer below `store`. It does not hide purged blobs.
+    pub(super) chunked: Option<Chunked>,
+    pub(super) resumable: Arc<ResumableUploads>,
+    readable: ReadCheck,
+    pub(super) settings: ClusterSettings,
+    pub(super) limits: Arc<Limits>,
+    max_blob_bytes: u64,
+    /// Largest Directory that is sent as part of a tree.
+    pub(super) max_directory_bytes: u64,
+}
+
+/// The blobs of a caller with these names.
+pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Digest]> {
+    let space = caller.keyspace();
+    match digests.iter().all(|digest| digest.space == space) {
+        true => Cow::Borrowed(digests),
+        false => digests.iter().map(|digest| digest.within(space)).collect(),
+    }
+}
+
+impl Blobs {
+    pub(super) fn new(
+        sources: Sources,
+        chunked: Option<Chunked>,
+        readable: ReadCheck,
+        settings: ClusterSettings,
+        limits: Arc<Limits>,
+        config: &ApiConfig,
+    ) -> Self {
+        Self {
+            store: Arc::clone(&sources.transfers.store),
+            sources,
+            chunked,
+            readable,
+            resumable: ResumableUploads::new(config),
+            settings,
+            limits,
+            max_blob_bytes: config.max_blob_bytes,
+            max_directory_bytes: config.max_result_bytes,
+        }
+    }
+
+    /// Finds the digests that are missing. The leases of all others are renewed.
+    #[instrument(level = "debug", skip_all, fields(%caller, digests = digests.len()))]
+    pub async fn find_missing(
+        &self,
+        caller: &Caller,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>, Error> {
+        caller.check_pull()?;
+        let digests = within(caller, digests);
+        let lease = self.settings.lease();
+        let missing = self.store.find_missing(&digests, lease).await?;
+        let missing = missing.into_iter();
+        Ok(missing
+            .filter_map(|index| digests.get(index as usize).copied())
+            .collect())
+    }
+
+    /// Finds the blob with this hash; none only if it is certainly absent.
+    #[instrument(level = "debug", skip_all, fields(%caller))]
+    pub async fn find(&self, caller: &Caller, blob: BlobHash) -> Result<Option<Digest>, Error> {
+        caller.check_pull()?;
+        let blob = blob.within(caller.keyspace());
+        let size = self.store.size_of(blob).await?;
+        Ok(size.map(|size| blob.with_size(size)))
+    }
+
+    /// `true` if a blob is readable, now with a renewed lease; `false` only if it is certainly
+    /// absent. One that too few owners have is stored again in the background.
+    pub async fn is_present(&self, caller: &Caller, digest: Digest) -> Result<bool, Error> {
+        Ok(self.first_absent(caller, &[digest]).await?.is_none())
+    }
+
+    /// As [`Self::is_present`] for several blobs. Returns one that is certainly absent.
+    pub(super) async fn first_absent(
+        &self,
+        caller: &Caller,
+        digests: &[Digest],
+    ) -> Result<Option<Digest>, Error> {
+        caller.check_pull()?;
+        let digests = within(caller, digests);
+        let readable = self.readable.check(&digests, self.settings.lease()).await?;
+        Ok(readable.absent())
+    }
+
+    /// Reads a range of a blob as a stream.
+    #[instrument(level = "debug", skip_all, fields(%caller, size = digest.size))]
+    pub async fn read(
+        &self,
+        caller: &Caller,
+        digest: Digest,
+        range: ByteRange,
+    ) -> Result<BlobStream, Error> {
+        caller.check_pull()?;
+        let digest = digest.within(caller.keyspace());
+        Ok(self.sources.store_for(caller).get(digest, range).await?)
+    }
+
+    /// Refuses a blob that is larger than what is announced to clients.
+    pub fn check_size(&self, digest: Digest) -> Result<(), Error> {
+        if digest.size > self.max_blob_bytes {
+            return Err(Error::TooLarge(self.max_blob_bytes));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,422 @@
+//! Builds the closure of a push: reads its directories, renews leases, and stores the
+//! manifest. The walk itself is in [`closure`](super::closure).
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use weir_core::{
+    Digest, Error, Keyspace,
+    blob::{BlobStore, Lease, SMALL_BLOB_BYTES, Verified, put_blob},
+    task::spawn_blocking,
+};
+use weir_reapi::{
+    artifact,
+    closure::{ClosureLimits, ClosureWalk, Taken},
+};
+use weir_replication::chunking::Chunked;
+use weir_server::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
+use weir_state::refs::manifest::{self, ArtifactParts};
+
+use crate::{directories, read_repair, settings::ClusterSettings};
+
+/// Digests in one FindMissing call: 4 MiB on the wire between nodes.
+const ASKED_AT_ONCE: usize = 100_000;
+
+/// Limit of the walks of one push, which holds its turn meanwhile.
+const WALKS: usize = 3;
+
+/// The references in a push.
+#[derive(Clone, Default, Debug)]
+pub struct Roots {
+    pub blobs: Vec<Digest>,
+    pub directories: Vec<Digest>,
+}
+
+/// The blob that a ref resolves to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Target {
+    Blob(Digest),
+    /// A Directory or Tree: everything below it belongs to the closure.
+    Directory(Digest),
+}
+
+/// The reason why a closure was not stored.
+#[derive(Debug)]
+pub(crate) enum ClosureError {
+    /// The target of the ref is not in the store.
+    TargetAbsent(Digest),
+    /// The target of a directory ref is neither Directory nor Tree.
+    NotADirectory(Digest),
+    /// The closure contains this blob, which is purged.
+    Purged(Digest),
+    Store(Error),
+}
+
+impl From<Error> for ClosureError {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl Roots {
+    /// The same references in this keyspace.
+    pub(crate) fn within(mut self, space: Keyspace) -> Self {
+        for digest in self.blobs.iter_mut().chain(&mut self.directories) {
+            digest.space = space;
+        }
+        self
+    }
+}
+
+impl Target {
+    /// The same target in this keyspace.
+    pub(crate) fn within(self, space: Keyspace) -> Self {
+        match self {
+            Self::Blob(digest) => Self::Blob(digest.within(space)),
+            Self::Directory(digest) => Self::Directory(digest.within(space)),
+        }
+    }
+
+    pub(crate) fn digest(self) -> Digest {
+        match self {
+            Self::Blob(digest) | Self::Directory(digest) => digest,
+        }
+    }
+}
+
+/// Treatment of an absent blob in a closure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Absent {
+    /// It is a leaf.
+    Left,
+    Refused,
+}
+
+/// The directories that a walk could not read, as too few nodes answered.
+type Unread = HashMap<Digest, Error>;
+
+/// Builds closures and stores their manifests.
+#[derive(Clone)]
+pub(crate) struct ClosureBuilder {
+    store: Arc<dyn BlobStore>,
+    chunked: Option<Chunked>,
+    settings: ClusterSettings,
+    limits: ClosureLimits,
+    /// Treatment of absent references by [`Self::build`].
+    absent: Absent,
+    /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
+    /// would make BuildStream skip the artifact.
+    turns: Arc<Semaphore>,
+    /// Memory for messages that are larger than a batch, in KiB: as much for all walks together
+    /// as one may read.
+    large_kib: Arc<Semaphore>,
+}
+
+impl ClosureBuilder {
+    pub(crate) fn new(
+        store: Arc<dyn BlobStore>,
+        chunked: Option<Chunked>,
+        settings: ClusterSettings,
+        config: &ApiConfig,
+    ) -> Self {
+        Self {
+            store,
+            chunked,
+            settings,
+            limits: ClosureLimits {
+                digests: config.closure_digests.min(MAX_CLOSURE_DIGESTS),
+                directory_bytes: config.closure_directory_bytes,
+                depth: config.closure_depth,
+            },
+            absent: Absent::Left,
+            turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
+            large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
+        }
+    }
+
+    /// A builder for which any absent blob is an error.
+    pub(super) fn strict(&self) -> Self {
+        Self {
+            absent: Absent::Refused,
+            ..self.clone()
+        }
+    }
+
+    /// Lists the blobs below `roots`, whose directories must be readable from `store`. It takes no
+    /// turn: that store may be slow, and pushes must not wait for it.
+    pub(super) async fn resolve(
+        &self,
+        store: Arc<dyn BlobStore>,
+        roots: &Roots,
+    ) -> Result<Vec<Digest>, ClosureError> {
+        let builder = Self {
+            store,
+            ..self.clone()
+        };
+        let nothing = Target::Blob(Digest::EMPTY);
+        let (closure, _) = builder.walk(nothing, roots, Absent::Refused).await?;
+        Ok(closure.into_iter().map(|(digest, _)| digest).collect())
+    }
+
+    /// Walks the references of a push, grants this lease to all blobs that are present,
+    /// and stores their manifest. Returns its digest; none if the ref needs no blob but
+    /// its target.
+    ///
+    /// Absent references are left out of the manifest: clients list directories that
+    /// they never upload, and a ref may be complete without them. A purged one is an error, since
+    /// the client did upload it, and whoever pulls the ref would miss it.
+    pub(crate) async fn build(
+        &self,
+        target: Target,
+        roots: &Roots,
+        lease: Lease,
+    ) -> Result<Option<Digest>, ClosureError> {
+        let plain = roots.blobs.is_empty() && roots.directories.is_empty();
+        if let (Target::Blob(digest), true) = (target, plain) {
+            let closure = vec![(digest, ArtifactParts::OTHER)];
+            return match &self.present(digest, closure, lease).await?[..] {
+                [] => Err(ClosureError::TargetAbsent(digest)),
+                _ => Ok(None),
+            };
+        }
+        let turn = self.turns.acquire().await;
+        let present = self.walk_present(target, roots, lease).await?;
+        drop(turn);
+        let target = target.digest();
+        let is_target = |(digest, _): &(Digest, ArtifactParts)| *digest == target;
+        if !target.is_empty_blob() && !present.iter().any(is_target) {
+            return Err(ClosureError::TargetAbsent(target));
+        }
+        if present.iter().all(is_target) {
+            return Ok(None);
+        }
+        let manifest = manifest::encode(target.space, present).into();
+        let manifest = Verified::of_within(manifest, target.space);
+        let manifest = put_blob(&*self.store, manifest).await?;
+        if lease.pass > 0 {
+            let kept = Lease::kept(lease.pass);
+            missing(&*self.store, &[manifest], kept).await?;
+        }
+        Ok(Some(manifest))
+    }
+
+    /// Stores the manifest of all blobs below these directories, which must be present. Whether
+    /// the others are is not looked at.
+    pub(crate) async fn list(
+        &self,
+        space: Keyspace,
+        directories: Vec<Digest>,
+    ) -> Result<Digest, ClosureError> {
+        let _turn = self.turns.acquire().await;
+        let roots = Roots {
+            blobs: Vec::new(),
+            directories,
+        };
+        let nothing = Target::Blob(Digest::EMPTY.within(space));
+        let (closure, _) = self.walk(nothing, &roots, Absent::Refused).await?;
+        let manifest = manifest::encode(space, closure).into();
+        Ok(put_blob(&*self.store, Verified::of_within(manifest, space)).await?)
+    }
+
+    /// `true` if the store is full, and that is why a closure was not stored: its manifest
+    /// was refused, or its target would be.
+    pub(crate) async fn is_out_of_space(&self, error: &ClosureError) -> bool {
+        match error {
+            ClosureError::Store(error) => matches!(error, Error::Exhausted(_)),
+            // An upload that is begun and dropped leaves nothing behind.
+            ClosureError::TargetAbsent(digest) => {
+                let mut probe = self.store.put(*digest).await.map(drop);
+                // A chunked upload reserves no space when it begins.
+                if probe.is_ok() && digest.size > SMALL_BLOB_BYTES {
+                    probe = self.store.check_writable(digest.space).await;
+                }
+                matches!(probe, Err(Error::Exhausted(_)))
+            }
+            ClosureError::NotADirectory(_) | ClosureError::Purged(_) => false,
+        }
+    }
+
+    /// Parts of the references of an artifact; none if the target is no artifact, or
+    /// cannot be read now.
+    async fn artifact_parts(&self, target: Target) -> HashMap<Digest, ArtifactParts> {
+        match target {
+            Target::Blob(digest) if digest.size <= SMALL_BLOB_BYTES => {
+                let read = directories::read_whole(&*self.store, digest).await;
+                let bytes = read.ok().flatten().unwrap_or_default();
+                artifact::parts(digest.space, &bytes)
+            }
+            _ => HashMap::new(),
+        }
+    }
+
+    /// The part of the closure of a push that is present. Walks again if that has a directory
+    /// which could not be read: nothing below it would be checked or kept.
+    async fn walk_present(
+        &self,
+        target: Target,
+        roots: &Roots,
+        lease: Lease,
+    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+        let mut walks = 1;
+        loop {
+            let (closure, unread) = self.walk(target, roots, self.absent).await?;
+            let present = self.present(target.digest(), closure, lease).await?;
+            match present.iter().find_map(|(digest, _)| unread.get(digest)) {
+                None => return Ok(present),
+                Some(error) if walks == WALKS => return Err(error.clone().into()),
+                Some(_) => walks += 1,
+            }
+        }
+    }
+
+    async fn walk(
+        &self,
+        target: Target,
+        roots: &Roots,
+        absent: Absent,
+    ) -> Result<(Vec<(Digest, ArtifactParts)>, Unread), ClosureError> {
+        let parts = self.artifact_parts(target).await;
+        let parts = |digest| parts.get(digest).copied().unwrap_or(ArtifactParts::OTHER);
+        let mut walk = ClosureWalk::new(self.limits);
+        match target {
+            Target::Blob(digest) => walk.add_blob(digest, ArtifactParts::OTHER)?,
+            Target::Directory(digest) => walk.add_directory(digest, ArtifactParts::OTHER)?,
+        };
+        for digest in &roots.blobs {
+            walk.add_blob(*digest, parts(digest))?;
+        }
+        for digest in &roots.directories {
+            walk.add_directory(*digest, parts(digest))?;
+        }
+        let mut unread = Unread::new();
+        loop {
+            let level = walk.level()?;
+            if level.is_empty() {
+                return Ok((walk.finish(), unread));
+            }
+            let mut rest = &level[..];
+            while !rest.is_empty() {
+                let batch = directories::next_batch(rest);
+                rest = &rest[batch.len()..];
+                // The walk has checked the size against the same limit, so this wait ends.
+                let _memory = match batch {
+                    [one] if one.size > directories::READ_BATCH_BYTES => {
+                        Some(self.large_kib.acquire_many(kib(one.size)).await)
+                    }
+                    _ => None,
+                };
+                let found = directories::read_batch(&*self.store, batch).await;
+                for (digest, read) in batch.iter().zip(found) {
+                    let bytes = match read {
+                        Ok(Some(bytes)) => bytes,
+                        Ok(None) if absent == Absent::Refused => {
+                            self.check_not_purged(&[*digest])?;
+                            return Err(ClosureError::TargetAbsent(*digest));
+                        }
+                        Ok(None) => continue,
+                        // Unknown for now. Clients list directories that they
+                        // never uploaded, and a node that is down must not stop
+                        // their pushes.
+                        Err(error)
+                            if is_doubt(&error)
+                                && absent == Absent::Left
+                                && *digest != target.digest() =>
+                        {
+                            unread.insert(*digest, error);
+                            continue;
+                        }
+                        Err(error) => return Err(error.into()),
+                    };
+                    let taken;
+                    (walk, taken) = take(walk, *digest, bytes).await?;
+                    let must_be_read =
+                        target == Target::Directory(*digest) || absent == Absent::Refused;
+                    if taken == Taken::Opaque && must_be_read {
+                        return Err(ClosureError::NotADirectory(*digest));
+                    }
+                }
+            }
+        }
+    }
+
+    /// The part of a closure that is present, now with renewed leases. An error if the
+    /// presence of the target is unknown.
+    async fn present(
+        &self,
+        target: Digest,
+        mut closure: Vec<(Digest, ArtifactParts)>,
+        lease: Lease,
+    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+        let digests: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
+        self.check_not_purged(&digests)?;
+        let missing = missing(&*self.store, &digests, lease).await?;
+        let unconfirmed: Vec<_> = missing.into_iter().map(|index| digests[index]).collect();
+        let absent =
+            read_repair::find_absent(&*self.store, |digest| digest == target, unconfirmed).await?;
+        if let Some(chunked) = &self.chunked {
+            let absent: Vec<_> = absent.iter().copied().collect();
+            // An error means that nodes are down, which must not stop pushes.
+            if let Ok(Some(chunk)) = chunked.purged_chunk_of(&absent).await {
+                return Err(ClosureError::Purged(chunk));
+            }
+        }
+        if let (Absent::Refused, Some(blob)) = (self.absent, absent.iter().next()) {
+            return Err(ClosureError::TargetAbsent(*blob));
+        }
+        closure.retain(|(digest, _)| !absent.contains(digest));
+        Ok(closure)
+    }
+
+    fn check_not_purged(&self, digests: &[Digest]) -> Result<(), ClosureError> {
+        let purged = self
+            .settings
+            .with_blob_purges(|purges| match purges.is_empty() {
+                true => None,
+                false => digests.iter().find(|digest| purges.contains(&digest.hash)),
+            });
+        purged.map_or(Ok(()), |digest| Err(ClosureError::Purged(*digest)))
+    }
+}
+
+/// Gives a message to a walk; a large one on a blocking thread, since that can take seconds.
+async fn take(
+    mut walk: ClosureWalk,
+    digest: Digest,
+    bytes: Bytes,
+) -> Result<(ClosureWalk, Taken), Error> {
+    let take = move || {
+        let taken = walk.take(digest, &bytes)?;
+        Ok((walk, taken))
+    };
+    if digest.size <= directories::READ_BATCH_BYTES {
+        return take();
+    }
+    let panicked = |_| Error::Internal("the thread that parsed a directory panicked".into());
+    spawn_blocking(take).await.map_err(panicked)?
+}
+
+fn kib(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
+}
+
+/// `true` if a read failed only because too few nodes answered.
+pub(super) fn is_doubt(error: &Error) -> bool {
+    matches!(error, Error::NoQuorum(_) | Error::Unreachable { .. })
+}
+
+/// FindMissing for any number of digests, in bounded calls. Returns the indices of the
+/// missing ones.
+pub(crate) async fn missing(
+    store: &dyn BlobStore,
+    digests: &[Digest],
+    lease: Lease,
+) -> Result<Vec<usize>, Error> {
+    let mut all = Vec::new();
+    for (number, batch) in digests.chunks(ASKED_AT_ONCE).enumerate() {
+        let missing = store.find_missing(batch, lease).await?;
+        let indices = missing.into_iter().map(|index| index as usize);
+        all.extend(indices.map(|index| number * ASKED_AT_ONCE + index));
+    }
+    Ok(all)
+}

@@ -1,0 +1,244 @@
+//! Completeness check: are all blobs in the closure of a ref present?
+//!
+//! A ref is shown only if every blob of its closure is readable. One call for all digests
+//! of the manifest finds out, and renews their leases. If all are on a write quorum, that is
+//! cached for a part of the lease, so that popular refs cost one check. The cache is used only
+//! while this node hears from its peers: a node that is cut off may lack the blobs itself.
+//! A purge of any blob invalidates it.
+//!
+//! One blob that is certainly absent makes a miss, even if nodes that may hold the others do not
+//! answer. If no blob is certainly absent, but some cannot be read, the lease decides: a leased
+//! blob still exists, which is an error for [`refs`](super::refs) to handle; an unleased one was
+//! probably evicted, as most blobs of old refs are, and counts as a miss.
+
+use std::{
+    num::NonZeroUsize,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use weir_core::{
+    Digest, Error as BlobError,
+    blob::{BlobStore, Lease},
+    clock::unix_seconds,
+};
+use weir_server::{config::ApiConfig, listen::admission::Limits};
+use weir_state::{
+    Ref, RefKey,
+    refs::manifest::{self, ArtifactParts},
+};
+
+use super::{
+    Error, closure_builder, directories,
+    readable::{ReadCheck, Readable},
+    settings::ClusterSettings,
+};
+
+/// Limit of cached checks. Each takes about 100 bytes, with its share of the hash table.
+const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+
+/// A check is cached for at most the lease divided by this, so that at least three quarters of a
+/// lease are left after a fetch.
+const LEASE_DIVISOR: u32 = 4;
+
+/// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
+pub(super) const CLOSURE_COPIES: u64 = 3;
+
+/// Checks closures, and caches those that are complete.
+pub(crate) struct CompletenessChecker {
+    store: Arc<dyn BlobStore>,
+    readable: ReadCheck,
+    settings: ClusterSettings,
+    limits: Arc<Limits>,
+    trust: Duration,
+    /// The last successful check of each revision. A blocking mutex: held for single map
+    /// operations, never across an await.
+    cache: Mutex<LruCache<u64, Check>>,
+}
+
+/// The result of a check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Completeness {
+    Complete {
+        leased_until: SystemTime,
+    },
+    /// This blob of the closure is certainly absent.
+    Lacks(Digest),
+    /// Too few nodes answer, and no lease proves that the blobs still exist.
+    Unknown,
+}
+
+impl CompletenessChecker {
+    pub(crate) fn new(
+        store: Arc<dyn BlobStore>,
+        readable: ReadCheck,
+        settings: ClusterSettings,
+        limits: Arc<Limits>,
+        config: &ApiConfig,
+    ) -> Self {
+        Self {
+            store,
+            readable,
+            settings,
+            limits,
+            trust: config.closure_trust(),
+            cache: Mutex::new(LruCache::sparse(CACHED_CHECKS)),
+        }
+    }
+
+    /// Checks the closure of a ref. An error if too few nodes answer although its blobs
+    /// are probably still leased.
+    pub(crate) async fn check(&self, key: &RefKey, found: &Ref) -> Result<Completeness, Error> {
+        let granted = self.settings.lease_of_fetch(key, found);
+        let lease = Duration::from_secs(granted.seconds.into());
+        let now = Instant::now();
+        let purge = self.settings.latest_blob_purge();
+        if let Some(Check {
+            leased,
+            purge: known,
+            ..
+        }) = self.cached(found)
+            && known == purge
+            && now - leased < self.trust.min(lease / LEASE_DIVISOR)
+            && self.readable.earlier_checks_hold()
+        {
+            return Ok(Completeness::Complete {
+                leased_until: SystemTime::now() + (lease - (now - leased)),
+            });
+        }
+        let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
+        let share = self.limits.answers.for_the_node();
+        let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
+        let leased_until = SystemTime::now() + lease;
+        match self.check_blobs(found, granted).await {
+            Ok(Readable::Lacks(absent)) => {
+                tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
+                self.cache.lock().pop(&found.revision);
+                Ok(Completeness::Lacks(absent))
+            }
+            Err(error)
+                if closure_builder::is_doubt(&error) && !self.may_be_leased(found, lease) =>
+            {
+                tracing::debug!(revision = found.revision, %error, "ref may be incomplete");
+                Ok(Completeness::Unknown)
+            }
+            Err(error) => Err(error.into()),
+            Ok(Readable::Degraded) => {
+                self.cache.lock().pop(&found.revision);
+                Ok(Completeness::Complete { leased_until })
+            }
+            Ok(Readable::Replicated) => {
+                let check = Check {
+                    leased: now,
+                    parts: found.parts(),
+                    purge,
+                };
+                self.cache.lock().put(found.revision, check);
+                Ok(Completeness::Complete { leased_until })
+            }
+        }
+    }
+
+    /// Checks the blobs of a closure, and renews their leases.
+    async fn check_blobs(&self, found: &Ref, lease: Lease) -> Result<Readable, BlobError> {
+        let (closure, doubt) = match read_closure(&*self.store, found).await {
+            Ok(Some(closure)) => (closure, None),
+            Ok(None) => {
+                let manifest = found.value.manifest.unwrap_or(found.value.digest);
+                return Ok(Readable::Lacks(manifest));
+            }
+            // The manifest cannot be read now, but the target can be checked.
+            Err(error) if closure_builder::is_doubt(&error) => {
+                (vec![found.value.digest], Some(error))
+            }
+            Err(error) => return Err(error),
+        };
+        match self.readable.check(&closure, lease).await? {
+            lacks @ Readable::Lacks(_) => Ok(lacks),
+            readable => doubt.map_or(Ok(readable), Err),
+        }
+    }
+
+    /// `true` if the closure may still be leased: by the push of the ref, or by the last
+    /// fetch through this node. Fetches through other nodes are not known here, and
+    /// clocks may differ, so this decides no more than the error code of an
+    /// inconclusive check.
+    fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
+        let fetched = self.cached(found);
+        push_may_lease(found.value.pushed_at, SystemTime::now(), lease)
+            || fetched.is_some_and(|check| check.leased.elapsed() < lease)
+    }
+
+    /// The keys of one push have the same revision, but may cover different parts.
+    fn cached(&self, found: &Ref) -> Option<Check> {
+        // A lookup leaves the order alone: the oldest check is the first to expire anyway.
+        let check = *self.cache.lock().peek(&found.revision)?;
+        check.parts.contains(found.parts()).then_some(check)
+    }
+}
+
+/// The target, the manifest and the digests in it that the ref still promises; `None` if the
+/// manifest is absent.
+pub(super) async fn read_closure(
+    store: &dyn BlobStore,
+    found: &Ref,
+) -> Result<Option<Vec<Digest>>, BlobError> {
+    let value = &found.value;
+    let Some(digest) = value.manifest else {
+        return Ok(Some(vec![value.digest]));
+    };
+    let bytes = match directories::read_whole(store, digest).await {
+        Ok(Some(bytes)) => bytes,
+        Ok(None) | Err(BlobError::Corrupt(_)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut closure = match manifest::decode(&bytes, found.parts()) {
+        Ok(closure) => closure,
+        Err(error) => {
+            tracing::error!(%error, %digest, "the manifest of a ref cannot be read");
+            return Ok(None);
+        }
+    };
+    // Ascending as it is in the manifest.
+    if closure.binary_search(&value.digest).is_err() {
+        closure.push(value.digest);
+    }
+    closure.push(digest);
+    Ok(Some(closure))
+}
+
+/// `true` if the lease that a push granted may still hold. The push may have been up to a
+/// second later than `pushed_at`, which was rounded down to Unix seconds.
+fn push_may_lease(pushed_at: u64, now: SystemTime, lease: Duration) -> bool {
+    unix_seconds(now).saturating_sub(pushed_at) <= lease.as_secs()
+}
+
+/// A check that found a closure complete.
+#[derive(Clone, Copy)]
+struct Check {
+    leased: Instant,
+    parts: ArtifactParts,
+    /// Number of the latest purge when the check began.
+    purge: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+
+    #[test]
+    fn a_push_leases_until_its_last_moment() {
+        let lease = Duration::from_secs(60);
+        let pushed = UNIX_EPOCH + Duration::from_millis(11_900);
+        let pushed_at = unix_seconds(pushed);
+        let may_lease = |after| push_may_lease(pushed_at, pushed + after, lease);
+        assert!(may_lease(Duration::ZERO));
+        assert!(may_lease(lease - Duration::from_millis(1)));
+        assert!(!may_lease(lease + Duration::from_secs(1)));
+    }
+}

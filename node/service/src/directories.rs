@@ -1,0 +1,120 @@
+//! Reads Directory and Tree messages from a store, in bounded batches.
+
+use std::future::ready;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, batch_len, collect},
+};
+
+/// Limits of one batch that is read from the store.
+pub(super) const READ_BATCH_BYTES: u64 = 4 << 20;
+const READ_BATCH_DIGESTS: usize = 2_000;
+
+/// The next digests to read together: as many as fit into one batch, at least one. The
+/// caller reads batch by batch, so that a wide level takes little memory.
+pub(crate) fn next_batch(wanted: &[Digest]) -> &[Digest] {
+    let sizes = wanted.iter().take(READ_BATCH_DIGESTS).map(|it| it.size);
+    &wanted[..batch_len(sizes, READ_BATCH_BYTES)]
+}
+
+/// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other
+/// error is the result of that digest alone, and does not mean absence. The caller has checked
+/// their sizes.
+pub(crate) async fn read_batch(
+    store: &dyn BlobStore,
+    batch: &[Digest],
+) -> Vec<Result<Option<Bytes>, Error>> {
+    if let [digest] = batch
+        && digest.size > SMALL_BLOB_BYTES
+    {
+        return vec![read_whole(store, *digest).await];
+    }
+    let (small, large): (Vec<_>, Vec<_>) = batch
+        .iter()
+        .enumerate()
+        .partition(|(_, digest)| digest.size <= SMALL_BLOB_BYTES);
+    let mut found = vec![Ok(None); batch.len()];
+    let digests: Vec<_> = small.iter().map(|(_, digest)| **digest).collect();
+    if !digests.is_empty() {
+        for ((index, _), answer) in small.into_iter().zip(store.get_batch(&digests).await) {
+            found[index] = present(answer);
+        }
+    }
+    for (index, digest) in large {
+        found[index] = read_whole(store, *digest).await;
+    }
+    found
+}
+
+/// Reads a whole blob into memory; the caller has checked its size.
+pub(crate) async fn read_whole(
+    store: &dyn BlobStore,
+    digest: Digest,
+) -> Result<Option<Bytes>, Error> {
+    match store.get(digest, ByteRange::ALL).await {
+        Ok(stream) if digest.size <= READ_BATCH_BYTES => present(collect(stream).await),
+        Ok(stream) => {
+            // A buffer that grows would take up to twice the size.
+            let whole = Vec::with_capacity(digest.size as usize);
+            let whole = stream.try_fold(whole, |mut whole, block| {
+                whole.extend_from_slice(&block);
+                ready(Ok(whole))
+            });
+            present(whole.await.map(Bytes::from))
+        }
+        Err(error) => present(Err(error)),
+    }
+}
+
+fn present(answer: Result<Bytes, Error>) -> Result<Option<Bytes>, Error> {
+    match answer {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(Error::NotFound(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::{
+        blob::put_bytes,
+        testing::{MemoryStore, sample},
+    };
+
+    use super::*;
+
+    fn sized(size: u64) -> Digest {
+        Digest {
+            hash: [1; 32],
+            size,
+            ..Digest::EMPTY
+        }
+    }
+
+    #[test]
+    fn pieces_are_bounded_and_never_empty() {
+        let small = vec![sized(10); 5_000];
+        assert_eq!(next_batch(&small).len(), READ_BATCH_DIGESTS);
+        let large = vec![sized(READ_BATCH_BYTES / 2); 5];
+        assert_eq!(next_batch(&large).len(), 2);
+        assert_eq!(next_batch(&[sized(u64::MAX), sized(1)]).len(), 1);
+        assert_eq!(next_batch(&[]).len(), 0);
+    }
+
+    #[tokio::test]
+    async fn small_large_and_absent_ones_come_in_order() {
+        let store = MemoryStore::new();
+        let small = put_bytes(&store, sample(1, 100)).await.unwrap();
+        let large = put_bytes(&store, sample(2, 2 << 20)).await.unwrap();
+        let absent = Digest::of(b"absent");
+        let found = read_batch(&store, &[large, absent, small, large]).await;
+        let sizes: Vec<_> = found
+            .into_iter()
+            .map(|bytes| bytes.unwrap().as_ref().map(Bytes::len))
+            .collect();
+        assert_eq!(sizes, [Some(2 << 20), None, Some(100), Some(2 << 20)]);
+    }
+}

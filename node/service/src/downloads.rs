@@ -1,0 +1,227 @@
+//! Assets by URI and qualifiers: from the CAS by checksum, from refs, or downloaded.
+//!
+//! | The request has | Needed for a download | A ref is kept |
+//! |---|---|---|
+//! | a checksum | `pull`: the caller gets only bytes that it could name | always: it is verified |
+//! | none | `store` | with `push`, if the origin got no header and no query |
+
+use std::{sync::Arc, time::Duration};
+
+use weir_auth::access::{Permission, Permit};
+use weir_core::{BlobHash, Digest, clock::unix_now};
+use weir_server::{
+    listen::caller::Caller,
+    telemetry::metrics::{Cache, Lookup},
+};
+use weir_state::consensus::Consensus;
+
+use self::{job::Job, queue::Queue};
+use super::{
+    Error,
+    blobs::Blobs,
+    publish::Publisher,
+    refs::{Hit, RefFinder, RefLookup, RefNames},
+    settings::ClusterSettings,
+};
+use crate::origin::{Download, Downloader, Failures};
+
+mod job;
+mod queue;
+mod request;
+
+pub(crate) use queue::Busy;
+pub use request::AssetRequest;
+pub use request::CANONICAL_ID;
+pub use request::is_header;
+
+pub(crate) struct DownloadParts {
+    pub(crate) downloader: Arc<Downloader>,
+    pub(crate) blobs: Arc<Blobs>,
+    pub(crate) finder: RefFinder,
+    pub(crate) publisher: Publisher,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) consensus: Arc<dyn Consensus>,
+}
+
+/// Content that is in the CAS, with a lease.
+#[derive(Clone, Copy)]
+pub struct Asset {
+    /// Index of its URI in the request.
+    pub index: usize,
+    pub digest: Digest,
+    /// Unix second until which it stays.
+    pub expires_at: Option<u64>,
+}
+
+impl From<Hit> for Asset {
+    fn from(
+        Hit {
+            index,
+            value,
+            expires_at,
+        }: Hit,
+    ) -> Self {
+        Self {
+            index,
+            digest: value.digest,
+            expires_at,
+        }
+    }
+}
+
+/// Why a download gave no asset. Every caller that shared it gets a clone.
+#[derive(Clone)]
+pub enum DownloadError {
+    Origins(Failures),
+    Busy(Busy),
+    /// The file arrived, but the cluster did not store it.
+    Store(Error),
+}
+
+/// Finds and downloads assets. Cheap to clone.
+#[derive(Clone)]
+pub struct Downloads {
+    parts: Arc<DownloadParts>,
+    queue: Arc<Queue<Job, Result<Asset, DownloadError>>>,
+}
+
+impl Downloads {
+    pub(super) fn new(parts: DownloadParts) -> Self {
+        Self {
+            parts: Arc::new(parts),
+            queue: Arc::default(),
+        }
+    }
+
+    /// Finds the blob that the request's checksum names, whatever its age, and renews its lease.
+    /// Asks nobody outside the cluster.
+    pub async fn find_by_checksum(
+        &self,
+        caller: &Caller,
+        request: &AssetRequest<'_>,
+    ) -> Option<Asset> {
+        let DownloadParts {
+            blobs,
+            finder,
+            settings,
+            ..
+        } = &*self.parts;
+        let checksums = request.checksums()?;
+        // The lookup of refs reports a missing permission, and a cluster that cannot respond.
+        if caller.check_pull().is_err() || settings.is_index_only(caller.instance()) {
+            return None;
+        }
+        let (space, expires_at) = (caller.keyspace(), Some(self.parts.lease_end()));
+        for hash in checksums.by(space.function) {
+            let blob = BlobHash { hash, space };
+            let Some(size) = blobs.store.size_of(blob).await.ok()? else {
+                continue;
+            };
+            let digest = blob.with_size(size);
+            // The fetch of a ref also renews the blobs that were pushed along with it.
+            if self.has_ref(caller, &request.names)
+                && let Ok(RefLookup::Hit(hit)) =
+                    finder.find_local(caller, &request.names, None).await
+                && hit.value.digest == digest
+            {
+                return Some(hit.into());
+            }
+            if blobs.is_present(caller, digest).await.ok()? {
+                finder.lookups().count(Cache::Refs, Lookup::Hit);
+                request.names.note(caller, Lookup::Hit.into());
+                return Some(Asset {
+                    index: 0,
+                    digest,
+                    expires_at,
+                });
+            }
+        }
+        None
+    }
+
+    /// Finds a ref that was pushed, or kept by a download. Credentials never go to an upstream.
+    pub async fn find_ref(
+        &self,
+        caller: &Caller,
+        request: &AssetRequest<'_>,
+    ) -> Result<RefLookup, Error> {
+        let (finder, oldest) = (&self.parts.finder, request.oldest);
+        let mut found = match request.has_credentials() {
+            true => finder.find_local(caller, &request.names, oldest).await?,
+            false => finder.find(caller, &request.names, oldest).await?,
+        };
+        // Earlier releases made headers part of the key. The later push wins, as with one key.
+        if let Some(names) = request.names_with_headers()
+            && self.has_ref(caller, &names)
+            && let RefLookup::Hit(old) = finder.find_local(caller, &names, oldest).await?
+            && !matches!(&found, RefLookup::Hit(new) if new.value.pushed_at >= old.value.pushed_at)
+        {
+            found = RefLookup::Hit(old);
+        }
+        if !matches!(found, RefLookup::Hit(_)) && request.checksums().is_some() {
+            let (uris, qualifiers) = (request.public_uris(), request.public_qualifiers());
+            if uris != request.names.uris || qualifiers != request.names.qualifiers {
+                let names = RefNames {
+                    kind: request.names.kind,
+                    uris: &uris,
+                    qualifiers,
+                };
+                found = finder.find(caller, &names, oldest).await?;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Downloads a blob. None if downloads are off, or the request is not for a plain file on the
+    /// web. Equal requests share one download, which outlives its callers: a client whose deadline
+    /// has passed finds it running, or done, when it retries.
+    pub async fn download(
+        &self,
+        caller: &Caller,
+        request: &AssetRequest<'_>,
+        timeout: Option<Duration>,
+    ) -> Result<Option<Result<Asset, DownloadError>>, Error> {
+        let state = self.parts.consensus.state();
+        let settings = state.borrow().settings.downloads.clone();
+        let is_index = self.parts.settings.is_index_only(caller.instance());
+        if settings.allow.is_empty() || is_index || !request.is_downloadable() {
+            return Ok(None);
+        }
+        let (locations, checksums) = (request.locations()?, request.valid_checksums()?);
+        caller.check_pull()?;
+        if checksums.is_none() && caller.check(Permission::Store)? == Permit::Skip {
+            return Ok(None);
+        }
+        let limit = Duration::from_secs(settings.timeout_seconds.into());
+        let job = Job {
+            download: Download {
+                locations,
+                checksums,
+                space: caller.keyspace(),
+                timeout: timeout.map_or(limit, |timeout| timeout.min(limit)),
+            },
+            instance: caller.instance().to_owned(),
+            qualifiers: request.public_qualifiers(),
+            may_push: caller.check(Permission::Push) == Ok(Permit::Keep),
+        };
+        let (parts, caller) = (Arc::clone(&self.parts), caller.clone());
+        let run = move |job: Arc<Job>| async move { job.run(&parts, &caller, &settings).await };
+        let outcome = self.queue.join(job, run).await;
+        Ok(Some(
+            outcome.unwrap_or_else(|busy| Err(DownloadError::Busy(busy))),
+        ))
+    }
+
+    /// `true` if this node has applied a ref of one of these names, complete or not.
+    fn has_ref(&self, caller: &Caller, names: &RefNames<'_>) -> bool {
+        let is_applied = |key| matches!(self.parts.consensus.applied_ref(key), Ok(Some(_)));
+        names.keys(caller).iter().any(is_applied)
+    }
+}
+
+impl DownloadParts {
+    /// Unix second until which a lease that is granted after this call lasts, at least.
+    fn lease_end(&self) -> u64 {
+        unix_now() + u64::from(self.consensus.state().borrow().settings.lease_seconds)
+    }
+}

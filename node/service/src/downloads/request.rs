@@ -1,0 +1,141 @@
+//! The meaning of a fetch's qualifiers, and which parts of it may become the name of a ref.
+
+use super::super::{Error, refs::RefNames};
+use crate::origin::{Checksums, Header, Location};
+
+const CHECKSUM: &str = "checksum.sri";
+
+/// Bazel's name for a file. By default it consists of the file's URLs.
+pub const CANONICAL_ID: &str = "bazel.canonical_id";
+
+/// Followed by `NAME`: a header for every URI.
+const HEADER: &str = "http_header:";
+
+/// Followed by `INDEX:NAME`: a header for one URI.
+const URL_HEADER: &str = "http_header_url:";
+
+/// Credentials as JSON, from Bazel 6 and earlier. They are ignored.
+const AUTH_HEADERS: &str = "bazel.auth_headers";
+
+/// `true` for a qualifier that may hold a secret, and so is no part of a ref's key.
+pub fn is_header(name: &str) -> bool {
+    name.starts_with(HEADER) || name.starts_with(URL_HEADER) || name == AUTH_HEADERS
+}
+
+/// What a fetch asks for. It holds secrets, so it has no `Debug`.
+pub struct AssetRequest<'a> {
+    /// Without headers.
+    pub names: RefNames<'a>,
+    /// The qualifiers for which [`is_header`] holds.
+    pub headers: Vec<(String, String)>,
+    /// Unix second of the earliest push that the client accepts.
+    pub oldest: Option<u64>,
+}
+
+impl<'a> AssetRequest<'a> {
+    pub(super) fn checksums(&self) -> Option<Checksums> {
+        Checksums::parse(self.checksum_text()?)
+    }
+
+    /// As [`Self::checksums`], but fails if the request has one that cannot be verified.
+    pub(super) fn valid_checksums(&self) -> Result<Option<Checksums>, Error> {
+        let invalid = || {
+            Error::invalid(format!(
+                "{CHECKSUM} has no hash that can be verified; expected sha256-, sha384-, sha512- \
+                 or blake3-, followed by the hash in Base64"
+            ))
+        };
+        let parse = |text| Checksums::parse(text).ok_or_else(invalid);
+        self.checksum_text().map(parse).transpose()
+    }
+
+    fn checksum_text(&self) -> Option<&str> {
+        let found = self.names.qualifiers.iter().find(|it| it.0 == CHECKSUM);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// `true` if it has a URL, and no qualifier that a download could not satisfy, such as
+    /// `vcs.commit`.
+    pub(super) fn is_downloadable(&self) -> bool {
+        let mut names = self.names.qualifiers.iter().map(|it| it.0.as_str());
+        names.all(|name| [CHECKSUM, CANONICAL_ID].contains(&name)) && self.urls().next().is_some()
+    }
+
+    /// Its URLs with their headers.
+    pub(super) fn locations(&self) -> Result<Vec<Location>, Error> {
+        let headers = self.headers.iter().filter(|it| it.0 != AUTH_HEADERS);
+        let headers: Option<Vec<_>> = headers.map(|it| parse_header(&it.0, &it.1)).collect();
+        let locations =
+            headers.and_then(|headers| self.urls().map(|url| url.with_headers(&headers)).collect());
+        locations.ok_or_else(|| {
+            Error::invalid(format!(
+                "a header qualifier is malformed; expected {HEADER}NAME or {URL_HEADER}INDEX:NAME, \
+                 with the name and value of an HTTP header"
+            ))
+        })
+    }
+
+    fn urls(&self) -> impl Iterator<Item = Location> {
+        let uris = self.names.uris.iter().enumerate();
+        uris.filter_map(|(index, uri)| Location::parse(index, uri))
+    }
+
+    /// `true` if its names have a URL that may hold a secret.
+    pub(super) fn has_credentials(&self) -> bool {
+        let id = self
+            .names
+            .qualifiers
+            .iter()
+            .filter(|it| it.0 == CANONICAL_ID);
+        let mut in_id = id.flat_map(|(_, urls)| urls.split(' '));
+        self.names.uris.iter().any(|uri| may_hold_secret(uri)) || in_id.any(may_hold_secret)
+    }
+
+    /// Its names as earlier releases had them; none if those are the same.
+    pub(super) fn names_with_headers(&self) -> Option<RefNames<'a>> {
+        (!self.headers.is_empty()).then(|| {
+            let mut names = self.names.clone();
+            names.qualifiers.extend_from_slice(&self.headers);
+            names
+        })
+    }
+
+    /// Its URIs as the ref of a download has them: without user information and query.
+    pub(super) fn public_uris(&self) -> Vec<String> {
+        let public =
+            |uri: &String| Location::parse(0, uri).map_or(uri.clone(), |it| it.to_string());
+        self.names.uris.iter().map(public).collect()
+    }
+
+    /// Its qualifiers as the ref of a download has them: without an id that may repeat the secret
+    /// parts of a URL.
+    pub(super) fn public_qualifiers(&self) -> Vec<(String, String)> {
+        let mut qualifiers = self.names.qualifiers.clone();
+        qualifiers
+            .retain(|(name, value)| name != CANONICAL_ID || !value.split(' ').any(may_hold_secret));
+        qualifiers
+    }
+}
+
+/// `true` for a URL with user information, or with a query, which may be a signature.
+fn may_hold_secret(uri: &str) -> bool {
+    uri.split_once("://").is_some_and(|(_, rest)| {
+        let authority = rest.split('/').next().unwrap_or(rest);
+        authority.contains('@') || rest.contains('?')
+    })
+}
+
+fn parse_header<'a>(qualifier: &'a str, value: &'a str) -> Option<Header<'a>> {
+    let (only_for, name) = match qualifier.strip_prefix(URL_HEADER) {
+        Some(rest) => {
+            let (index, name) = rest.split_once(':')?;
+            (Some(index.parse().ok()?), name)
+        }
+        None => (None, qualifier.strip_prefix(HEADER)?),
+    };
+    Some(Header {
+        only_for,
+        name,
+        value,
+    })
+}

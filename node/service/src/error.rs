@@ -1,0 +1,96 @@
+//! Errors of the services. Each protocol has one place where it turns them into its codes.
+
+use weir_auth::access::Denied;
+use weir_core::Digest;
+use weir_reapi::digest::InvalidDigest;
+use weir_server::listen::admission::memory_budget::Overloaded;
+
+use super::publish::index_setting;
+
+/// The error of a call, before any protocol has put it into words.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    /// From the store or from Raft. [`weir_core::Error::Invalid`] is also that of
+    /// invalid arguments.
+    #[error(transparent)]
+    Cluster(#[from] weir_core::Error),
+
+    /// The caller has no right to do this.
+    #[error(transparent)]
+    Denied(#[from] Denied),
+
+    /// The call waited too long for memory.
+    #[error(transparent)]
+    Overloaded(#[from] Overloaded),
+
+    /// A blob is larger than what is announced to clients.
+    #[error("blob is over the limit of {0} bytes (api.max_blob_bytes, or what a node can hold)")]
+    TooLarge(u64),
+
+    /// A push refers to a blob that is not in the store.
+    #[error(
+        "blob {digest} is not here; upload it before the push that refers to it. If other \
+         servers keep the blobs and this cluster is only their index, say so once: \
+         weir settings set refs.index_only='{}'",
+        index_setting(instance)
+    )]
+    TargetAbsent { digest: Digest, instance: String },
+
+    /// An action result is larger than this node stores.
+    #[error(
+        "the action result is over the limit of {0} bytes; raise api.max_result_bytes, or declare \
+         the outputs as a directory"
+    )]
+    ResultTooLarge(u64),
+
+    /// An action result names a Tree or Directory that is not in the store.
+    #[error("output directory {0} is not here; upload it before the result that names it")]
+    OutputAbsent(Digest),
+
+    /// The root of a tree that is to be read is not in the store.
+    #[error("tree root {0} not found")]
+    RootAbsent(Digest),
+
+    /// An upload goes on at an offset, but its beginning is not kept here.
+    #[error("write_offset is {0}, but nothing of this upload is kept here; start at 0")]
+    NotResumable(u64),
+}
+
+impl Error {
+    /// An invalid argument.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        weir_core::Error::Invalid(message.into()).into()
+    }
+}
+
+/// Puts an error of the store or of Raft into words for a client, with what to do. Logs it as an
+/// error if a human must look.
+pub fn explain(error: &weir_core::Error) -> String {
+    use weir_core::Error;
+    match error {
+        Error::Internal(_) => tracing::error!(%error, "internal error: an invariant does not hold"),
+        Error::Io { source, .. } => tracing::error!(%error, %source, "a file of this node failed"),
+        _ => tracing::debug!(%error, "call failed"),
+    }
+    match error {
+        Error::NotFound(_)
+        | Error::Mismatch { .. }
+        | Error::Invalid(_)
+        | Error::OutOfRange { .. }
+        | Error::Exhausted(_)
+        | Error::Unsupported(_)
+        | Error::Internal(_) => error.to_string(),
+        Error::Corrupt(_) => format!("{error}; it is fetched from another node, try again"),
+        Error::StaleEpoch { .. } => format!("{error}; members are changing, try again"),
+        Error::Fenced(_) | Error::Unreachable { .. } | Error::NoQuorum(_) => {
+            format!("{error}; try again, or see `weir status`")
+        }
+        Error::Io { source, .. } => format!("{error}: {source}; try again, or see `weir status`"),
+    }
+}
+
+impl From<InvalidDigest> for Error {
+    fn from(error: InvalidDigest) -> Self {
+        Self::invalid(error.to_string())
+    }
+}

@@ -1,0 +1,126 @@
+//! A bounded queue of background copies, with one job per key.
+//!
+//! Nothing is persisted. If a job is rejected, fails or is lost in a restart, the next lookup
+//! misses again and submits a new one.
+
+use std::{hash::Hash, sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+use tokio::{sync::Semaphore, time::sleep};
+use tokio_util::sync::CancellationToken;
+use weir_core::task::spawn;
+use weir_server::config::ApiConfig;
+
+use super::{copy_error::CopyError, flights::Flights};
+
+/// Jobs of one queue that run at once.
+const RUNNING_JOBS: usize = 4;
+
+/// Share of `api.memory_bytes` that the jobs of one queue may hold: 16 MiB by default.
+const QUEUE_SHARE: u64 = 32;
+
+/// Memory of a job apart from its key and value, which is mostly its task.
+const JOB_BYTES: usize = 1 << 10;
+
+/// Pauses before the retries of a job that failed.
+const BACKOFF: [Duration; 3] = [
+    Duration::from_secs(1),
+    Duration::from_secs(5),
+    Duration::from_secs(25),
+];
+
+/// The queue. Each job has a value that lookups can read until it ends. Dropping the queue cancels
+/// its jobs.
+pub(super) struct Jobs<K, V> {
+    flights: Flights<K, V>,
+    capacity_bytes: usize,
+    free_bytes: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+    cancel: CancellationToken,
+}
+
+/// A job to submit.
+pub(super) struct Job<V> {
+    /// What is copied, for logs.
+    pub(super) subject: String,
+    pub(super) value: V,
+    /// Memory that its key and value take.
+    pub(super) bytes: usize,
+    /// Completes when the job may start.
+    pub(super) delay: BoxFuture<'static, ()>,
+    /// Makes one attempt.
+    pub(super) attempt: Box<dyn Fn() -> BoxFuture<'static, Result<(), CopyError>> + Send + Sync>,
+}
+
+impl<K, V> Jobs<K, V>
+where
+    K: Hash + Eq + Clone + Send + 'static,
+    V: Clone + Send + Sync + 'static,
+{
+    pub(super) fn new(config: &ApiConfig) -> Self {
+        let capacity_bytes = (config.memory_bytes / QUEUE_SHARE) as usize;
+        Self {
+            flights: Flights::default(),
+            capacity_bytes,
+            free_bytes: Arc::new(Semaphore::new(capacity_bytes)),
+            running: Arc::new(Semaphore::new(RUNNING_JOBS)),
+            cancel: CancellationToken::new(),
+        }
+    }
+
+    /// The value of the job with this key, if it has not ended.
+    pub(super) fn pending(&self, key: &K) -> Option<V> {
+        Some(self.flights.join(key)?.borrow().clone())
+    }
+
+    /// Waits until the job with this key, if any, has ended.
+    pub(super) async fn ended(&self, key: &K) {
+        if let Some(mut flight) = self.flights.join(key) {
+            while flight.changed().await.is_ok() {}
+        }
+    }
+
+    /// Queues a job, unless its key has one or the queue is full.
+    pub(super) fn submit(&self, key: K, job: Job<V>) {
+        let Job {
+            subject,
+            value,
+            bytes,
+            delay,
+            attempt,
+        } = job;
+        let bytes = (JOB_BYTES + bytes).min(self.capacity_bytes) as u32;
+        let Ok(memory) = Arc::clone(&self.free_bytes).try_acquire_many_owned(bytes) else {
+            tracing::debug!(subject, "the queue of background copies is full");
+            return;
+        };
+        let (_, Some(leader)) = self.flights.join_or_lead(key, value) else {
+            return;
+        };
+        let running = Arc::clone(&self.running);
+        let work = async move {
+            let _held = (memory, leader);
+            delay.await;
+            let mut backoff = BACKOFF.into_iter();
+            loop {
+                let turn = running.acquire().await;
+                let Err(error) = attempt().await else { return };
+                drop(turn);
+                match (&error, backoff.next()) {
+                    (CopyError::Transient(_), Some(pause)) => sleep(pause).await,
+                    _ => {
+                        let error = error.to_string();
+                        return tracing::warn!(subject, error, "a background copy failed");
+                    }
+                }
+            }
+        };
+        spawn(self.cancel.clone().run_until_cancelled_owned(work));
+    }
+}
+
+impl<K, V> Drop for Jobs<K, V> {
+    fn drop(&mut self) {
+        self.cancel.cancel();
+    }
+}

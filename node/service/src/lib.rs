@@ -1,0 +1,214 @@
+//! Services of the client port (blobs, refs, pushes), apart from the protocols that call them.
+//!
+//! Promises: OK means durable; every call is bounded by [`ApiConfig`]; each function takes
+//! a [`Caller`](weir_server::listen::caller::Caller), whose instance name was checked, and answers
+//! with a typed [`Error`].
+//!
+//! Nothing here names a protocol, chooses a node or touches a disk: bytes go through a
+//! [`BlobStore`], refs through a [`Consensus`].
+//!
+//! ```text
+//! action_results, values ─────────────────────────┼─► ActionCache
+//! blobs, batches, uploads (compression), tree ────┤
+//! refs ─ completeness ─ readable ─────────────────┼─► BlobStore
+//! publish ─ closure_builder ─ closure (no IO) ────┘
+//!    └─► Consensus
+//!
+//! on a miss: mirror, archived_refs ─ jobs ─ read_through ─► sources
+//! ```
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use weir_core::blob::BlobStore;
+use weir_replication::{action_cache::ActionCache, chunking::Chunked, retention::Suspect};
+use weir_server::{config::ApiConfig, listen::admission::Limits};
+use weir_state::consensus::Consensus;
+
+use self::{
+    action_results::ActionResults,
+    archived_refs::ArchivedRefs,
+    blobs::Blobs,
+    closure_builder::ClosureBuilder,
+    completeness::CompletenessChecker,
+    leaderless::Leaderless,
+    mirror::RefMirror,
+    publish::Publisher,
+    purge_filter::PurgeFilter,
+    read_through::{Sources, Transfers},
+    readable::ReadCheck,
+    record_reads::RecordReads,
+    refs::RefFinder,
+    result_finder::ResultFinder,
+    settings::ClusterSettings,
+    values::Values,
+};
+
+pub mod action_results;
+mod archived_refs;
+pub(crate) mod batches;
+pub mod blobs;
+pub mod closure_builder;
+mod completeness;
+mod compressed_reads;
+pub mod compression;
+mod copy_error;
+mod directories;
+pub mod downloads;
+pub mod error;
+mod flights;
+pub mod grpc_status;
+mod jobs;
+mod leaderless;
+mod mirror;
+pub mod origin;
+pub mod publish;
+mod purge_filter;
+mod read_repair;
+pub mod read_through;
+mod readable;
+mod rebuilds;
+mod record_reads;
+pub mod refs;
+pub mod removals;
+mod result_bytes;
+pub mod result_finder;
+mod result_outputs;
+mod resumable_uploads;
+pub mod settings;
+pub mod sources;
+pub mod split;
+pub mod spool;
+pub mod tree;
+pub(crate) mod uploads;
+pub mod values;
+
+pub use error::Error;
+
+/// Dependencies of the services.
+pub struct ServiceParts<'a> {
+    pub store: Arc<dyn BlobStore>,
+    pub chunked: Option<Chunked>,
+    pub consensus: Arc<dyn Consensus>,
+    pub action_cache: ActionCache,
+    /// Receives refs that have lost a blob, to be withdrawn.
+    pub suspects: mpsc::Sender<Suspect>,
+    pub refusals: publish::RejectionSource,
+    pub limits: Arc<Limits>,
+    pub upstreams: Arc<dyn sources::Upstreams>,
+    pub archive: Option<Arc<dyn sources::BlobSource>>,
+    pub spool: crate::spool::Spool,
+    pub config: &'a ApiConfig,
+}
+
+/// The services, for all protocols of the client port.
+pub struct Services {
+    pub blobs: Arc<Blobs>,
+    pub finder: RefFinder,
+    pub publisher: Publisher,
+    pub results: ActionResults,
+    pub values: Values,
+    pub downloads: downloads::Downloads,
+    pub transfers: Transfers,
+}
+
+impl Services {
+    pub fn new(parts: ServiceParts<'_>) -> Self {
+        let ServiceParts {
+            store,
+            chunked,
+            consensus,
+            action_cache,
+            suspects,
+            refusals,
+            limits,
+            upstreams,
+            archive,
+            spool,
+            config,
+        } = parts;
+        let settings = ClusterSettings::new(&*consensus);
+        let store: Arc<dyn BlobStore> = Arc::new(PurgeFilter {
+            inner: store,
+            settings: settings.clone(),
+        });
+        let transfers = Transfers::new(
+            store.clone(),
+            settings.clone(),
+            limits.clone(),
+            spool.clone(),
+            config,
+        );
+        let sources = Sources {
+            transfers: transfers.clone(),
+            archive,
+            upstreams,
+        };
+        let readable = ReadCheck::new(store.clone());
+        let leaderless = Leaderless::new(consensus.clone());
+        let blobs = Arc::new(Blobs::new(
+            sources.clone(),
+            chunked.clone(),
+            readable.clone(),
+            settings.clone(),
+            limits.clone(),
+            config,
+        ));
+        let completeness = CompletenessChecker::new(
+            store.clone(),
+            readable.clone(),
+            settings.clone(),
+            limits.clone(),
+            config,
+        );
+        let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
+        let publisher =
+            Publisher::new(closures.clone(), consensus.clone(), store.clone(), refusals);
+        let finder = RefFinder::new(
+            consensus.clone(),
+            settings.clone(),
+            completeness,
+            suspects,
+            leaderless.clone(),
+            ArchivedRefs::new(sources.clone(), config),
+            RefMirror::new(
+                sources,
+                consensus.clone(),
+                closures.clone(),
+                publisher.clone(),
+                config,
+            ),
+        );
+        let reads = RecordReads {
+            readable,
+            leaderless,
+            limits,
+            lookups: finder.lookups(),
+        };
+        let results = ResultFinder {
+            cache: action_cache,
+            store,
+            settings: settings.clone(),
+            consensus: Arc::clone(&consensus),
+        };
+        let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
+        let results = ActionResults::new(results, blobs.clone(), closures, reads, config);
+        let downloads = downloads::Downloads::new(downloads::DownloadParts {
+            downloader: crate::origin::Downloader::new(spool),
+            blobs: blobs.clone(),
+            finder: finder.clone(),
+            publisher: publisher.clone(),
+            settings,
+            consensus,
+        });
+        Self {
+            blobs,
+            finder,
+            publisher,
+            results,
+            values,
+            downloads,
+            transfers,
+        }
+    }
+}

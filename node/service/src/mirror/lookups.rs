@@ -1,0 +1,122 @@
+//! Lookups at upstreams. Equal ones share a call, and misses are remembered briefly.
+
+use std::{
+    hash::{BuildHasher, Hash, RandomState},
+    num::NonZeroUsize,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{StreamExt, future::BoxFuture, stream::FuturesOrdered};
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use weir_core::task::spawn;
+
+use super::Remote;
+use crate::{
+    copy_error::CopyError,
+    flights::{Flights, wait_for},
+};
+
+/// Time for which a miss is remembered.
+const MISS_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Limit of a lookup together with the checks of its hit. Each call has a shorter timeout too.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Most keys in a [`Recent`], at about 60 bytes each.
+const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
+
+/// The lookup at one upstream.
+pub(super) type Lookup<V> = BoxFuture<'static, Result<Option<V>, CopyError>>;
+
+/// A request, and the names of the upstreams that are asked.
+type Key<K> = (K, Vec<String>);
+
+/// The lookups of one kind of record.
+pub(super) struct Lookups<K, V> {
+    /// The outer option is `None` until the lookup has ended.
+    running: Flights<Key<K>, Option<Option<V>>>,
+    misses: Arc<Recent>,
+}
+
+impl<K, V> Lookups<K, V>
+where
+    K: Hash + Eq + Clone + Send + 'static,
+    V: Clone + Send + Sync + 'static,
+{
+    pub(super) fn new() -> Self {
+        Self {
+            running: Flights::default(),
+            misses: Arc::new(Recent::new()),
+        }
+    }
+
+    /// Asks all upstreams at once, and returns the hit of the first in order. A failure is a miss.
+    pub(super) async fn find(
+        &self,
+        request: K,
+        remotes: Vec<Remote>,
+        ask: impl Fn(Remote) -> Lookup<V>,
+    ) -> Option<V> {
+        let names = remotes.iter().map(|it| it.upstream.name().to_owned());
+        let key = (request, names.collect());
+        if self.misses.contains(&key, MISS_LIFETIME) {
+            return None;
+        }
+        let (mut flight, leader) = self.running.join_or_lead(key.clone(), None);
+        if let Some(leader) = leader {
+            let bounded = |remote| timeout(LOOKUP_TIMEOUT, ask(remote));
+            let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(bounded).collect();
+            let misses = Arc::clone(&self.misses);
+            // A task, so that it outlives the request that happened to come first.
+            spawn(async move {
+                let mut is_certain = true;
+                while let Some(outcome) = lookups.next().await {
+                    let timed_out = |elapsed| Err(CopyError::Transient(format!("{elapsed}")));
+                    match outcome.unwrap_or_else(timed_out) {
+                        Ok(Some(hit)) => return leader.finish(Some(Some(hit))),
+                        Ok(None) => {}
+                        Err(error) => {
+                            tracing::debug!(?error, "a lookup at an upstream counts as a miss");
+                            is_certain &= matches!(error, CopyError::Permanent(_));
+                        }
+                    }
+                }
+                if is_certain {
+                    misses.insert(&key);
+                }
+                leader.finish(Some(None));
+            });
+        }
+        wait_for(&mut flight, Option::clone).await.flatten()
+    }
+}
+
+/// The times of recent events, by the hashes of their keys. A collision only skips a lookup.
+pub(super) struct Recent {
+    hasher: RandomState,
+    times: Mutex<LruCache<u64, Instant>>,
+}
+
+impl Recent {
+    pub(super) fn new() -> Self {
+        Self {
+            hasher: RandomState::new(),
+            times: Mutex::new(LruCache::sparse(RECENT_KEYS)),
+        }
+    }
+
+    pub(super) fn insert(&self, key: &impl Hash) {
+        let hash = self.hasher.hash_one(key);
+        self.times.lock().put(hash, Instant::now());
+    }
+
+    /// `true` if the key was inserted less than `max_age` ago.
+    pub(super) fn contains(&self, key: &impl Hash, max_age: Duration) -> bool {
+        let hash = self.hasher.hash_one(key);
+        let time = self.times.lock().peek(&hash).copied();
+        time.is_some_and(|time| time.elapsed() < max_age)
+    }
+}

@@ -1,0 +1,84 @@
+//! Mirroring of refs and action results from upstreams (docs/adr/0031).
+//!
+//! A hit of an upstream is served at once, and its blobs are read through. It is published in the
+//! cluster only after a background copy has stored its whole closure.
+
+mod lookups;
+mod refs;
+mod results;
+
+use std::sync::Arc;
+
+use weir_core::Digest;
+
+pub(super) use self::{refs::RefMirror, results::ResultMirror};
+use weir_server::listen::caller::Caller;
+
+use super::{
+    closure_builder::{ClosureBuilder, ClosureError, Roots},
+    copy_error::CopyError,
+    read_through::{ReadThrough, Source, Sources, Transfers},
+    sources::{SourceError, UpstreamCache},
+};
+
+/// The blobs of one instance of an upstream, and the means to copy them.
+#[derive(Clone)]
+struct Remote {
+    upstream: Arc<dyn UpstreamCache>,
+    source: Source,
+    transfers: Transfers,
+}
+
+impl Remote {
+    /// The upstreams of a caller, in order.
+    fn all(sources: &Sources, caller: &Caller) -> Vec<Self> {
+        let remote = |upstream| Self {
+            source: Source::upstream(Arc::clone(&upstream), caller.instance()),
+            upstream,
+            transfers: sources.transfers.clone(),
+        };
+        let upstreams = sources.upstreams.for_caller(caller);
+        upstreams.into_iter().map(remote).collect()
+    }
+
+    /// `false` once an operator has removed the upstream. Nothing of it is published after that.
+    fn is_configured(&self) -> bool {
+        self.transfers.settings.has_upstream(self.upstream.name())
+    }
+
+    fn store(&self) -> ReadThrough {
+        ReadThrough::new(self.transfers.clone(), self.source.clone())
+    }
+
+    /// Checks cheaply that each blob is at the upstream or in the cluster.
+    async fn check_present(&self, blobs: &[Digest]) -> Result<(), SourceError> {
+        let transfers = &self.transfers;
+        blobs.iter().try_for_each(|blob| transfers.admit(*blob))?;
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        let missing = self.upstream.find_missing(blobs).await;
+        // Some servers reject FindMissingBlobs from clients that may only read.
+        let missing = missing.unwrap_or_else(|_| blobs.to_vec());
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // An upstream that reads through itself serves blobs that it reports as missing.
+        let absent = transfers.absent(&missing).await?;
+        match absent.into_iter().min_by_key(|blob| blob.size) {
+            Some(smallest) => transfers.probe(&self.source, smallest).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Copies these blobs, these directories and everything below them.
+    async fn copy(&self, closures: &ClosureBuilder, roots: &Roots) -> Result<(), CopyError> {
+        let store = self.store();
+        let closure = closures.resolve(Arc::new(store.clone()), roots).await;
+        let closure = closure.map_err(|error| match error {
+            ClosureError::TargetAbsent(blob) => CopyError::from(store.explain_miss(blob)),
+            error => error.into(),
+        })?;
+        Ok(self.transfers.copy_from(&self.source, &closure).await?)
+    }
+}

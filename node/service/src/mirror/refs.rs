@@ -1,0 +1,292 @@
+//! Mirroring of refs: lookup at upstreams, background copy, and refresh.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::FutureExt;
+use weir_core::{Digest, Keyspace};
+use weir_reapi::references::{Format, References};
+use weir_server::{config::ApiConfig, listen::caller::Caller};
+use weir_state::{
+    RefKey, RefKind, RefValue,
+    consensus::{Consensus, cluster_now},
+    upstreams::identity,
+};
+
+use crate::{
+    closure_builder::{ClosureBuilder, Roots, Target},
+    copy_error::CopyError,
+    directories::{READ_BATCH_BYTES, read_whole},
+    jobs::{Job, Jobs},
+    mirror::{
+        Remote,
+        lookups::{Lookups, Recent},
+    },
+    publish::Publisher,
+    read_through::Sources,
+    refs::Hit,
+};
+
+/// Serves and copies the refs of upstreams.
+pub(crate) struct RefMirror {
+    sources: Sources,
+    consensus: Arc<dyn Consensus>,
+    copier: Arc<Copier>,
+    lookups: Lookups<Request, Found>,
+    /// Hits that are served but not published yet.
+    copies: Jobs<(RefKey, Keyspace), Found>,
+    refreshes: Jobs<RefKey, ()>,
+    refreshed: Recent,
+}
+
+/// A fetch: keys that differ only in their URIs.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Request {
+    keys: Arc<[RefKey]>,
+    space: Keyspace,
+    oldest: Option<u64>,
+}
+
+/// A ref of an upstream that passed the checks.
+#[derive(Clone)]
+struct Found {
+    remote: Remote,
+    key: RefKey,
+    digest: Digest,
+}
+
+/// Copies closures and publishes their refs.
+struct Copier {
+    closures: ClosureBuilder,
+    publisher: Publisher,
+}
+
+impl RefMirror {
+    pub(crate) fn new(
+        sources: Sources,
+        consensus: Arc<dyn Consensus>,
+        closures: ClosureBuilder,
+        publisher: Publisher,
+        config: &ApiConfig,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            sources,
+            consensus,
+            copier: Arc::new(Copier {
+                closures,
+                publisher,
+            }),
+            lookups: Lookups::new(),
+            copies: Jobs::new(config),
+            refreshes: Jobs::new(config),
+            refreshed: Recent::new(),
+        })
+    }
+
+    /// Asks the upstreams after a confirmed miss, and queues the copy of a hit.
+    pub(crate) async fn find(
+        &self,
+        caller: &Caller,
+        keys: &[RefKey],
+        oldest: Option<u64>,
+    ) -> Option<Hit> {
+        let remotes = Remote::all(&self.sources, caller);
+        if remotes.is_empty() || keys.is_empty() || !keys.iter().all(|key| self.may_mirror(key)) {
+            return None;
+        }
+        let space = caller.keyspace();
+        let mut pending = keys.iter().filter_map(|key| {
+            let found = self.copies.pending(&(key.clone(), space))?;
+            // Only the upstream knows when the ref was pushed.
+            (oldest.is_none() && found.remote.is_configured()).then_some(found)
+        });
+        if let Some(found) = pending.next() {
+            return self.hit(keys, &found);
+        }
+        let request = Request {
+            keys: keys.into(),
+            space,
+            oldest,
+        };
+        let ask = |remote| look_up(remote, request.clone()).boxed();
+        let found = self.lookups.find(request.clone(), remotes, ask).await?;
+        let (copier, copied) = (Arc::clone(&self.copier), found.clone());
+        let job = Job {
+            subject: found.key.uri.clone(),
+            value: found.clone(),
+            bytes: 4 * found.key.text_bytes(),
+            delay: self.sources.transfers.activity.quiet(),
+            attempt: Box::new(move || Arc::clone(&copier).copy(copied.clone()).boxed()),
+        };
+        self.copies.submit((found.key.clone(), space), job);
+        self.hit(keys, &found)
+    }
+
+    /// Compares a mirrored ref with its upstream in the background, if that is due.
+    pub(crate) fn refresh(&self, caller: &Caller, key: &RefKey, value: &RefValue) {
+        let Some(name) = value.upstream() else { return };
+        let mut remotes = Remote::all(&self.sources, caller).into_iter();
+        let Some(remote) = remotes.find(|remote| remote.upstream.name() == name) else {
+            return;
+        };
+        let interval = u64::from(remote.upstream.config().refresh_seconds);
+        let age = cluster_now(&*self.consensus).saturating_sub(value.pushed_at);
+        if age < interval
+            || self.refreshed.contains(key, Duration::from_secs(interval))
+            || !self.may_mirror(key)
+        {
+            return;
+        }
+        self.refreshed.insert(key);
+        let request = Request {
+            keys: [key.clone()].into(),
+            space: value.digest.space,
+            oldest: None,
+        };
+        let (copier, known) = (Arc::clone(&self.copier), value.digest);
+        let attempt = move || {
+            let (copier, found) = (Arc::clone(&copier), ask(remote.clone(), request.clone()));
+            let refresh = async move {
+                match found.await? {
+                    Some(found) if found.digest != known => copier.copy(found).await,
+                    _ => Ok(()),
+                }
+            };
+            refresh.boxed()
+        };
+        let job = Job {
+            subject: key.uri.clone(),
+            value: (),
+            bytes: 4 * key.text_bytes(),
+            delay: self.sources.transfers.activity.quiet(),
+            attempt: Box::new(attempt),
+        };
+        self.refreshes.submit(key.clone(), job);
+    }
+
+    fn may_mirror(&self, key: &RefKey) -> bool {
+        let now = cluster_now(&*self.consensus);
+        let settings = &self.sources.transfers.settings;
+        let local = self.consensus.applied_ref(key);
+        key.kind != RefKind::BuildStream1
+            && !settings.is_index_only(&key.instance)
+            && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
+    }
+
+    fn hit(&self, keys: &[RefKey], found: &Found) -> Option<Hit> {
+        Some(Hit {
+            index: keys.iter().position(|key| *key == found.key)?,
+            value: RefValue {
+                digest: found.digest,
+                manifest: None,
+                index_only: false,
+                expire_at: None,
+                pushed_at: cluster_now(&*self.consensus),
+                pushed_by: identity(found.remote.upstream.name()),
+            },
+            // Until the copy has ended, the upstream decides how long the content stays.
+            expires_at: None,
+        })
+    }
+}
+
+/// Asks one upstream for a ref.
+async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
+    let keys = &request.keys;
+    let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
+    let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
+    let upstream = &remote.upstream;
+    let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
+    Ok(found.await?.and_then(|found| {
+        Some(Found {
+            key: keys.get(found.index)?.clone(),
+            digest: found.digest.within(request.space),
+            remote: remote.clone(),
+        })
+    }))
+}
+
+/// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
+async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
+    let Some(found) = ask(remote, request).await? else {
+        return Ok(None);
+    };
+    let references = found.references().await?;
+    let required = [references.blobs, references.directories].concat();
+    found.remote.check_present(&required).await?;
+    Ok(Some(found))
+}
+
+impl Found {
+    /// Reads the target, or the beginning of a large one, and returns what it names.
+    async fn references(&self) -> Result<References, CopyError> {
+        let (remote, target) = (&self.remote, self.digest);
+        let Some(format) = Format::of(self.key.kind, &self.key.uri) else {
+            if !remote.transfers.absent(&[target]).await?.is_empty() {
+                remote.transfers.probe(&remote.source, target).await?;
+            }
+            return Ok(References::default());
+        };
+        if target.size > READ_BATCH_BYTES {
+            let problem = format!("message {target} exceeds {READ_BATCH_BYTES} bytes");
+            return Err(CopyError::Permanent(problem));
+        }
+        let store = remote.store();
+        let bytes = read_whole(&store, target).await?;
+        let bytes = bytes.ok_or_else(|| store.explain_miss(target))?;
+        // Any blob can be pushed under such a URI, and is then opaque.
+        Ok(format.references(&bytes, target.space).unwrap_or_default())
+    }
+}
+
+impl Copier {
+    async fn copy(self: Arc<Self>, found: Found) -> Result<(), CopyError> {
+        let remote = &found.remote;
+        let references = found.references().await?;
+        let mut roots = Roots {
+            blobs: references.blobs,
+            directories: references.directories,
+        };
+        let mut required = roots.clone();
+        let target = if found.key.kind == RefKind::Blob {
+            required.blobs.push(found.digest);
+            Target::Blob(found.digest)
+        } else {
+            required.directories.push(found.digest);
+            Target::Directory(found.digest)
+        };
+        remote.copy(&self.closures, &required).await?;
+        let required_directories = roots.directories.len();
+        if remote.upstream.config().build_trees {
+            for tree in references.optional {
+                if self.copy_optional(remote, tree).await? {
+                    roots.directories.push(tree);
+                }
+            }
+        }
+        if !remote.is_configured() {
+            return Ok(());
+        }
+        let (key, name) = (&found.key, remote.upstream.name());
+        let published = self.publisher.mirror(key, target, &roots, name).await;
+        match published {
+            // Together, the trees exceed a limit of closures.
+            Err(CopyError::Permanent(_)) if roots.directories.len() > required_directories => {
+                roots.directories.truncate(required_directories);
+                self.publisher.mirror(key, target, &roots, name).await
+            }
+            published => published,
+        }
+    }
+
+    /// Copies a tree that the ref can do without; `false` if the upstream does not have all of it.
+    async fn copy_optional(&self, remote: &Remote, tree: Digest) -> Result<bool, CopyError> {
+        let roots = Roots {
+            blobs: Vec::new(),
+            directories: vec![tree],
+        };
+        match remote.copy(&self.closures, &roots).await {
+            Err(CopyError::Permanent(_)) => Ok(false),
+            copied => copied.map(|()| true),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Checksums in the form of Subresource Integrity: `sha256-BASE64`, separated by blanks.
+
+use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
+use sha2::{Digest, Sha384, Sha512};
+use weir_core::{DigestFunction, types::hasher::Hasher};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+enum Algorithm {
+    /// One that names blobs.
+    Cas(DigestFunction),
+    Sha384,
+    Sha512,
+}
+
+/// One or more hashes, sorted. A file has to match any one of them.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct Checksums(Vec<(Algorithm, Vec<u8>)>);
+
+impl Checksums {
+    /// Skips unknown algorithms and malformed hashes, as the standard asks. None if that leaves
+    /// nothing.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let mut hashes: Vec<_> = text.split_whitespace().filter_map(parse_hash).collect();
+        hashes.sort();
+        (!hashes.is_empty()).then_some(Self(hashes))
+    }
+
+    /// The hashes that can name a blob of this digest function.
+    pub(crate) fn by(&self, function: DigestFunction) -> Vec<[u8; 32]> {
+        let hashes = self.0.iter().filter(|it| it.0 == Algorithm::Cas(function));
+        hashes.filter_map(|it| it.1[..].try_into().ok()).collect()
+    }
+
+    fn contains(&self, algorithm: Algorithm, hash: &[u8]) -> bool {
+        self.0.iter().any(|it| it.0 == algorithm && it.1 == hash)
+    }
+}
+
+fn parse_hash(text: &str) -> Option<(Algorithm, Vec<u8>)> {
+    let (name, rest) = text.split_once('-')?;
+    let (algorithm, len) = match name.to_ascii_lowercase().as_str() {
+        "sha256" => (Algorithm::Cas(DigestFunction::Sha256), 32),
+        "blake3" => (Algorithm::Cas(DigestFunction::Blake3), 32),
+        "sha384" => (Algorithm::Sha384, 48),
+        "sha512" => (Algorithm::Sha512, 64),
+        _ => return None,
+    };
+    // Options follow a question mark; none is defined.
+    let encoded = rest.split('?').next()?.trim_end_matches('=');
+    let hash = STANDARD_NO_PAD.decode(encoded).ok()?;
+    (hash.len() == len).then_some((algorithm, hash))
+}
+
+/// Checks a file as it arrives.
+pub(super) struct Verifier<'a> {
+    checksums: &'a Checksums,
+    /// The function of the file's digest, which the caller computes anyway.
+    function: DigestFunction,
+    others: Vec<(Algorithm, State)>,
+}
+
+enum State {
+    Cas(Hasher),
+    Sha384(Sha384),
+    Sha512(Sha512),
+}
+
+impl<'a> Verifier<'a> {
+    pub(super) fn new(checksums: &'a Checksums, function: DigestFunction) -> Self {
+        let mut algorithms: Vec<_> = checksums.0.iter().map(|it| it.0).collect();
+        algorithms.dedup();
+        algorithms.retain(|algorithm| *algorithm != Algorithm::Cas(function));
+        let start = |algorithm| match algorithm {
+            Algorithm::Cas(other) => State::Cas(Hasher::new(other)),
+            Algorithm::Sha384 => State::Sha384(Sha384::new()),
+            Algorithm::Sha512 => State::Sha512(Sha512::new()),
+        };
+        let others = algorithms.into_iter().map(|it| (it, start(it))).collect();
+        Self {
+            checksums,
+            function,
+            others,
+        }
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        for (_, state) in &mut self.others {
+            match state {
+                State::Cas(hasher) => hasher.update(bytes),
+                State::Sha384(hasher) => hasher.update(bytes),
+                State::Sha512(hasher) => hasher.update(bytes),
+            }
+        }
+    }
+
+    /// `true` if the file, whose digest has this hash, matches.
+    pub(super) fn matches(self, hash: &[u8; 32]) -> bool {
+        let checksums = self.checksums;
+        let matches = |(algorithm, state)| match state {
+            State::Cas(hasher) => checksums.contains(algorithm, &hasher.finish()),
+            State::Sha384(hasher) => checksums.contains(algorithm, &hasher.finalize()),
+            State::Sha512(hasher) => checksums.contains(algorithm, &hasher.finalize()),
+        };
+        checksums.contains(Algorithm::Cas(self.function), hash)
+            || self.others.into_iter().any(matches)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_has_to_match_one_known_hash() {
+        let sri = |name: &str, hash: &[u8]| format!("{name}-{}", STANDARD_NO_PAD.encode(hash));
+        let sha256 = sri("sha256", &DigestFunction::Sha256.hash(b"file"));
+        let wrong = sri("sha256", &[0; 32]);
+        for (text, expected) in [
+            (format!("{sha256}="), Some(true)),
+            (format!(" {wrong}\n{sha256}=?option md5-AAAA"), Some(true)),
+            (sri("SHA384", &Sha384::digest(b"file")), Some(true)),
+            (sri("sha512", &Sha512::digest(b"file")), Some(true)),
+            (
+                sri("blake3", &DigestFunction::Blake3.hash(b"file")),
+                Some(true),
+            ),
+            (sha256.replace("sha256", "blake3"), Some(false)),
+            (sri("sha512", &[0; 64]), Some(false)),
+            (wrong, Some(false)),
+            (sri("sha256", &[0; 31]), None),
+            (sri("sha1", &[0; 20]), None),
+            (String::new(), None),
+        ] {
+            for function in DigestFunction::ALL {
+                let matches = Checksums::parse(&text).map(|checksums| {
+                    let mut verifier = Verifier::new(&checksums, function);
+                    verifier.update(b"fi");
+                    verifier.update(b"le");
+                    verifier.matches(&function.hash(b"file"))
+                });
+                assert_eq!(matches, expected, "{text} in {function:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! GET requests that follow redirects, as far as the [`Guard`] allows.
+
+use std::{
+    fmt::Display,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use http::{
+    HeaderValue, Request, Response, StatusCode,
+    header::{ACCEPT, ACCEPT_ENCODING, HOST, LOCATION, USER_AGENT},
+};
+use hyper::body::Incoming;
+use tokio::{sync::OnceCell, time::timeout};
+use url::{Host, Position, Url};
+use weir_core::{
+    task::{AbortOnDrop, spawn_blocking},
+    types::printable::printable,
+};
+use weir_net::{
+    dial,
+    outbound::{self, Destination, Outbound, Socket, TlsClient},
+};
+
+use super::{
+    Failure, Location, STALL,
+    guard::{Guard, Hop, is_tls, origin_text},
+};
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A response with the status 200.
+pub(super) struct Reply {
+    pub(super) response: Response<Incoming>,
+    pub(super) is_tls: bool,
+    _connection: AbortOnDrop<()>,
+}
+
+#[derive(Default)]
+pub(super) struct Client {
+    /// Made on first use: most nodes never need the system's certificates.
+    tls: OnceCell<TlsClient>,
+}
+
+impl Client {
+    pub(super) async fn get(&self, location: &Location, guard: &Guard) -> Result<Reply, Failure> {
+        let mut hop = guard.start(&location.url)?;
+        loop {
+            let url = hop.url();
+            let request = request(&hop, location).map_err(|error| unreachable(url, error))?;
+            let socket = self.connect(&hop, guard).await?;
+            let sent = timeout(STALL, outbound::send(socket, request)).await;
+            let sent = sent.map_err(|_| Failure::Stalled)?;
+            let (response, connection) = sent.map_err(|error| unreachable(url, error))?;
+            match response.status() {
+                StatusCode::OK => {
+                    return Ok(Reply {
+                        response,
+                        is_tls: is_tls(url),
+                        _connection: connection,
+                    });
+                }
+                status if matches!(status.as_u16(), 301..=303 | 307 | 308) => {
+                    let target = response.headers().get(LOCATION);
+                    let target = target.and_then(|it| std::str::from_utf8(it.as_bytes()).ok());
+                    hop = guard.redirect(&hop, target.ok_or(Failure::InvalidRedirect)?)?;
+                }
+                status => return Err(Failure::Status(status)),
+            }
+        }
+    }
+
+    async fn connect(&self, hop: &Hop, guard: &Guard) -> Result<Box<dyn Socket>, Failure> {
+        let url = hop.url();
+        let tls = match is_tls(url) {
+            true => Some(self.tls().await.map_err(|it| unreachable(url, it))?),
+            false => None,
+        };
+        let to = Destination {
+            host: url.host_str().ok_or(Failure::NotAllowed)?,
+            port: url.port_or_known_default().unwrap_or_default(),
+            tls,
+        };
+        let outbound = Outbound::current();
+        let socket = match outbound.proxy_resolves_download(to) {
+            true => outbound.connect(to).await,
+            false => outbound.connect_at(to, &resolve(hop, guard).await?).await,
+        };
+        socket.map_err(|error| unreachable(url, error))
+    }
+
+    async fn tls(&self) -> anyhow::Result<&TlsClient> {
+        let load = || async { spawn_blocking(|| TlsClient::http1(Vec::new())).await? };
+        self.tls.get_or_try_init(load).await
+    }
+}
+
+/// The allowed addresses of a request's host. The name is resolved only here, so it cannot change
+/// between the check and the connection.
+async fn resolve(hop: &Hop, guard: &Guard) -> Result<Vec<SocketAddr>, Failure> {
+    let url = hop.url();
+    let port = url.port_or_known_default().unwrap_or_default();
+    let name = match url.host().ok_or(Failure::NotAllowed)? {
+        // An address in a `Hop` is one that the operator has listed.
+        Host::Ipv4(address) => return Ok(vec![(IpAddr::V4(address), port).into()]),
+        Host::Ipv6(address) => return Ok(vec![(IpAddr::V6(address), port).into()]),
+        Host::Domain(name) => name,
+    };
+    let found = timeout(LOOKUP_TIMEOUT, dial::resolve((name, port))).await;
+    let found = found.map_err(|_| unreachable(url, "the DNS lookup timed out"))?;
+    let mut allowed = found.map_err(|error| unreachable(url, error))?;
+    allowed.retain(|address| guard.allows_resolved(address.ip()));
+    match allowed.is_empty() {
+        true => Err(Failure::NotPublic(origin_text(url))),
+        false => Ok(allowed),
+    }
+}
+
+fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
+    let url = hop.url();
+    let mut request = Request::get(&url[Position::BeforePath..Position::AfterQuery])
+        .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
+        .header(ACCEPT_ENCODING, "identity")
+        .body(())?;
+    let headers = request.headers_mut();
+    if hop.carries_headers() {
+        for (name, value) in &location.headers {
+            headers.append(name, value.clone());
+        }
+    }
+    for (name, default) in [(ACCEPT, "*/*"), (USER_AGENT, outbound::USER_AGENT)] {
+        headers
+            .entry(name)
+            .or_insert(HeaderValue::from_static(default));
+    }
+    Ok(request)
+}
+
+fn unreachable(url: &Url, cause: impl Display) -> Failure {
+    let (origin, cause) = (origin_text(url), cause.to_string());
+    // A TLS error quotes the names in the server's certificate.
+    let cause = format!("{:.256}", printable(&cause));
+    Failure::Unreachable { origin, cause }
+}

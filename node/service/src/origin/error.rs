@@ -1,0 +1,109 @@
+//! The ways in which a download fails.
+
+use std::{fmt, io, time::Duration};
+
+use http::StatusCode;
+use weir_core::types::units::exact_bytes;
+
+use super::{Location, STALL, guard::MAX_REDIRECTS};
+
+/// Most failures that one message lists.
+const LISTED: usize = 8;
+
+/// Why one location did not deliver the file.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("the URL is not in downloads.allow")]
+    NotAllowed,
+    #[error("it redirects to a URL on {0} that is not in downloads.allow")]
+    RedirectNotAllowed(String),
+    #[error("it redirects from HTTPS to HTTP")]
+    Downgrade,
+    #[error("it redirects more than {MAX_REDIRECTS} times")]
+    TooManyRedirects,
+    #[error("it redirects without a valid HTTP URL")]
+    InvalidRedirect,
+    #[error("{0} has no public address, and none in an address range of downloads.allow")]
+    NotPublic(String),
+    #[error("cannot reach {origin}: {cause}")]
+    Unreachable { origin: String, cause: String },
+    #[error("the response is {0}")]
+    Status(StatusCode),
+    #[error("the origin sent nothing for {} seconds", STALL.as_secs())]
+    Stalled,
+    #[error("the download took longer than its timeout of {0:?}")]
+    TimedOut(Duration),
+    #[error("the response broke off after {0} bytes")]
+    Truncated(u64),
+    #[error("the response has no length, so it cannot be checked for truncation; give a checksum")]
+    NoLength,
+    #[error("the file is larger than {} (downloads.max_size)", exact_bytes(*.0))]
+    TooLarge(u64),
+    /// Without the actual hash, with which a caller could fetch a file that it does not know.
+    #[error("the file does not match checksum.sri")]
+    Mismatch,
+    #[error("the file is purged from this cache")]
+    Purged,
+    #[error("cannot use a temporary file: {0}")]
+    Spool(String),
+}
+
+impl Failure {
+    pub(crate) fn spool(error: io::Error) -> Self {
+        Self::Spool(error.to_string())
+    }
+}
+
+/// The failure of each location that was tried.
+#[derive(Clone, Default, Debug)]
+pub struct Failures(Vec<Attempt>);
+
+#[derive(Clone, Debug)]
+struct Attempt {
+    index: usize,
+    /// Without its secrets.
+    url: String,
+    failure: Failure,
+}
+
+impl Failures {
+    pub(crate) fn of(location: &Location, failure: Failure) -> Self {
+        let mut failures = Self::default();
+        failures.add(location, failure);
+        failures
+    }
+
+    pub(super) fn add(&mut self, location: &Location, failure: Failure) {
+        let (index, url) = (location.index, format!("{location:.256}"));
+        self.0.push(Attempt {
+            index,
+            url,
+            failure,
+        });
+    }
+
+    /// The failure that explains the most, with the index of its URI in the request. A list of
+    /// mirrors usually has some that are not allowed, or that do not have the file.
+    pub fn main(&self) -> Option<(usize, &Failure)> {
+        let main = self.0.iter().min_by_key(|attempt| match attempt.failure {
+            Failure::NotAllowed => 2,
+            Failure::Status(StatusCode::NOT_FOUND) => 1,
+            _ => 0,
+        });
+        main.map(|attempt| (attempt.index, &attempt.failure))
+    }
+}
+
+impl fmt::Display for Failures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut separator = "";
+        for Attempt { url, failure, .. } in self.0.iter().take(LISTED) {
+            write!(f, "{separator}{url}: {failure}")?;
+            separator = "; ";
+        }
+        match self.0.len().saturating_sub(LISTED) {
+            0 => Ok(()),
+            more => write!(f, "; and {more} more"),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Tracks whether clients are reading from sources, so that background work can yield to them.
+//!
+//! A client that pulls a closure stores most of it as a side effect. A copy that ran at the same
+//! time would compete for the link, and would fetch blobs in an order that the client does not need.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{FutureExt, future::BoxFuture};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
+};
+
+/// Time without a read after which clients count as finished.
+const QUIET: Duration = Duration::from_millis(500);
+
+/// Longest time that background work yields, since a busy node is never quiet.
+const MAX_DELAY: Duration = Duration::from_secs(15);
+
+/// The number of client reads that wait for a source or stream from one.
+#[derive(Default)]
+pub(crate) struct Activity(Arc<watch::Sender<usize>>);
+
+/// A read in progress.
+pub(super) struct Reading(Arc<watch::Sender<usize>>);
+
+impl Activity {
+    pub(super) fn begin(&self) -> Reading {
+        self.0.send_modify(|reads| *reads += 1);
+        Reading(Arc::clone(&self.0))
+    }
+
+    /// Completes when no client has read for a moment, or [`MAX_DELAY`] after this call.
+    pub(crate) fn quiet(&self) -> BoxFuture<'static, ()> {
+        let mut reads = self.0.subscribe();
+        let quiet = async move {
+            // Polling: thousands of jobs may wait, and must not all wake up for each read.
+            loop {
+                let was_idle = *reads.borrow_and_update() == 0;
+                sleep(QUIET).await;
+                if was_idle && !reads.has_changed().unwrap_or(false) {
+                    return;
+                }
+            }
+        };
+        let bounded = timeout_at(Instant::now() + MAX_DELAY, quiet);
+        bounded.map(drop).boxed()
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        self.0.send_modify(|reads| *reads -= 1);
+    }
+}

@@ -1,0 +1,241 @@
+//! Reads of blobs that are outside the cluster (docs/adr/0031).
+//!
+//! ```text
+//! client ─► ReadThrough ─► cluster
+//!               │ miss        ▲ stored afterwards
+//!               ▼             │
+//! copy ────► Transfers: small (in memory), large (in a spool file) ─► archive, upstreams
+//! ```
+//!
+//! A transfer is a task of its own, shared by all who want that blob from that source, so no
+//! reader can stall or cancel it. No read succeeds before the whole blob has matched its digest.
+//! No task waits for `Limits::transfers` while it holds some of it.
+
+mod activity;
+mod large;
+mod small;
+mod store;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+use std::{borrow::Cow, ops::Deref, sync::Arc};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use tokio::sync::Semaphore;
+use weir_core::{
+    Digest,
+    blob::{BlobStore, SMALL_BLOB_BYTES},
+};
+
+use self::activity::Activity;
+pub(super) use self::store::ReadThrough;
+use weir_server::{
+    config::ApiConfig,
+    listen::{
+        admission::{Limits, TRANSFERS_SHARE, memory_budget::MemoryPermit},
+        caller::Caller,
+    },
+};
+
+use super::{
+    closure_builder::missing,
+    flights::Flights,
+    settings::ClusterSettings,
+    sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError, UpstreamCache, Upstreams},
+};
+use crate::spool::Spool;
+
+/// Batches or large blobs that one copy transfers at once.
+const COPY_CONCURRENCY: usize = 4;
+
+/// A source with its identity. Only transfers from the same source are shared: another source may
+/// have a blob that this one is missing.
+#[derive(Clone)]
+pub(super) struct Source {
+    id: Arc<str>,
+    pub(super) blobs: Arc<dyn BlobSource>,
+}
+
+type TransferKey = (Arc<str>, Digest);
+
+impl Source {
+    pub(super) fn archive(blobs: Arc<dyn BlobSource>) -> Self {
+        let id = "archive".into();
+        Self { id, blobs }
+    }
+
+    pub(super) fn upstream(upstream: Arc<dyn UpstreamCache>, instance: &str) -> Self {
+        Self {
+            id: format!("{}/{instance}", upstream.name()).into(),
+            blobs: upstream,
+        }
+    }
+
+    fn key(&self, blob: Digest) -> TransferKey {
+        (Arc::clone(&self.id), blob)
+    }
+}
+
+/// The sources of a node.
+#[derive(Clone)]
+pub(super) struct Sources {
+    pub(super) transfers: Transfers,
+    pub(super) archive: Option<Arc<dyn BlobSource>>,
+    pub(super) upstreams: Arc<dyn Upstreams>,
+}
+
+impl Sources {
+    /// The archive, if the cluster has one.
+    pub(super) fn archive(&self) -> Option<Source> {
+        let archive = self.archive.as_ref()?;
+        let is_set = self.transfers.settings.has_archive();
+        is_set.then(|| Source::archive(Arc::clone(archive)))
+    }
+
+    /// The store that a caller reads from: the cluster's own, unless the caller has sources.
+    pub(super) fn store_for(&self, caller: &Caller) -> Cow<'_, Arc<dyn BlobStore>> {
+        let upstreams = self.upstreams.for_caller(caller).into_iter();
+        let upstreams = upstreams.map(|upstream| Source::upstream(upstream, caller.instance()));
+        let sources: Vec<_> = self.archive().into_iter().chain(upstreams).collect();
+        if sources.is_empty() {
+            return Cow::Borrowed(&self.transfers.store);
+        }
+        let store = ReadThrough::for_client(self.transfers.clone(), sources);
+        Cow::Owned(Arc::new(store) as Arc<dyn BlobStore>)
+    }
+}
+
+/// The transfers of this node from sources into the cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Transfers(Arc<Shared>);
+
+/// The state behind [`Transfers`].
+pub struct Shared {
+    /// The cluster's blobs, without purged ones.
+    pub(super) store: Arc<dyn BlobStore>,
+    pub(super) settings: ClusterSettings,
+    pub(super) limits: Arc<Limits>,
+    pub(super) activity: Activity,
+    spool: Spool,
+    small: Flights<TransferKey, small::Progress>,
+    large: Flights<TransferKey, large::Progress>,
+    /// Limits of large blobs that are being received, and being stored.
+    downloads: Arc<Semaphore>,
+    uploads: Semaphore,
+    /// Size of `Limits::transfers`.
+    budget_bytes: u64,
+    max_blob_bytes: u64,
+}
+
+impl Deref for Transfers {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+impl Transfers {
+    pub fn new(
+        store: Arc<dyn BlobStore>,
+        settings: ClusterSettings,
+        limits: Arc<Limits>,
+        spool: Spool,
+        config: &ApiConfig,
+    ) -> Self {
+        let budget_bytes = config.memory_bytes / TRANSFERS_SHARE;
+        Self(Arc::new(Shared {
+            store,
+            settings,
+            limits,
+            activity: Activity::default(),
+            spool,
+            small: Flights::default(),
+            large: Flights::default(),
+            downloads: Arc::new(Semaphore::new(large::downloads_at_once(budget_bytes))),
+            uploads: Semaphore::new(large::uploads_at_once(budget_bytes)),
+            budget_bytes,
+            max_blob_bytes: config.max_blob_bytes,
+        }))
+    }
+
+    /// Copies from the archive those of the blobs that the cluster is missing. On OK all are
+    /// durable and leased.
+    pub async fn copy(
+        &self,
+        source: &Arc<dyn BlobSource>,
+        blobs: &[Digest],
+    ) -> Result<(), SourceError> {
+        let source = Source::archive(Arc::clone(source));
+        self.copy_from(&source, blobs).await
+    }
+
+    /// As [`Self::copy`], from any source. It stops at the first failure.
+    pub(super) async fn copy_from(
+        &self,
+        source: &Source,
+        blobs: &[Digest],
+    ) -> Result<(), SourceError> {
+        let missing = missing(&*self.store, blobs, self.settings.lease()).await?;
+        let mut wanted: Vec<_> = missing.into_iter().map(|index| blobs[index]).collect();
+        wanted.iter().try_for_each(|blob| self.admit(*blob))?;
+        source.blobs.sort(&mut wanted).await;
+        let (small, large): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_small);
+        let mut copies = Vec::new();
+        for batch in self.batches(&small) {
+            copies.push(self.copy_small(source, batch).boxed());
+        }
+        for blob in large {
+            copies.push(self.copy_large(source, blob).boxed());
+        }
+        let copies = stream::iter(copies).buffer_unordered(COPY_CONCURRENCY);
+        copies.boxed().try_collect().await
+    }
+
+    /// Checks that a source delivers a blob: all of a small one, the beginning of a large one.
+    pub(super) async fn probe(&self, source: &Source, blob: Digest) -> Result<(), SourceError> {
+        self.admit(blob)?;
+        let read = match is_small(&blob) {
+            true => self.read_small(source, &[blob]).await.pop(),
+            false => source.blobs.read(blob).await?.next().await,
+        };
+        read.ok_or(SourceError::NotFound(blob))?.map(drop)
+    }
+
+    /// The blobs of which the cluster has no copy. The leases of the others are renewed.
+    pub(super) async fn absent(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
+        let copies = self.store.find_copies(blobs, self.settings.lease()).await?;
+        let absent = copies.unseen.into_iter();
+        Ok(absent.map(|index| blobs[index as usize]).collect())
+    }
+
+    /// Rejects a blob that must not be fetched or served: it is purged, or too large to store.
+    pub(super) fn admit(&self, blob: Digest) -> Result<(), SourceError> {
+        let settings = &self.settings;
+        let is_purged = settings.with_blob_purges(|purges| purges.contains(&blob.hash));
+        match is_purged || blob.size > self.max_blob_bytes {
+            true => Err(SourceError::NotFound(blob)),
+            false => Ok(()),
+        }
+    }
+
+    /// Most bytes in a batch. A smaller budget takes smaller batches, so that several fit.
+    fn batch_bytes(&self) -> u64 {
+        (self.budget_bytes / 8).clamp(SMALL_BLOB_BYTES, SOURCE_BATCH_BYTES)
+    }
+
+    async fn reserve(&self, bytes: u64) -> Result<MemoryPermit, SourceError> {
+        let permit = self.limits.transfers.for_the_node().acquire(bytes).await;
+        permit.map_err(SourceError::failed)
+    }
+}
+
+fn is_small(blob: &Digest) -> bool {
+    blob.size <= SMALL_BLOB_BYTES
+}
+
+/// The error of a transfer whose task ended without a result.
+fn aborted() -> SourceError {
+    SourceError::failed("the transfer was aborted")
+}

@@ -1,0 +1,136 @@
+//! Transfers of small blobs: in batches, and in memory until they are stored.
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use weir_core::{Digest, blob::batches_by_size, task::spawn};
+
+use super::{Source, TransferKey, Transfers, aborted, verify};
+use crate::{
+    flights::{Leader, wait_for},
+    sources::SourceError,
+};
+
+/// Most blobs in a batch.
+const BATCH_BLOBS: usize = 2_000;
+
+/// Copies of a batch in memory: as received, and in calls to owners.
+const BATCH_COPIES: u64 = 2;
+
+/// The state of the transfer of one blob.
+#[derive(Default)]
+pub(super) struct Progress {
+    received: Option<Result<Bytes, SourceError>>,
+    stored: Option<Result<(), SourceError>>,
+}
+
+type Transfer = watch::Receiver<Progress>;
+
+impl Transfers {
+    /// Reads blobs, without waiting for them to be stored. One result per digest.
+    pub(super) async fn read_small(
+        &self,
+        source: &Source,
+        blobs: &[Digest],
+    ) -> Vec<Result<Bytes, SourceError>> {
+        let mut transfers = Vec::with_capacity(blobs.len());
+        for batch in self.batches(blobs) {
+            match self.join_batch(source, batch).await {
+                Ok(joined) => transfers.extend(joined.into_iter().map(Ok)),
+                Err(error) => transfers.extend(batch.iter().map(|_| Err(error.clone()))),
+            }
+        }
+        let mut results = Vec::with_capacity(blobs.len());
+        for (blob, transfer) in blobs.iter().zip(transfers) {
+            let received = async {
+                let received = wait_for(&mut transfer?, |it| it.received.clone()).await;
+                // It may have been purged meanwhile.
+                self.admit(*blob)?;
+                received.ok_or_else(aborted)?
+            };
+            results.push(received.await);
+        }
+        results
+    }
+
+    /// Copies one of [`Self::batches`] into the cluster.
+    pub(super) async fn copy_small(
+        &self,
+        source: &Source,
+        batch: &[Digest],
+    ) -> Result<(), SourceError> {
+        for mut transfer in self.join_batch(source, batch).await? {
+            let stored = wait_for(&mut transfer, |it| it.stored.clone()).await;
+            stored.ok_or_else(aborted)??;
+        }
+        Ok(())
+    }
+
+    pub(super) fn batches<'a>(&self, blobs: &'a [Digest]) -> Vec<&'a [Digest]> {
+        let batches = batches_by_size(blobs, self.batch_bytes()).into_iter();
+        batches.flat_map(|it| it.chunks(BATCH_BLOBS)).collect()
+    }
+
+    /// Joins the transfer of each blob, and starts one for all that have none. The caller waits
+    /// for the memory, so that a cancelled request leaves no task queued.
+    async fn join_batch(
+        &self,
+        source: &Source,
+        batch: &[Digest],
+    ) -> Result<Vec<Transfer>, SourceError> {
+        let running = batch.iter().map(|it| self.small.join(&source.key(*it)));
+        let running: Vec<_> = running.collect();
+        let new = batch.iter().zip(&running).filter(|(_, it)| it.is_none());
+        let memory = match new.map(|(blob, _)| blob.size).sum::<u64>() {
+            0 => None,
+            bytes => Some(self.reserve(bytes * BATCH_COPIES).await?),
+        };
+        let mut leaders = Vec::new();
+        let transfers = batch.iter().zip(running).map(|(blob, running)| {
+            running.unwrap_or_else(|| {
+                let key = source.key(*blob);
+                let (transfer, leader) = self.small.join_or_lead(key, Progress::default());
+                leaders.extend(leader.map(|leader| (*blob, leader)));
+                transfer
+            })
+        });
+        let transfers = transfers.collect();
+        if !leaders.is_empty() {
+            let (this, source) = (self.clone(), source.clone());
+            spawn(async move {
+                this.transfer_batch(&source, leaders).await;
+                drop(memory);
+            });
+        }
+        Ok(transfers)
+    }
+
+    async fn transfer_batch(
+        &self,
+        source: &Source,
+        leaders: Vec<(Digest, Leader<TransferKey, Progress>)>,
+    ) {
+        let (blobs, leaders): (Vec<_>, Vec<_>) = leaders.into_iter().unzip();
+        let read = verify::read_batch(source, blobs).await;
+        let (mut verified, mut storing) = (Vec::new(), Vec::new());
+        for (leader, read) in leaders.into_iter().zip(read) {
+            match read {
+                Ok(blob) => {
+                    leader.send_modify(|it| it.received = Some(Ok(blob.bytes().clone())));
+                    verified.push(blob);
+                    storing.push(leader);
+                }
+                Err(error) => leader.send_modify(|it| {
+                    it.received = Some(Err(error.clone()));
+                    it.stored = Some(Err(error));
+                }),
+            }
+        }
+        if verified.is_empty() {
+            return;
+        }
+        let stored = self.store.put_batch(verified).await;
+        for (leader, stored) in storing.into_iter().zip(stored) {
+            leader.send_modify(|it| it.stored = Some(stored.map_err(SourceError::from)));
+        }
+    }
+}

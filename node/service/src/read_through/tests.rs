@@ -1,0 +1,180 @@
+//! Protects: concurrent reads share a transfer, wrong bytes are neither served nor stored, and the
+//! smallest memory budget does not deadlock.
+
+use std::{
+    collections::HashMap,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::sync::RwLock;
+use weir_core::{
+    Error, NodeId,
+    blob::{ByteRange, collect},
+    testing::{MemoryStore, sample},
+};
+use weir_state::{
+    Settings,
+    testing::{MemoryConsensus, member},
+};
+
+use super::*;
+use crate::sources::SourceStream;
+
+const SIZES: [usize; 2] = [1_000, (3 << 20) + 1];
+
+/// Serves any bytes under any digest, and counts the blobs that are requested.
+#[derive(Default)]
+struct Fake {
+    blobs: HashMap<Digest, Bytes>,
+    reads: AtomicUsize,
+    mismatches: AtomicUsize,
+    /// Responses wait while it is locked for writing.
+    gate: RwLock<()>,
+}
+
+impl Fake {
+    fn of(blobs: impl IntoIterator<Item = (Digest, Bytes)>) -> Arc<Self> {
+        Arc::new(Self {
+            blobs: blobs.into_iter().collect(),
+            ..Self::default()
+        })
+    }
+
+    async fn get(&self, blob: Digest) -> Result<Bytes, SourceError> {
+        self.reads.fetch_add(1, Relaxed);
+        let _open = self.gate.read().await;
+        let bytes = self.blobs.get(&blob).cloned();
+        bytes.ok_or(SourceError::NotFound(blob))
+    }
+}
+
+#[async_trait]
+impl BlobSource for Fake {
+    async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>> {
+        join_all(blobs.iter().map(|blob| self.get(*blob))).await
+    }
+
+    async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError> {
+        let bytes = self.get(blob).await?;
+        let buffers = bytes.chunks(1 << 20).map(|it| Ok(bytes.slice_ref(it)));
+        Ok(stream::iter(buffers.collect::<Vec<_>>()).boxed())
+    }
+
+    async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
+        let blobs = blobs.iter().copied();
+        Ok(blobs.filter(|it| !self.blobs.contains_key(it)).collect())
+    }
+
+    fn report_mismatch(&self, _: Digest) {
+        self.mismatches.fetch_add(1, Relaxed);
+    }
+}
+
+/// Transfers into an empty store, with the smallest memory budget.
+fn transfers(spool: Spool) -> (Transfers, MemoryStore) {
+    let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
+    let (settings, store) = (
+        ClusterSettings::new(&consensus.unwrap()),
+        MemoryStore::new(),
+    );
+    let config = ApiConfig {
+        memory_bytes: 16 << 20,
+        ..ApiConfig::default()
+    };
+    let (shared, limits) = (Arc::new(store.clone()), Limits::new(&config));
+    (
+        Transfers::new(shared, settings, limits, spool, &config),
+        store,
+    )
+}
+
+/// A spool that works, and one that cannot create files.
+fn spools() -> [Spool; 2] {
+    [Spool::default(), Spool::new("/dev/null".into())]
+}
+
+async fn read(store: &ReadThrough, blob: Digest, range: ByteRange) -> Result<Bytes, Error> {
+    collect(store.get(blob, range).await?).await
+}
+
+fn with_digest(bytes: Bytes) -> (Digest, Bytes) {
+    (Digest::of(&bytes), bytes)
+}
+
+#[tokio::test]
+async fn concurrent_reads_and_a_copy_share_one_transfer() {
+    for size in SIZES {
+        let (blob, bytes) = with_digest(sample(1, size));
+        let (fake, (transfers, store)) = (
+            Fake::of([(blob, bytes.clone())]),
+            transfers(Spool::default()),
+        );
+        let source = Source::archive(fake.clone());
+        let through = ReadThrough::new(transfers.clone(), source.clone());
+        let closed = fake.gate.write().await;
+        let open = async {
+            while fake.reads.load(Relaxed) == 0 {
+                tokio::task::yield_now().await;
+            }
+            drop(closed);
+        };
+        let (reads, blobs) = ((0..5).map(|_| read(&through, blob, ByteRange::ALL)), [blob]);
+        let (reads, copied, ()) =
+            tokio::join!(join_all(reads), transfers.copy_from(&source, &blobs), open);
+        assert!(reads.into_iter().all(|read| read.unwrap() == bytes));
+        assert!(copied.is_ok() && store.contains(blob));
+        assert_eq!(fake.reads.load(Relaxed), 1, "{size} bytes");
+    }
+}
+
+#[tokio::test]
+async fn no_range_of_a_wrong_blob_is_served_completely_or_stored() {
+    let first_byte = ByteRange {
+        length: 1,
+        ..ByteRange::ALL
+    };
+    for size in SIZES {
+        let (blob, bytes) = with_digest(sample(1, size));
+        let mut wrong = bytes.to_vec();
+        wrong[size - 1] ^= 1;
+        for spool in spools() {
+            let (fake, (transfers, store)) =
+                (Fake::of([(blob, wrong.clone().into())]), transfers(spool));
+            let source = Source::archive(fake.clone());
+            let through = ReadThrough::new(transfers.clone(), source.clone());
+            for range in [ByteRange::ALL, first_byte] {
+                let read = read(&through, blob, range).await.map(|it| it.len());
+                assert!(matches!(read, Err(Error::NotFound(_))), "{read:?}");
+            }
+            transfers.copy_from(&source, &[blob]).await.unwrap_err();
+            assert!(!store.contains(blob) && fake.mismatches.load(Relaxed) > 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_copy_and_reads_far_above_the_memory_budget_finish() {
+    let sizes = (0..60).map(|seed| (seed, if seed % 6 == 0 { 2 << 20 } else { 500_000 }));
+    let blobs: Vec<_> = sizes
+        .map(|(seed, size)| with_digest(sample(seed, size)))
+        .collect();
+    let digests: Vec<_> = blobs.iter().map(|(digest, _)| *digest).collect();
+    for spool in spools() {
+        let (transfers, store) = transfers(spool);
+        let source = Source::archive(Fake::of(blobs.clone()));
+        let through = ReadThrough::new(transfers.clone(), source.clone());
+        let rest = ByteRange {
+            offset: 400_000,
+            ..ByteRange::ALL
+        };
+        let reads = blobs.iter().rev().map(async |(blob, bytes)| {
+            assert!(read(&through, *blob, rest).await.unwrap() == bytes[400_000..]);
+        });
+        let (copied, _) = tokio::join!(transfers.copy_from(&source, &digests), join_all(reads));
+        copied.unwrap();
+        assert_eq!(store.digests().len(), blobs.len());
+    }
+}

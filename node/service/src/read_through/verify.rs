@@ -1,0 +1,103 @@
+//! Verification of the bytes that a source sends.
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_core::{
+    Digest,
+    blob::{Stage, Verified},
+    task::spawn_blocking,
+};
+
+use super::{Source, aborted};
+use crate::{
+    batches::INLINE_HASH_BYTES,
+    sources::{SourceError, SourceStream},
+};
+
+/// Reads small blobs, and verifies them. One result per digest.
+pub(super) async fn read_batch(
+    source: &Source,
+    blobs: Vec<Digest>,
+) -> Vec<Result<Verified, SourceError>> {
+    let mut read = source.blobs.read_batch(&blobs).await.into_iter();
+    let (source, count) = (source.clone(), blobs.len());
+    let bytes = blobs.iter().map(|blob| blob.size).sum();
+    let check = move |blob| {
+        let bytes = read.next().ok_or_else(aborted)??;
+        Verified::check(blob, bytes).map_err(|_| mismatch(&source, blob))
+    };
+    let checked = hash(bytes, move || blobs.into_iter().map(check).collect()).await;
+    checked.unwrap_or_else(|error| vec![Err(error); count])
+}
+
+/// Reads a blob as a stream that yields its last buffer only if the hash matches.
+pub(super) async fn read(source: &Source, blob: Digest) -> Result<SourceStream, SourceError> {
+    let buffers = source.blobs.read(blob).await?;
+    let verifier = Verifier {
+        source: source.clone(),
+        blob,
+        buffers,
+        stage: Stage::new(blob),
+    };
+    let next = |verifier: Option<Verifier>| async {
+        match verifier {
+            Some(verifier) => verifier.next().await.map(Some),
+            None => Ok(None),
+        }
+    };
+    Ok(stream::try_unfold(Some(verifier), next).boxed())
+}
+
+struct Verifier {
+    source: Source,
+    blob: Digest,
+    buffers: SourceStream,
+    stage: Stage,
+}
+
+impl Verifier {
+    /// The next buffer, and the verifier unless that was the last.
+    async fn next(self) -> Result<(Bytes, Option<Self>), SourceError> {
+        let Self {
+            source,
+            blob,
+            mut buffers,
+            mut stage,
+        } = self;
+        let buffer = buffers.try_next().await?;
+        let buffer = buffer.ok_or_else(|| mismatch(&source, blob))?;
+        let input = buffer.clone();
+        let update = move || stage.update(&input).map(|()| stage);
+        let stage = hash(buffer.len() as u64, update).await?;
+        let stage = stage.map_err(|_| mismatch(&source, blob))?;
+        if stage.received() < blob.size {
+            let verifier = Self {
+                source,
+                blob,
+                buffers,
+                stage,
+            };
+            return Ok((buffer, Some(verifier)));
+        }
+        stage.finish().map_err(|_| mismatch(&source, blob))?;
+        // Lets the call end normally: servers limit the rate of cancelled streams.
+        let _ = buffers.next().await;
+        Ok((buffer, None))
+    }
+}
+
+/// Hashes so many bytes, on a blocking thread unless they are few.
+async fn hash<T: Send + 'static>(
+    bytes: u64,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, SourceError> {
+    match bytes <= INLINE_HASH_BYTES {
+        true => Ok(work()),
+        false => spawn_blocking(work).await.map_err(SourceError::failed),
+    }
+}
+
+fn mismatch(source: &Source, blob: Digest) -> SourceError {
+    source.blobs.report_mismatch(blob);
+    SourceError::Failed(format!("the bytes of blob {blob} do not match its digest"))
+}

@@ -1,0 +1,384 @@
+//! Ref lookup, in the read mode of the cluster (`refs.reads`, promise P4).
+//!
+//! A ref is shown only while its closure is complete. For instances in the setting
+//! `refs.index_only`, other servers keep the blobs, and closures are not checked.
+//!
+//! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
+//! passed on to the upstreams.
+//!
+//! Clients build what is a miss, and end their build on any error. So in the mode `available`
+//! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tracing::instrument;
+use weir_auth::access::Denied;
+use weir_core::{Keyspace, clock::unix_seconds};
+use weir_proto::cluster::build_entry::{Cache as Noted, Outcome};
+use weir_replication::retention::Suspect;
+use weir_server::{
+    listen::caller::Caller,
+    telemetry::metrics::{Cache, Lookup, Lookups, Unconfirmed},
+};
+use weir_state::{
+    ReadMode, Ref, RefKey, RefKind, RefValue,
+    consensus::{Consensus, cluster_now},
+    refs::artifact_name::PREFIX,
+};
+
+use super::{
+    Error,
+    archived_refs::ArchivedRefs,
+    completeness::{Completeness, CompletenessChecker},
+    leaderless::Leaderless,
+    mirror::RefMirror,
+    settings::ClusterSettings,
+};
+
+/// Finds refs that are neither expired nor incomplete.
+#[derive(Clone)]
+pub struct RefFinder {
+    consensus: Arc<dyn Consensus>,
+    settings: ClusterSettings,
+    completeness: Arc<CompletenessChecker>,
+    /// Receives refs that have lost a blob, to be withdrawn.
+    suspects: mpsc::Sender<Suspect>,
+    leaderless: Leaderless,
+    archived: Arc<ArchivedRefs>,
+    mirror: Arc<RefMirror>,
+    lookups: Lookups,
+}
+
+/// The refs of one call: one for each URI, with the same qualifiers, in the instance of
+/// the caller.
+#[derive(Clone, Debug)]
+pub struct RefNames<'a> {
+    pub kind: RefKind,
+    pub uris: &'a [String],
+    pub qualifiers: Vec<(String, String)>,
+}
+
+impl RefNames<'_> {
+    pub(super) fn keys(&self, caller: &Caller) -> Vec<RefKey> {
+        let key = |uri| RefKey::new(self.kind, caller.instance(), uri, self.qualifiers.clone());
+        self.uris.iter().map(key).collect()
+    }
+
+    /// Notes the outcome of the call under its first name, which is BuildStream's strong key.
+    pub(super) fn note(&self, caller: &Caller, outcome: Outcome) {
+        let name = || self.uris.first().map(|uri| without_secrets(uri));
+        caller.note(Noted::Refs, outcome, || name().unwrap_or_default());
+    }
+}
+
+/// A URL without its user information and its query, which may be a signature.
+pub fn without_secrets(uri: &str) -> String {
+    let Some((scheme, rest)) = uri.split_once("://") else {
+        return uri.to_owned();
+    };
+    let rest = rest.split('?').next().unwrap_or(rest);
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = authority.rsplit('@').next().unwrap_or(authority);
+    format!("{scheme}://{host}{path}")
+}
+
+/// Conditions of a client's fetch.
+#[derive(Clone, Copy)]
+struct Asked<'a> {
+    keys: &'a [RefKey],
+    space: Keyspace,
+    /// Unix second of the earliest push.
+    oldest: Option<u64>,
+}
+
+/// A ref that was found.
+#[derive(Debug)]
+pub struct Hit {
+    /// Index of its URI in the request.
+    pub index: usize,
+    pub value: RefValue,
+    /// Unix second until which the content stays, as far as this cluster decides it.
+    pub expires_at: Option<u64>,
+}
+
+/// The outcome of a lookup.
+#[derive(Debug)]
+pub enum RefLookup {
+    Hit(Hit),
+    /// Confirmed by a read barrier: there is no such ref, or its closure is incomplete.
+    Miss,
+    /// The ref may exist, but cannot be served now.
+    Unconfirmed(Unconfirmed),
+}
+
+/// The state of one lookup.
+struct Progress {
+    /// Revisions that were found incomplete: the keys of one push share a closure, which is
+    /// checked once, and not again for each key or after the barrier.
+    hidden: Vec<u64>,
+    /// The reason to report if the current step fails.
+    step: Unconfirmed,
+}
+
+impl RefFinder {
+    pub(super) fn new(
+        consensus: Arc<dyn Consensus>,
+        settings: ClusterSettings,
+        completeness: CompletenessChecker,
+        suspects: mpsc::Sender<Suspect>,
+        leaderless: Leaderless,
+        archived: Arc<ArchivedRefs>,
+        mirror: Arc<RefMirror>,
+    ) -> Self {
+        Self {
+            consensus,
+            settings,
+            completeness: Arc::new(completeness),
+            suspects,
+            leaderless,
+            archived,
+            mirror,
+            lookups: Lookups::default(),
+        }
+    }
+
+    /// The counter of lookups.
+    pub fn lookups(&self) -> Lookups {
+        self.lookups.clone()
+    }
+
+    /// Finds the ref of the first name that has one, in the cluster or else at its upstreams.
+    ///
+    /// Refs that were pushed before the Unix second `oldest` are ignored.
+    pub async fn find(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+    ) -> Result<RefLookup, Error> {
+        let mirror = Some(&*self.mirror);
+        self.look_up(caller, names, oldest, mirror).await
+    }
+
+    /// As [`Self::find`], for names that must not leave the cluster.
+    pub(super) async fn find_local(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+    ) -> Result<RefLookup, Error> {
+        self.look_up(caller, names, oldest, None).await
+    }
+
+    #[instrument(name = "find", level = "debug", skip_all, fields(%caller, kind = ?names.kind))]
+    async fn look_up(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+        mirror: Option<&RefMirror>,
+    ) -> Result<RefLookup, Error> {
+        let available = self.settings.ref_reads() == ReadMode::Available;
+        let unconfirmed = |reason| {
+            names.note(caller, Outcome::Unreachable);
+            self.lookups.count_unconfirmed(reason);
+            Ok(RefLookup::Unconfirmed(reason))
+        };
+        match caller.check_pull() {
+            // A miss discloses nothing, whatever the rules turn out to be.
+            Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
+            checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
+        }
+        // To pull, BuildStream names one key at a time.
+        if let [first, _, ..] = names.uris
+            && first.starts_with(PREFIX)
+        {
+            caller.connection().note(|noted| noted.precedes_push = true);
+        }
+        let keys = names.keys(caller);
+        let asked = Asked {
+            keys: &keys,
+            space: caller.keyspace(),
+            oldest,
+        };
+        let mut progress = Progress {
+            hidden: Vec::new(),
+            step: Unconfirmed::NoState,
+        };
+        let found = if available {
+            let lookup = self.find_available(asked, &mut progress);
+            self.leaderless.limit_lookup(lookup).await
+        } else {
+            self.find_linearizable(asked, &mut progress).await
+        };
+        let found = match (found, mirror) {
+            (Ok(Some(hit)), Some(mirror)) => {
+                mirror.refresh(caller, &keys[hit.index], &hit.value);
+                Ok(Some(hit))
+            }
+            // Boxed, so that a hit does not pay for the size of this future.
+            (Ok(None), Some(mirror)) => Ok(Box::pin(mirror.find(caller, &keys, oldest)).await),
+            (found, _) => found,
+        };
+        let (outcome, found) = match found {
+            Ok(Some(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
+            Ok(None) if progress.hidden.is_empty() => (Lookup::Absent, Ok(RefLookup::Miss)),
+            Ok(None) => (Lookup::Incomplete, Ok(RefLookup::Miss)),
+            Err(error) if available => {
+                tracing::debug!(%error, "a lookup counts as a miss");
+                return unconfirmed(progress.step);
+            }
+            Err(error) => (Lookup::Unreachable, Err(error)),
+        };
+        self.lookups.count(Cache::Refs, outcome);
+        names.note(caller, outcome.into());
+        found
+    }
+
+    /// Looks in the applied refs and, before it returns none, once more after a read barrier.
+    async fn find_available(
+        &self,
+        asked: Asked<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        let raft = &self.leaderless;
+        raft.limit_raft_call(self.consensus.opened()).await?;
+        if let Some(hit) = self.find_applied(asked, progress).await? {
+            return Ok(Some(hit));
+        }
+        progress.step = Unconfirmed::NoQuorum;
+        raft.limit_raft_call(self.consensus.barrier()).await?;
+        self.find_applied(asked, progress).await
+    }
+
+    async fn find_linearizable(
+        &self,
+        asked: Asked<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        self.consensus.barrier().await?;
+        self.find_applied(asked, progress).await
+    }
+
+    /// Looks in the refs that this node has applied.
+    async fn find_applied(
+        &self,
+        asked: Asked<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        let Progress { hidden, step } = progress;
+        for (index, key) in asked.keys.iter().enumerate() {
+            *step = Unconfirmed::NoState;
+            let Some(found) = self.consensus.applied_ref(key)? else {
+                continue;
+            };
+            let now = cluster_now(&*self.consensus);
+            if hidden.contains(&found.revision) || !asked.may_be_shown(&found, now) {
+                continue;
+            }
+            let expire_at = found.value.expire_at;
+            let hit = |expires_at| Hit {
+                index,
+                expires_at,
+                value: found.value.clone(),
+            };
+            if self.settings.is_index_only(&key.instance) {
+                return Ok(Some(hit(expire_at)));
+            }
+            if found.value.index_only {
+                continue;
+            }
+            *step = Unconfirmed::Unreadable;
+            let checked = self.completeness.check(key, &found).await;
+            let is_complete = matches!(checked, Ok(Completeness::Complete { .. }));
+            let is_archived = !is_complete && self.settings.relies_on_archive(key, &found);
+            if is_archived && Box::pin(self.archived.serve(&found)).await {
+                return Ok(Some(hit(expire_at)));
+            }
+            match checked? {
+                Completeness::Complete { leased_until } => {
+                    let leased_until = unix_seconds(leased_until);
+                    let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
+                    return Ok(Some(hit(Some(end))));
+                }
+                // Its blobs may be evicted, and the bucket may come back.
+                Completeness::Lacks(_) if is_archived => hidden.push(found.revision),
+                Completeness::Lacks(absent) => {
+                    hidden.push(found.revision);
+                    // If the queue is full, the next fetch reports the ref again.
+                    let _ = self.suspects.try_send(Suspect {
+                        key: key.clone(),
+                        revision: found.revision,
+                        blobs: vec![absent],
+                    });
+                }
+                Completeness::Unknown => hidden.push(found.revision),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Asked<'_> {
+    /// `true` if a ref is neither expired nor older than the client accepts, and names a
+    /// blob that the client can read: not one of before its instance was isolated.
+    fn may_be_shown(&self, found: &Ref, now: u64) -> bool {
+        let expired = found.value.expire_at.is_some_and(|end| end <= now);
+        let too_old = (self.oldest).is_some_and(|oldest| found.value.pushed_at < oldest);
+        !expired && !too_old && found.value.digest.space == self.space
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::Digest;
+
+    use super::*;
+
+    #[test]
+    fn the_noted_name_of_a_url_has_no_credentials() {
+        for (uri, noted) in [
+            ("urn:a@b?c", "urn:a@b?c"),
+            ("https://u:p@ss@host/a@1.tgz?sig=s", "https://host/a@1.tgz"),
+            ("https://host?sig=s@t/u", "https://host"),
+        ] {
+            assert_eq!(without_secrets(uri), noted);
+        }
+    }
+
+    #[test]
+    fn refs_end_and_age() {
+        let found = |expire_at, pushed_at| {
+            let value = RefValue {
+                digest: Digest::of(b"a"),
+                manifest: None,
+                index_only: false,
+                expire_at,
+                pushed_at,
+                pushed_by: String::new(),
+            };
+            Ref::new(value, 1)
+        };
+        for (expire_at, pushed_at, oldest, expected) in [
+            (None, 50, None, true),
+            (Some(101), 50, None, true),
+            (Some(100), 50, None, false),
+            (Some(0), 50, None, false),
+            (None, 50, Some(50), true),
+            (None, 50, Some(51), false),
+            (Some(99), 50, Some(10), false),
+        ] {
+            let found = found(expire_at, pushed_at);
+            let mut asked = Asked {
+                keys: &[],
+                space: Keyspace::SHARED,
+                oldest,
+            };
+            let shown = asked.may_be_shown(&found, 100);
+            assert_eq!(shown, expected, "{found:?} {oldest:?}");
+            asked.space = Keyspace::of_namespace(1);
+            assert!(!asked.may_be_shown(&found, 100));
+        }
+    }
+}

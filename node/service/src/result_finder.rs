@@ -1,0 +1,204 @@
+//! Search for the result of an action, and for all blobs that it names.
+//!
+//! A result is whole only if all of them are readable, now with a renewed lease.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use weir_core::{
+    BlobHash, Digest, Error,
+    blob::{BlobStore, Verified, put_blob},
+    types::{digest, key::ActionKey},
+};
+use weir_proto::cluster::{ActionRecord, Value};
+use weir_replication::action_cache::{ActionCache, MAX_RECORD_BYTES};
+use weir_server::listen::caller::Caller;
+use weir_state::{
+    action_records::written,
+    consensus::{Consensus, cluster_now},
+    refs::manifest::{self, ArtifactParts},
+};
+
+use super::{directories, readable::ReadCheck, result_outputs::outputs, settings::ClusterSettings};
+
+/// Space in a record for all but the result.
+const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// Finds results. Cheap to clone.
+#[derive(Clone)]
+pub struct ResultFinder {
+    pub cache: ActionCache,
+    pub store: Arc<dyn BlobStore>,
+    pub settings: ClusterSettings,
+    pub consensus: Arc<dyn Consensus>,
+}
+
+/// Outcome of the search for the result of an action.
+#[derive(Debug)]
+pub enum Finding {
+    /// With the result, encoded as it was stored.
+    Complete { record: ActionRecord, result: Bytes },
+    /// No node has it.
+    Absent,
+    /// An operator has removed it, though nodes still hold it.
+    Removed { record: ActionRecord },
+    /// It lacks a blob.
+    Incomplete { record: ActionRecord, blob: Digest },
+}
+
+impl Finding {
+    /// The result, if it is complete.
+    pub(super) fn into_result(self) -> Option<Bytes> {
+        match self {
+            Self::Complete { result, .. } => Some(result),
+            _ => None,
+        }
+    }
+}
+
+impl ResultFinder {
+    /// The time that records are dated with. Purges select by it, so a node's own clock would hide
+    /// its writes from them.
+    pub(super) fn now(&self) -> u64 {
+        cluster_now(&*self.consensus)
+    }
+
+    /// `true` if an operator has removed a result after it was written or has purged content
+    /// inside it, or if a client has removed its value.
+    pub fn is_removed(&self, record: &ActionRecord) -> bool {
+        if record.value.as_ref().is_some_and(|value| value.removed) {
+            return true;
+        }
+        let written = written(record);
+        written.is_some_and(|written| self.settings.is_purged(written, record.known_purge))
+            || self.settings.inlines_purged(record)
+    }
+
+    /// Encodes a record to be stored. One with purged content inside becomes a removal: stores
+    /// would discard it, and the record that it replaces would be served again.
+    pub(super) fn encode(&self, record: &ActionRecord) -> Bytes {
+        if !self.settings.inlines_purged(record) {
+            return record.encode_to_vec().into();
+        }
+        let removal = ActionRecord {
+            result: Bytes::new(),
+            value: Some(Value {
+                removed: true,
+                ..Value::default()
+            }),
+            ..record.clone()
+        };
+        removal.encode_to_vec().into()
+    }
+
+    /// Stores the record of a result with the manifest of its directories. A result that does not
+    /// fit into the record becomes a blob.
+    pub(super) async fn put(
+        &self,
+        action: BlobHash,
+        mut record: ActionRecord,
+        manifest: Option<Digest>,
+    ) -> Result<(), Error> {
+        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
+        if record.result.len() + RECORD_OVERHEAD_BYTES > MAX_RECORD_BYTES {
+            let result = Verified::of_within(std::mem::take(&mut record.result), action.space);
+            let blob = put_blob(&*self.store, result).await?;
+            record.result_blob = digest::pack(&[blob]).into();
+        }
+        let key = ActionKey::of(&record.instance, action);
+        let record = self.encode(&record);
+        self.cache.put(action.space, key, record).await
+    }
+
+    /// The newest record of an action, whatever is in it.
+    pub async fn newest(
+        &self,
+        instance: &str,
+        action: BlobHash,
+    ) -> Result<Option<ActionRecord>, Error> {
+        let key = ActionKey::of(instance, action);
+        let Some(record) = self.cache.get(action.space, key).await? else {
+            return Ok(None);
+        };
+        let record = ActionRecord::decode(record)
+            .map_err(|error| Error::Internal(format!("a record is malformed: {error}")))?;
+        let is_asked = record.action == action.pack()[..] && record.instance == instance;
+        Ok(is_asked.then_some(record))
+    }
+
+    /// A record of an action with all but what is to be remembered of it.
+    pub(super) fn new_record(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        tool: String,
+    ) -> ActionRecord {
+        ActionRecord {
+            action: action.pack().to_vec().into(),
+            instance: caller.instance().into(),
+            written_at: self.now(),
+            written_by: caller.identity(),
+            tool,
+            known_purge: self.settings.newest_purge(),
+            ..ActionRecord::default()
+        }
+    }
+
+    /// Finds the result of an action, and whether its blobs are present. An error means that
+    /// too few nodes answer to tell.
+    pub async fn find(&self, instance: &str, action: BlobHash) -> Result<Finding, Error> {
+        let record = self.newest(instance, action).await?;
+        let readable = ReadCheck::new(Arc::clone(&self.store));
+        self.check(record, action, &readable).await
+    }
+
+    /// Finds out whether the newest record of an action is a result whose blobs are readable.
+    pub(super) async fn check(
+        &self,
+        record: Option<ActionRecord>,
+        action: BlobHash,
+        readable: &ReadCheck,
+    ) -> Result<Finding, Error> {
+        // An action may have the hash of a key by bad intent alone.
+        let Some(record) = record.filter(|record| record.value.is_none()) else {
+            return Ok(Finding::Absent);
+        };
+        if self.is_removed(&record) {
+            return Ok(Finding::Removed { record });
+        }
+        let result = match packed(&record.result_blob)? {
+            None => record.result.clone(),
+            Some(blob) => match directories::read_whole(&*self.store, blob).await? {
+                Some(result) => result,
+                None => return Ok(Finding::Incomplete { record, blob }),
+            },
+        };
+        let outputs = outputs(&result, action.space)?.into_iter();
+        let mut needed: Vec<_> = outputs.map(|output| output.digest).collect();
+        if let Some(blob) = packed(&record.manifest)? {
+            let Some(bytes) = directories::read_whole(&*self.store, blob).await? else {
+                return Ok(Finding::Incomplete { record, blob });
+            };
+            needed.extend(manifest::decode(&bytes, ArtifactParts::all())?);
+        }
+        let checked = readable.check(&needed, self.settings.lease()).await?;
+        Ok(match checked.absent() {
+            None => Finding::Complete { record, result },
+            Some(blob) => Finding::Incomplete { record, blob },
+        })
+    }
+}
+
+/// Memory that it takes to check and send the result of a record: the result, its digests and its
+/// copy in the response, and the manifest as bytes, as digests and in calls to owners.
+pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
+    let size = |digest| packed(digest).ok().flatten().map_or(0, |blob| blob.size);
+    let result_bytes = record.result.len() as u64 + size(&record.result_blob);
+    3 * result_bytes + 3 * size(&record.manifest)
+}
+
+fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {
+    let malformed = |error| Error::Internal(format!("a digest in a record: {error}"));
+    Ok(digest::unpack(digest).map_err(malformed)?.pop())
+}

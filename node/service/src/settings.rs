@@ -1,0 +1,111 @@
+//! Cluster settings that the services use, always at their latest value.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weir_core::{ClusterId, blob::Lease};
+use weir_proto::cluster::ActionRecord;
+use weir_replication::retention::RulesSource;
+use weir_state::{
+    BlobPurges, ClusterState, ReadMode, Ref, RefKey, action_records::inlines_purged,
+    consensus::Consensus, purges::WrittenResult,
+};
+
+use super::blobs::Blobs;
+
+/// Reads the latest cluster settings that this node has applied. Cheap to clone.
+#[derive(Clone)]
+pub struct ClusterSettings {
+    state: watch::Receiver<Arc<ClusterState>>,
+    rules: RulesSource,
+}
+
+impl ClusterSettings {
+    /// The settings that the blob service reads.
+    pub fn of(blobs: &Blobs) -> Self {
+        blobs.settings.clone()
+    }
+
+    pub fn new(consensus: &dyn Consensus) -> Self {
+        let state = consensus.state();
+        let rules = RulesSource::new(state.clone());
+        Self { state, rules }
+    }
+
+    /// The id of the cluster; none until this node knows it.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.state.borrow().cluster
+    }
+
+    /// The lease that reads, uploads and FindMissingBlobs grant.
+    pub(crate) fn lease(&self) -> Lease {
+        Lease::of(self.state.borrow().settings.lease_seconds)
+    }
+
+    /// The lease that a push to these keys grants the closure: with the mark of a retention
+    /// pass if a rule keeps any of them.
+    pub(crate) fn lease_of_push(&self, keys: &[RefKey]) -> Lease {
+        let leases = keys.iter().map(|key| self.rules.lease(key, None));
+        leases.max().unwrap_or_else(|| self.lease())
+    }
+
+    /// The lease that a fetch grants the closure of a ref, as [`Self::lease_of_push`].
+    pub(crate) fn lease_of_fetch(&self, key: &RefKey, found: &Ref) -> Lease {
+        self.rules.lease(key, Some(found))
+    }
+
+    /// `true` if a removal covers a result whose writer knew those up to `known`.
+    pub(crate) fn is_purged(&self, result: WrittenResult<'_>, known: u64) -> bool {
+        self.state.borrow().purges.cover(result, known)
+    }
+
+    /// Revision of the newest removal of results.
+    pub(crate) fn newest_purge(&self) -> u64 {
+        self.state.borrow().purges.newest()
+    }
+
+    /// Calls `read` with the purges of blobs. Changes of the state wait for it: keep it short.
+    pub(crate) fn with_blob_purges<T>(&self, read: impl FnOnce(&BlobPurges) -> T) -> T {
+        read(&self.state.borrow().blob_purges)
+    }
+
+    /// Number of the latest purge of a blob.
+    pub(crate) fn latest_blob_purge(&self) -> u64 {
+        self.with_blob_purges(BlobPurges::latest)
+    }
+
+    /// `true` if a record has a purged blob inside.
+    pub(crate) fn inlines_purged(&self, record: &ActionRecord) -> bool {
+        let state = self.state.borrow();
+        if state.blob_purges.is_empty() {
+            return false;
+        }
+        // Hashing takes too long to hold the lock.
+        let owned = Arc::clone(&state);
+        drop(state);
+        inlines_purged(record, |hash| owned.blob_purges.contains(hash))
+    }
+
+    pub(super) fn has_archive(&self) -> bool {
+        self.state.borrow().archive.is_some()
+    }
+
+    pub(super) fn relies_on_archive(&self, key: &RefKey, found: &Ref) -> bool {
+        self.state.borrow().relies_on_archive(key, found)
+    }
+
+    pub(super) fn has_upstream(&self, name: &str) -> bool {
+        self.state.borrow().upstreams.contains_key(name)
+    }
+
+    /// The read mode of refs (`refs.reads`).
+    pub(crate) fn ref_reads(&self) -> ReadMode {
+        self.state.borrow().settings.ref_reads
+    }
+
+    /// `true` if other servers keep the blobs of an instance's refs
+    /// (`refs.index_only`).
+    pub(crate) fn is_index_only(&self, instance: &str) -> bool {
+        self.state.borrow().settings.is_index_only(instance)
+    }
+}

@@ -1,0 +1,142 @@
+//! Blobs as lists of chunks, for clients that transfer only the chunks that the other side does
+//! not have.
+//!
+//! A client's list is never stored. A splice reads the chunks and uploads their concatenation,
+//! which verifies the whole blob and cuts it at the server's own cut points.
+
+use std::sync::Arc;
+
+use tracing::instrument;
+use weir_auth::access::{Permission, Permit};
+use weir_core::{Digest, Error as BlobError, blob::Put};
+use weir_replication::chunking::{Chunked, MAX_CHUNK_BYTES};
+use weir_server::{config::ApiConfig, listen::caller::Caller};
+
+use super::{
+    Error,
+    blobs::{Blobs, within},
+    error::explain,
+};
+
+mod concatenate;
+
+/// Memory that a splice counts for each byte of its blob, up to one batch: two batches, each as
+/// received and as decoded. By default that lets eight large splices run at once.
+const SPLICE_COPIES: u64 = 4;
+
+/// Splits and splices blobs. Cheap to clone.
+#[derive(Clone)]
+pub struct Splitter {
+    blobs: Arc<Blobs>,
+    /// `api.chunking`.
+    is_enabled: bool,
+}
+
+impl Splitter {
+    pub fn new(blobs: Arc<Blobs>, config: &ApiConfig) -> Self {
+        let is_enabled = config.chunking;
+        Self { blobs, is_enabled }
+    }
+
+    /// `true` if both this node's configuration and the cluster version allow chunking.
+    pub fn is_available(&self) -> bool {
+        self.layer().is_some()
+    }
+
+    /// The chunks of a blob, each confirmed by a write quorum and leased. `None` if there is any
+    /// doubt, or if there are more than `max_chunks`: the client then reads the whole blob.
+    ///
+    /// Bazel 8.7 falls back to that for a miss only, so no failure of the store is an error here.
+    /// And it silently corrupts its output if a listed chunk turns out to be missing.
+    #[instrument(level = "debug", skip_all, fields(%caller, size = blob.size))]
+    pub async fn split(
+        &self,
+        caller: &Caller,
+        blob: Digest,
+        max_chunks: usize,
+    ) -> Result<Option<Vec<Digest>>, Error> {
+        caller.check_pull()?;
+        let blob = blob.within(caller.keyspace());
+        let may_fit = blob.size.div_ceil(MAX_CHUNK_BYTES) <= max_chunks as u64;
+        let Some(layer) = self.layer().filter(|_| may_fit && !self.is_purged(&[blob])) else {
+            return Ok(None);
+        };
+        let chunks = layer.split(blob, self.blobs.settings.lease()).await;
+        let chunks = chunks.unwrap_or_else(|error| {
+            tracing::debug!(reason = explain(&error), "the chunks are unconfirmed");
+            None
+        });
+        Ok(chunks.filter(|chunks| chunks.len() <= max_chunks && !self.is_purged(chunks)))
+    }
+
+    /// Stores the concatenation of `chunks`, which may be any blobs, and renews their leases. On OK
+    /// the blob is durable, or not to be kept. Dropping the future stops the work.
+    #[instrument(level = "debug", skip_all, fields(%caller, size = blob.size, chunks = chunks.len()))]
+    pub async fn splice(
+        &self,
+        caller: &Caller,
+        blob: Digest,
+        chunks: &[Digest],
+    ) -> Result<(), Error> {
+        let permit = caller.permit(Permission::Store)?;
+        self.blobs.check_size(blob)?;
+        check_sum(blob, chunks)?;
+        if permit == Permit::Skip || blob.is_empty_blob() || self.is_purged(&[blob]) {
+            return Ok(());
+        }
+        let layer = self.layer().ok_or_else(|| {
+            let message = "chunking is off (api.chunking), or waits for `weir finalize`; \
+                           upload the whole blob";
+            BlobError::Unsupported(message.into())
+        })?;
+        let blob = blob.within(caller.keyspace());
+        let chunks = within(caller, chunks);
+        let memory = blob.size.min(concatenate::BATCH_BYTES) * SPLICE_COPIES;
+        let share = self.blobs.limits.splices.share_of(caller);
+        let _memory = share.acquire(memory).await?;
+        self.check_present(caller, &chunks).await?;
+        let put = match blob.size > MAX_CHUNK_BYTES {
+            true => layer.put_chunked(blob).await?,
+            false => self.blobs.store.put(blob).await?,
+        };
+        if let Put::Upload(mut upload) = put {
+            concatenate::write(&*self.blobs.store, &chunks, &mut *upload).await?;
+            upload.commit().await?;
+        }
+        Ok(())
+    }
+
+    fn layer(&self) -> Option<&Chunked> {
+        let layer = self.blobs.chunked.as_ref();
+        layer.filter(|layer| self.is_enabled && layer.is_available())
+    }
+
+    /// `true` if any of the blobs is purged. The chunking layer is below the purge filter.
+    fn is_purged(&self, blobs: &[Digest]) -> bool {
+        self.blobs.settings.with_blob_purges(|purges| {
+            !purges.is_empty() && blobs.iter().any(|blob| purges.contains(&blob.hash))
+        })
+    }
+
+    /// Fails unless all chunks are present. Their leases keep them while they are read.
+    async fn check_present(&self, caller: &Caller, chunks: &[Digest]) -> Result<(), Error> {
+        let mut distinct = chunks.to_vec();
+        distinct.sort_unstable();
+        distinct.dedup();
+        match self.blobs.first_absent(caller, &distinct).await? {
+            Some(absent) => Err(BlobError::NotFound(absent).into()),
+            None => Ok(()),
+        }
+    }
+}
+
+fn check_sum(blob: Digest, chunks: &[Digest]) -> Result<(), Error> {
+    let sum: u128 = chunks.iter().map(|chunk| u128::from(chunk.size)).sum();
+    if sum != u128::from(blob.size) {
+        return Err(Error::invalid(format!(
+            "the chunks add up to {sum} bytes, but the blob has {}",
+            blob.size
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! Directory messages below a root, in pages.
+//!
+//! Directories go level by level, each once. A page token is the number of
+//! directories sent before it: the walk is repeated from the root and skips
+//! them. The tempting alternative, to keep the state of the walk between calls,
+//! would have to be bounded, shared between nodes and expired.
+//!
+//! Directories are returned as the bytes that are stored. Decoded and encoded again
+//! they might differ (fields of newer clients), and no longer hash to the digest
+//! under which their parent names them.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use weir_core::{Digest, blob::BlobStore};
+use weir_reapi::closure;
+use weir_server::listen::{
+    admission::memory_budget::{MemoryPermit, Share},
+    caller::Caller,
+};
+
+use crate::{Error, blobs::Blobs, directories};
+
+/// Limit of directories in one tree. Their digests are in memory while it is sent.
+pub const TREE_DIRECTORIES: usize = 200_000;
+
+/// A part of a tree.
+#[derive(Default)]
+pub struct TreePage {
+    /// Encoded Directory messages.
+    pub directories: Vec<Bytes>,
+    /// Number of directories before the next page, if there is one.
+    pub next: Option<usize>,
+    /// Memory for a directory that is larger than a page.
+    pub permit: Option<MemoryPermit>,
+}
+
+/// Limits of a page. It holds one directory at least.
+#[derive(Clone, Copy, Debug)]
+pub struct PageLimits {
+    pub directories: usize,
+    pub bytes: usize,
+}
+
+impl Blobs {
+    /// Begins to read a tree, after its first `skip` directories.
+    pub fn tree(
+        &self,
+        caller: &Caller,
+        root: Digest,
+        skip: usize,
+        page: PageLimits,
+    ) -> Result<TreeWalk, Error> {
+        caller.check_pull()?;
+        let root = root.within(caller.keyspace());
+        tracing::debug!(%caller, %root, skip, "tree");
+        Ok(TreeWalk {
+            store: self.sources.store_for(caller).into_owned(),
+            share: self.limits.answers.share_of(caller),
+            max_directory_bytes: self.max_directory_bytes,
+            page,
+            skip,
+            passed: 0,
+            seen: HashSet::from([root]),
+            ready: VecDeque::new(),
+            level: vec![root],
+            below: Vec::new(),
+            root,
+            started: false,
+        })
+    }
+}
+
+/// The state of a walk through a tree.
+pub struct TreeWalk {
+    store: Arc<dyn BlobStore>,
+    share: Share,
+    max_directory_bytes: u64,
+    page: PageLimits,
+    /// Directories still to skip, as they were on earlier pages.
+    skip: usize,
+    /// Directories sent or skipped so far.
+    passed: usize,
+    seen: HashSet<Digest>,
+    /// Read, in order, not sent yet.
+    ready: VecDeque<(Bytes, Option<MemoryPermit>)>,
+    /// To be read, in order: this level and the next.
+    level: Vec<Digest>,
+    below: Vec<Digest>,
+    root: Digest,
+    started: bool,
+}
+
+impl TreeWalk {
+    /// The next page; `None` when all is sent. The first page always comes,
+    /// if need be empty.
+    pub async fn next_page(&mut self) -> Result<Option<TreePage>, Error> {
+        let mut page = TreePage::default();
+        let mut bytes = 0;
+        while page.directories.len() < self.page.directories {
+            if self.ready.is_empty() && !self.read_more().await? {
+                break;
+            }
+            let Some((next, permit)) = self.ready.pop_front() else {
+                break;
+            };
+            if self.skip > 0 {
+                self.skip -= 1;
+                self.passed += 1;
+                continue;
+            }
+            if !page.directories.is_empty() && bytes + next.len() > self.page.bytes {
+                self.ready.push_front((next, permit));
+                break;
+            }
+            self.passed += 1;
+            bytes += next.len();
+            page.directories.push(next);
+            page.permit = page.permit.or(permit);
+        }
+        if page.directories.is_empty() && self.started {
+            return Ok(None);
+        }
+        self.started = true;
+        // Reads ahead, since a token is returned only if another page follows.
+        if !self.ready.is_empty() || self.read_more().await? {
+            page.next = Some(self.passed);
+        }
+        Ok(Some(page))
+    }
+
+    /// Reads until a directory is ready; `false` at the end of the tree.
+    async fn read_more(&mut self) -> Result<bool, Error> {
+        while self.ready.is_empty() {
+            if self.level.is_empty() {
+                self.level = std::mem::take(&mut self.below);
+            }
+            if self.level.is_empty() {
+                return Ok(false);
+            }
+            let batch = directories::next_batch(&self.level).to_vec();
+            // Two such directories do not fit into one batch.
+            let large = batch.iter().find(|it| it.size > self.page.bytes as u64);
+            let mut permit = large.map(|it| self.reserve(*it)).transpose()?;
+            let large = large.copied();
+            let found = directories::read_batch(&*self.store, &batch).await;
+            self.level.drain(..batch.len());
+            for (digest, bytes) in batch.into_iter().zip(found) {
+                match bytes? {
+                    Some(bytes) => {
+                        self.visit(digest, &bytes)?;
+                        let permit = permit.take_if(|_| large == Some(digest));
+                        self.ready.push_back((bytes, permit));
+                    }
+                    // Absent directories are left out; the root may not be absent.
+                    None if digest == self.root => return Err(Error::RootAbsent(digest)),
+                    None => {}
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Takes memory for a directory and its copy in the response: that of the call is sized for
+    /// pages. It does not wait, because the call holds some of the same budget.
+    fn reserve(&self, directory: Digest) -> Result<MemoryPermit, Error> {
+        let limit = self.max_directory_bytes;
+        if directory.size > limit {
+            let why = format!(
+                "it is over the limit of {limit} bytes (api.max_result_bytes); read it by ByteStream"
+            );
+            return Err(unsendable(directory, &why));
+        }
+        Ok(self.share.acquire_now(2 * directory.size)?)
+    }
+
+    /// Notes the subdirectories of a directory.
+    fn visit(&mut self, digest: Digest, bytes: &[u8]) -> Result<(), Error> {
+        let children = closure::subdirectories(bytes);
+        for child in children.ok_or_else(|| unsendable(digest, "it is malformed"))? {
+            let child = child.within(digest.space);
+            if self.seen.insert(child) {
+                self.below.push(child);
+            }
+        }
+        if self.seen.len() > TREE_DIRECTORIES {
+            return Err(Error::invalid(format!(
+                "tree has more than {TREE_DIRECTORIES} directories; read it level by level"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn unsendable(digest: Digest, why: &str) -> Error {
+    Error::invalid(format!(
+        "blob {digest} cannot be sent as a Directory: {why}"
+    ))
+}

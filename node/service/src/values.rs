@@ -1,0 +1,323 @@
+//! Key-value cache: bytes under keys that are no hashes of them, as ccache, sccache and Gradle
+//! have them.
+//!
+//! A value is a record of the action cache, whose action is the key. So it is written to W owners,
+//! the last writer wins on all nodes, and operators remove values as they do results. A small
+//! value is inside the record. Others are cut into pieces, which are ordinary blobs, and the record
+//! lists them: an upload needs neither its hash nor its length beforehand, and a gateway holds one
+//! piece of it in memory.
+//!
+//! ```text
+//!   put:  bytes ──► pieces ──► BlobStore          get:  ActionCache ──► record ──► pieces
+//!                     └─ record ──► ActionCache
+//! ```
+//!
+//! It is tempting to place a large value by its key, as one blob whose hash begins with that. But
+//! then its hash would prove little of its bytes, and each store would have a second way to verify.
+//!
+//! A value whose pieces are not all readable is a miss.
+
+mod upload;
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tracing::instrument;
+use weir_auth::access::{Permission, Permit};
+use weir_core::{
+    BlobHash, Digest,
+    blob::{BlobStream, ByteRange},
+    types::{
+        digest::{self, PACKED_BYTES},
+        key::ActionKey,
+    },
+};
+use weir_proto::cluster::{
+    ActionRecord, StoredHeader, Value,
+    build_entry::{Cache as Noted, Outcome},
+};
+use weir_replication::action_cache::MAX_RECORD_BYTES;
+use weir_server::{
+    listen::caller::Caller,
+    telemetry::metrics::{Cache, Lookup},
+};
+
+use self::upload::ValueUpload;
+use super::{
+    Error,
+    record_reads::{RECORD_BYTES, RecordReads},
+    result_finder::ResultFinder,
+};
+
+/// Length of each piece but the last. A gateway holds one for each upload.
+pub const PIECE_BYTES: usize = 4 << 20;
+
+/// Room in a record for all but the list of pieces.
+const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// Largest value: its pieces have to fit into a record. Some 87 GiB.
+const MAX_VALUE_BYTES: u64 =
+    ((MAX_RECORD_BYTES - RECORD_OVERHEAD_BYTES) / PACKED_BYTES * PIECE_BYTES) as u64;
+
+/// The values of all spaces, as callers may use them. The space is the instance of the caller.
+#[derive(Clone)]
+pub struct Values {
+    finder: ResultFinder,
+    reads: RecordReads,
+    max_bytes: u64,
+}
+
+/// Key of a value in its space.
+#[derive(Clone, Copy, Debug)]
+pub struct ValueKey {
+    hash: BlobHash,
+    /// The key that is read if nothing was ever written under `hash`.
+    fallback: Option<BlobHash>,
+}
+
+/// A value that there is, without its bytes.
+#[derive(Debug)]
+pub struct FoundValue {
+    pub size: u64,
+    pub written_at: SystemTime,
+    pub headers: Vec<StoredHeader>,
+    content: Bytes,
+    pieces: Vec<Digest>,
+}
+
+/// A value with its bytes, if there is one.
+type Opened = Option<(FoundValue, BlobStream)>;
+
+impl ValueKey {
+    /// The key with this name, of any bytes.
+    pub fn new(name: &[u8]) -> Self {
+        // No client can have an action with this hash, so no result is taken for a value.
+        Self::hashing(&[b"weir value\0", name])
+    }
+
+    /// The key with this name that belongs to one team of a space.
+    pub fn of_team(team: &[u8], name: &[u8]) -> Self {
+        let length = (team.len() as u64).to_be_bytes();
+        Self::hashing(&[b"weir team value\0", &length, team, name])
+    }
+
+    /// The same key, whose lookups read `other` until it has been written or deleted.
+    pub fn or(self, other: Self) -> Self {
+        let fallback = Some(other.hash);
+        Self { fallback, ..self }
+    }
+
+    fn hashing(parts: &[&[u8]]) -> Self {
+        Self {
+            hash: Digest::of(&parts.concat()).into(),
+            fallback: None,
+        }
+    }
+}
+
+impl FoundValue {
+    /// A hash that changes whenever the bytes do; none for a value inside its record, where it
+    /// would cost a pass over all bytes.
+    pub fn fingerprint(&self) -> Option<BlobHash> {
+        (!self.pieces.is_empty()).then(|| Digest::of(&digest::pack(&self.pieces)).into())
+    }
+}
+
+impl Values {
+    pub(super) fn new(finder: ResultFinder, reads: RecordReads, max_blob_bytes: u64) -> Self {
+        Self {
+            finder,
+            reads,
+            max_bytes: max_blob_bytes.min(MAX_VALUE_BYTES),
+        }
+    }
+
+    /// Finds a value of which everything is present, now with a renewed lease.
+    #[instrument(level = "debug", skip_all, fields(%caller))]
+    pub async fn find(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
+        let lookup = async {
+            let Some(found) = self.newest(caller, key).await? else {
+                return Ok(None);
+            };
+            let is_complete = self.is_complete(&found.pieces).await?;
+            Ok(is_complete.then_some(found))
+        };
+        self.reads.leaderless.limit_lookup(lookup).await
+    }
+
+    /// Reads a value as a stream: the range of it that `select` chooses.
+    #[instrument(level = "debug", skip_all, fields(%caller))]
+    pub async fn get(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        select: impl FnOnce(&FoundValue) -> ByteRange + Send,
+    ) -> Result<Opened, Error> {
+        let note = |outcome| caller.note(Noted::Values, outcome, String::new);
+        caller.check_pull().inspect_err(|_| note(Outcome::Denied))?;
+        let opening = self.open(caller, key, select);
+        let opened = self.reads.leaderless.limit_lookup(opening).await;
+        let outcome = opened.as_ref().map_or(Lookup::Unreachable, |it| it.0);
+        self.reads.lookups.count(Cache::Values, outcome);
+        note(outcome.into());
+        opened.map(|(_, found)| found)
+    }
+
+    /// Begins to store a value in the place of the one before it; none if it is not to be kept.
+    pub fn upload(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        tool: String,
+    ) -> Result<Option<ValueUpload>, Error> {
+        if caller.permit(Permission::Push)? == Permit::Skip {
+            return Ok(None);
+        }
+        let key = key.hash.within(caller.keyspace());
+        let record = self.finder.new_record(caller, key, tool);
+        Ok(Some(ValueUpload::new(self.clone(), key, record)))
+    }
+
+    /// Removes a value. `false` if there is none.
+    #[instrument(level = "debug", skip_all, fields(%caller))]
+    pub async fn remove(&self, caller: &Caller, key: ValueKey) -> Result<bool, Error> {
+        if caller.permit(Permission::Push)? == Permit::Skip {
+            return Ok(true);
+        }
+        let is_there = self.newest(caller, key).await?.is_some();
+        if is_there {
+            let key = key.hash.within(caller.keyspace());
+            let mut record = self.finder.new_record(caller, key, String::new());
+            record.value = Some(Value {
+                removed: true,
+                ..Value::default()
+            });
+            self.write(key, &record).await?;
+        }
+        Ok(is_there)
+    }
+
+    /// Refuses a value that is too large, before it is sent.
+    pub fn check_size(&self, bytes: u64) -> Result<(), Error> {
+        match bytes > self.max_bytes {
+            true => Err(Error::TooLarge(self.max_bytes)),
+            false => Ok(()),
+        }
+    }
+
+    async fn open(
+        &self,
+        caller: &Caller,
+        key: ValueKey,
+        select: impl FnOnce(&FoundValue) -> ByteRange,
+    ) -> Result<(Lookup, Opened), Error> {
+        let Some(found) = self.newest(caller, key).await? else {
+            return Ok((Lookup::Absent, None));
+        };
+        // Who reads the only piece learns whether it is there.
+        if found.pieces.len() > 1 && !self.is_complete(&found.pieces).await? {
+            return Ok((Lookup::Incomplete, None));
+        }
+        match self.stream(&found, select(&found)).await {
+            Ok(stream) => Ok((Lookup::Hit, Some((found, stream)))),
+            Err(weir_core::Error::NotFound(_)) => Ok((Lookup::Incomplete, None)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The newest value of a key, whether or not its pieces are present.
+    async fn newest(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
+        caller.check_pull()?;
+        let (instance, space) = (caller.instance(), caller.keyspace());
+        let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
+        let mut record = self.finder.newest(instance, key.hash.within(space)).await?;
+        if let (None, Some(fallback)) = (&record, key.fallback) {
+            record = self.finder.newest(instance, fallback.within(space)).await?;
+        }
+        let Some(mut record) = record.filter(|record| !self.finder.is_removed(record)) else {
+            return Ok(None);
+        };
+        let Some(value) = record.value.take() else {
+            return Ok(None);
+        };
+        // No clock goes so far, and no date of HTTP much further.
+        let second = record.written_at.min(u32::MAX.into());
+        let written_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+        // Records are dated in whole seconds, so the present second counts as begun.
+        let age = Duration::from_secs((self.finder.now() + 1).saturating_sub(second));
+        if caller.max_age().is_some_and(|limit| age > limit) {
+            return Ok(None);
+        }
+        let malformed = |error| weir_core::Error::Internal(format!("a list of pieces: {error}"));
+        Ok(Some(FoundValue {
+            size: value.size,
+            written_at,
+            headers: value.headers,
+            content: value.content,
+            pieces: digest::unpack(&value.pieces).map_err(malformed)?,
+        }))
+    }
+
+    /// `true` if all pieces are readable, now with a renewed lease; `false` only if one is
+    /// certainly absent.
+    async fn is_complete(&self, pieces: &[Digest]) -> Result<bool, Error> {
+        let lease = self.finder.settings.lease();
+        let readable = self.reads.readable.check(pieces, lease).await?;
+        Ok(readable.absent().is_none())
+    }
+
+    /// A range of the bytes of a value. Fails if the first piece in it cannot be read.
+    async fn stream(
+        &self,
+        found: &FoundValue,
+        range: ByteRange,
+    ) -> Result<BlobStream, weir_core::Error> {
+        let mut parts = parts_within(&found.pieces, range).into_iter();
+        let Some((first, part)) = parts.next() else {
+            let content = found
+                .content
+                .slice(overlap(range, 0, found.content.len() as u64));
+            let content = Some(content).filter(|content| !content.is_empty());
+            return Ok(Box::pin(stream::iter(content.map(Ok))));
+        };
+        let store = self.finder.store.clone();
+        let first = store.get(first, part).await?;
+        let others = stream::iter(parts).then(move |(piece, part)| {
+            let store = store.clone();
+            async move { store.get(piece, part).await }
+        });
+        Ok(Box::pin(first.chain(others.try_flatten())))
+    }
+
+    async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<(), Error> {
+        let action = ActionKey::of(&record.instance, key);
+        let record = self.finder.encode(record);
+        Ok(self.finder.cache.put(key.space, action, record).await?)
+    }
+}
+
+/// The pieces that a range of a value touches, each with the range to read of it.
+fn parts_within(pieces: &[Digest], range: ByteRange) -> Vec<(Digest, ByteRange)> {
+    let mut start = 0;
+    let parts = pieces.iter().filter_map(|piece| {
+        let bytes = overlap(range, start, piece.size);
+        start += piece.size;
+        let part = match (bytes.start as u64, bytes.len() as u64) {
+            (_, 0) => return None,
+            (_, length) if length == piece.size => ByteRange::ALL,
+            (offset, length) => ByteRange { offset, length },
+        };
+        Some((*piece, part))
+    });
+    parts.collect()
+}
+
+/// The bytes of a piece at `start` that lie in a range of its value.
+fn overlap(range: ByteRange, start: u64, size: u64) -> Range<usize> {
+    let within = |offset: u64| offset.saturating_sub(start).min(size) as usize;
+    within(range.offset)..within(range.offset.saturating_add(range.length))
+}

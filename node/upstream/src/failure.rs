@@ -1,0 +1,83 @@
+//! Failures of calls to an upstream, by what they say about its health.
+
+use std::fmt::Display;
+
+use tonic::{Code, Status};
+use weir_core::{Digest, types::printable::printable};
+use weir_service::sources::SourceError;
+
+/// Most characters of an upstream's error message that are kept.
+const MESSAGE_CHARS: usize = 300;
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{cause}")]
+pub(super) struct Failure {
+    pub(super) kind: Kind,
+    pub(super) cause: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    NotFound,
+    /// The upstream does not have this service, instance or digest function.
+    Unsupported,
+    /// It does not let this cluster read in this instance.
+    Denied,
+    /// The connection or the server failed. Another attempt may succeed.
+    Interrupted,
+    Timeout,
+    /// A malformed response, unusable credentials, or an open breaker.
+    Unusable,
+}
+
+impl Failure {
+    pub(super) fn new(kind: Kind, cause: impl Display) -> Self {
+        let cause: String = cause.to_string().chars().take(MESSAGE_CHARS).collect();
+        let cause = printable(&cause).into_owned();
+        Self { kind, cause }
+    }
+
+    pub(super) fn malformed(fault: impl Display) -> Self {
+        Self::new(Kind::Unusable, format!("malformed response: {fault}"))
+    }
+
+    /// `true` if other requests would fail too. Clients choose instances and digest functions, so
+    /// a rejection of those must not open the breaker for everybody.
+    pub(super) fn is_outage(&self) -> bool {
+        !matches!(self.kind, Kind::NotFound | Kind::Unsupported | Kind::Denied)
+    }
+
+    pub(super) fn for_blob(&self, blob: Digest) -> SourceError {
+        match self.kind {
+            Kind::NotFound => SourceError::NotFound(blob),
+            _ => self.clone().into(),
+        }
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        let kind = match status.code() {
+            Code::NotFound => Kind::NotFound,
+            Code::Unimplemented | Code::InvalidArgument | Code::FailedPrecondition => {
+                Kind::Unsupported
+            }
+            Code::PermissionDenied | Code::Unauthenticated => Kind::Denied,
+            Code::Unavailable | Code::Cancelled | Code::Aborted => Kind::Interrupted,
+            // A reset stream or a broken connection has one of these.
+            Code::Unknown | Code::Internal => Kind::Interrupted,
+            Code::DeadlineExceeded => Kind::Timeout,
+            _ => Kind::Unusable,
+        };
+        match status.message() {
+            "" => Self::new(kind, format!("{:?}", status.code())),
+            message => Self::new(kind, format!("{:?}: {message}", status.code())),
+        }
+    }
+}
+
+impl From<Failure> for SourceError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure.cause)
+    }
+}

@@ -1,0 +1,94 @@
+//! The gRPC client of upstream caches.
+//!
+//! ```text
+//!   UpstreamClients ─► Client ─┬─ index Link ───┬─ Breaker
+//!    follows the     one per   └─ storage Link  └─ Transport: connection, credentials, timeouts
+//!    agreed state    upstream
+//!   RemoteInstance: a Client, an instance and a route; it makes the calls
+//! ```
+//!
+//! Every response is checked against its request, and bounded in size and time. Hashes are not
+//! checked here, but by `service::read_through`. Requests are built from scratch, so no header of a
+//! client reaches an upstream.
+
+mod address;
+mod blob_stream;
+mod blobs;
+mod breaker;
+mod check;
+mod client;
+mod credentials;
+mod failure;
+mod instance;
+mod link;
+mod lookups;
+mod rate;
+mod transport;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use weir_state::ClusterState;
+
+pub use self::address::Address;
+pub use self::check::CheckError;
+pub use self::check::check;
+pub use self::client::Client;
+pub use self::client::Counts;
+use self::instance::RemoteInstance;
+use weir_server::listen::caller::Caller;
+use weir_service::sources::{UpstreamCache, Upstreams};
+
+/// This node's connections to the upstreams of the cluster.
+pub struct UpstreamClients {
+    state: watch::Receiver<Arc<ClusterState>>,
+    // A blocking mutex: clients connect lazily, so creating one does not wait.
+    clients: Mutex<Vec<Arc<Client>>>,
+}
+
+impl UpstreamClients {
+    pub fn new(state: watch::Receiver<Arc<ClusterState>>) -> Arc<Self> {
+        Arc::new(Self {
+            state,
+            clients: Mutex::default(),
+        })
+    }
+
+    /// The clients of the upstreams that the cluster has now, by name. One whose configuration has
+    /// changed is replaced, and keeps only its counts.
+    pub fn current(&self) -> Vec<Arc<Client>> {
+        let mut clients = self.clients.lock();
+        let state = self.state.borrow();
+        let current = state.upstreams.iter().map(|(name, config)| {
+            match clients.iter().find(|client| client.name == *name) {
+                Some(client) if client.config == *config => Arc::clone(client),
+                previous => {
+                    let counts = previous.map(|client| Arc::clone(&client.counts));
+                    Client::new(name, config, counts.unwrap_or_default())
+                }
+            }
+        });
+        let current: Vec<_> = current.collect();
+        clients.clone_from(&current);
+        current
+    }
+}
+
+impl Upstreams for UpstreamClients {
+    fn for_caller(&self, caller: &Caller) -> Vec<Arc<dyn UpstreamCache>> {
+        let mut clients = self.current();
+        clients.retain(|client| client.config.covers(caller.instance()));
+        if clients.is_empty() {
+            return Vec::new();
+        }
+        let cluster = self.state.borrow().cluster;
+        let Some(via) = cluster.and_then(|cluster| caller.via().next_hop(cluster)) else {
+            return Vec::new();
+        };
+        let (instance, space) = (caller.instance(), caller.keyspace());
+        let remote = |client| RemoteInstance::new(client, instance, space, via.clone());
+        let remotes = clients.into_iter().map(remote);
+        remotes.map(|remote| Arc::new(remote) as _).collect()
+    }
+}
