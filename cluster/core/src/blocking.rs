@@ -16,6 +16,8 @@ use tokio::{
     task::JoinError,
 };
 
+use crate::throttle::DutyCycle;
+
 #[cfg(feature = "testing")]
 use crate::entropy;
 use crate::task::spawn_blocking;
@@ -86,8 +88,7 @@ pub struct Throttle {
 impl Throttle {
     /// Shortest turn: less than a request takes, more than a sleep costs.
     const TURN: Duration = Duration::from_micros(500);
-    /// Longest rest: a longer turn was spent waiting for others.
-    const LONGEST_REST: Duration = Duration::from_millis(10);
+    const CYCLE: DutyCycle = DutyCycle::new(1.0, Duration::from_millis(10));
 
     pub fn new() -> Self {
         let working_since = Instant::now();
@@ -102,7 +103,7 @@ impl Throttle {
         }
         let worked = self.working_since.elapsed();
         if worked >= Self::TURN {
-            thread::sleep(worked.min(Self::LONGEST_REST));
+            thread::sleep(Self::CYCLE.pause(worked));
             self.working_since = Instant::now();
         }
     }

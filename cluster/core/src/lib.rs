@@ -15,6 +15,7 @@ pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod text_file;
+pub mod throttle;
 pub mod types;
 
 pub use types::{

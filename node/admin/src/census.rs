@@ -14,6 +14,7 @@ use tokio::{
 use weir_core::{
     Error,
     report::{Census, Report},
+    throttle::{DutyCycle, Pacer},
 };
 use weir_replication::retention::RulesSource;
 use weir_state::ClusterVersion;
@@ -25,13 +26,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause between two counts, in a cluster that is known to store chunks and in any other.
 const PAUSE_WITH_CHUNKS: Duration = Duration::from_secs(5);
 const PAUSE_WITHOUT_CHUNKS: Duration = Duration::from_secs(300);
-/// Longest pause, however long the last count took.
-const LONGEST_PAUSE: Duration = Duration::from_secs(86_400);
-/// Rest for each unit of work: after a page, and again after a whole count with its rests. So
-/// counting takes 1 % of the time.
-const REST_FACTOR: u32 = 9;
-/// Longest rest after a page: a slower page has waited for a node that does not respond.
-const LONGEST_REST: Duration = Duration::from_secs(10);
+/// Of pages, and again of whole counts with their pauses. So counting takes 1 % of the time.
+const PAGES: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
+const COUNTS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
 
 /// Takes a census whenever this node leads, the state has changed, and the pause is over. Ends when
 /// the listener is dropped.
@@ -71,12 +68,8 @@ impl Admin {
         let (consensus, retention) = (&*self.parts.consensus, &self.parts.retention);
         consensus.opened().await?;
         let rules = RulesSource::new(consensus.state()).rules();
-        let mut page_begins = Instant::now();
-        let rest = move |_| {
-            let rest = (page_begins.elapsed() * REST_FACTOR).min(LONGEST_REST);
-            page_begins = Instant::now() + rest;
-            sleep(rest)
-        };
+        let mut pacer = Pacer::new(PAGES, Instant::now());
+        let rest = move |_| pacer.pause();
         let survey = retention.survey(consensus, (*rules).clone(), self.now(), rest);
         Ok(survey.await?.census())
     }
@@ -92,7 +85,7 @@ fn pause(took: Duration, has_chunks: bool) -> Duration {
         true => PAUSE_WITH_CHUNKS,
         false => PAUSE_WITHOUT_CHUNKS,
     };
-    (took * REST_FACTOR).clamp(shortest, LONGEST_PAUSE)
+    COUNTS.at_least(shortest).pause(took)
 }
 
 #[cfg(test)]

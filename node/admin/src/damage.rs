@@ -8,17 +8,15 @@ use tokio::{
 };
 use tonic::Status;
 use weir_archive::Snapshot;
-use weir_core::Digest;
+use weir_core::{Digest, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
 
 use super::{Admin, to_status};
 
-/// Shortest and longest pause between two checks of the damaged refs, and the pause for each unit of
-/// work between them.
-const PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-const REST_FACTOR: u32 = 9;
+/// Of the checks of damaged refs.
+const CHECKS: DutyCycle =
+    DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(2));
 
 /// Checks refs against the nodes and the archive. It lists the bucket once, and only if it has to.
 pub(super) struct Checker<'a> {
@@ -179,7 +177,7 @@ pub(super) fn unreadable(error: anyhow::Error) -> Status {
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
 pub(super) async fn watch_in_background(weak: Weak<Admin>) {
-    let (mut pause, mut seen, mut searched) = (PAUSE, None, None);
+    let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;
         let Some(admin) = weak.upgrade() else { return };
@@ -205,6 +203,6 @@ pub(super) async fn watch_in_background(weak: Weak<Admin>) {
                 }
             }
         }
-        pause = (begun.elapsed() * REST_FACTOR).clamp(PAUSE, LONGEST_PAUSE);
+        pause = CHECKS.pause(begun.elapsed());
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::time::{Instant, sleep};
-use weir_core::Digest;
+use weir_core::{Digest, throttle::DutyCycle};
 use weir_state::{
     Command,
     archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
@@ -20,8 +20,8 @@ use super::{
 const TICK: Duration = Duration::from_millis(250);
 /// Shortest rest between two scans of the refs.
 const REST: Duration = Duration::from_secs(2);
-/// Rest for each unit of time that a scan and a backup took, which grows with the number of refs.
-const REST_FACTOR: u32 = 19;
+/// Of scans and backups, whose time grows with the number of refs.
+const SCANS: DutyCycle = DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(REST);
 /// Longest time without a scan, and between attempts to archive an incomplete ref.
 const RESCAN: Duration = Duration::from_secs(60);
 /// Longest rest after failed rounds.
@@ -65,7 +65,7 @@ pub(super) async fn run(archive: Arc<Archive>) {
         }
         (applied, seen) = (roles.last_applied, requested);
         match archiver.step().await {
-            Ok(overhead) => (rest, retry) = (REST.max(overhead * REST_FACTOR), REST),
+            Ok(overhead) => (rest, retry) = (SCANS.pause(overhead), REST),
             Err(error) => {
                 if retry == REST {
                     tracing::warn!(

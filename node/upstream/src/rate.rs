@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
+use weir_core::throttle::ByteRate;
 
 /// Unused time that later reads may make up for. Without it, each late timer would lower the rate.
 const BURST: Duration = Duration::from_millis(100);
@@ -11,31 +12,30 @@ const BURST: Duration = Duration::from_millis(100);
 pub(super) struct RateLimit {
     /// 0 for no limit.
     bytes_per_second: u64,
-    /// The time by which all bytes so far are paid for.
-    paid_until: Mutex<Instant>,
+    started: Instant,
+    rate: Mutex<ByteRate>,
 }
 
 impl RateLimit {
     pub(super) fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second,
-            paid_until: Mutex::new(Instant::now()),
+            started: Instant::now(),
+            rate: Mutex::default(),
         }
     }
 
     /// Waits for the turn of these bytes, in the order of calls.
     pub(super) async fn admit(&self, bytes: u64) {
-        if self.bytes_per_second == 0 {
-            return;
-        }
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        let turn = {
-            let mut paid_until = self.paid_until.lock();
-            let turn = *paid_until + paid_until.elapsed().saturating_sub(BURST);
-            *paid_until = turn + cost;
-            turn
+        let wait = {
+            let (mut rate, now) = (self.rate.lock(), self.started.elapsed());
+            let earlier_calls = rate.debt(now);
+            rate.pay(now, bytes, self.bytes_per_second, BURST);
+            earlier_calls
         };
-        sleep_until(turn).await;
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
     }
 }
 

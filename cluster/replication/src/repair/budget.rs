@@ -10,10 +10,11 @@
 
 use std::time::Duration;
 
+use weir_core::throttle::{ByteRate, DutyCycle};
+
 /// Rest for each unit of work while clients are served.
 pub const TRANQUILITY: u32 = 2;
-/// Longest rest after one piece of work: it goes on even behind a stalled disk.
-const LONGEST_REST: Duration = Duration::from_secs(5);
+const WHILE_BUSY: DutyCycle = DutyCycle::new(TRANQUILITY as f64, Duration::from_secs(5));
 /// Time for which clients count as served after a request.
 pub const BUSY_FOR: Duration = Duration::from_secs(1);
 /// The rate holds over more than this; idle time is not saved up beyond it.
@@ -22,8 +23,7 @@ const BURST: Duration = Duration::from_secs(1);
 /// Token bucket that may be overdrawn, and a detector of client load.
 #[derive(Default, Debug)]
 pub struct Budget {
-    /// Time, since any fixed moment, at which all bytes so far are paid for.
-    paid_at: Duration,
+    bytes: ByteRate,
     requests: u64,
     /// End of the time for which clients count as served.
     busy_until: Duration,
@@ -48,16 +48,8 @@ impl Budget {
         took: Duration,
         busy: bool,
     ) -> Duration {
-        let rest = match busy {
-            true => (took * TRANQUILITY).min(LONGEST_REST),
-            false => Duration::ZERO,
-        };
-        if rate == 0 {
-            return rest;
-        }
-        let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        self.paid_at = self.paid_at.max(now.saturating_sub(BURST)) + cost;
-        rest.max(self.paid_at.saturating_sub(now))
+        let for_clients = WHILE_BUSY.pause(if busy { took } else { Duration::ZERO });
+        for_clients.max(self.bytes.pay(now, bytes, rate, BURST))
     }
 }
 
@@ -95,6 +87,6 @@ mod tests {
         assert!(budget.is_busy(MS(1_019), 1));
         assert!(!budget.is_busy(MS(1_020), 1));
         let stalled = budget.pause(MS(20), 0, 1, MS(60_000), true);
-        assert_eq!(stalled, LONGEST_REST);
+        assert_eq!(stalled, MS(5_000));
     }
 }

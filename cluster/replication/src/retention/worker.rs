@@ -14,7 +14,7 @@ use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep, sleep_until},
 };
-use weir_core::{Digest, Error, NodeId, blob::ClusterBlobs};
+use weir_core::{Digest, Error, NodeId, blob::ClusterBlobs, throttle::DutyCycle};
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response, consensus::Consensus, damage::Damage,
     refs::manifest::ArtifactParts,
@@ -28,13 +28,9 @@ use super::{
     source::RulesSource,
 };
 
-/// The shortest rest after a page.
-const REST: Duration = Duration::from_secs(1);
-/// Rest for each unit of work: nodes have better things to do.
-const TRANQUILITY: u32 = 9;
-/// The longest rest: a page that took more than a second waited for a node that
-/// does not answer.
-const LONGEST_REST: Duration = Duration::from_secs(10);
+/// Of pages. One that took more than a second has waited for a node that does not respond.
+const PAGES: DutyCycle =
+    DutyCycle::new(9.0, Duration::from_secs(10)).at_least(Duration::from_secs(1));
 /// Wait before a pass is tried again that failed.
 const RETRY: Duration = Duration::from_secs(60);
 /// Refs in one proposal: with the longest keys 2 MiB, half of what one may carry.
@@ -131,8 +127,7 @@ impl Worker {
                     }
                 }
             }
-            let rest = begun.elapsed() * TRANQUILITY;
-            sleep(rest.clamp(REST, LONGEST_REST)).await;
+            sleep(PAGES.pause(begun.elapsed())).await;
         }
     }
 

@@ -5,19 +5,21 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
-use weir_core::{Error, task::spawn};
+use weir_core::{
+    Error,
+    task::spawn,
+    throttle::{DutyCycle, Pacer},
+};
 
 use super::Browser;
 
 /// Time for which a request waits for a count, and for which that works without rests.
 const PATIENCE: Duration = Duration::from_millis(80);
 
-/// Rest for each unit of work. The pause after a count is as long as the count.
-const REST_FACTOR: u32 = 9;
-/// A slower step has waited for a node that does not respond.
-const LONGEST_REST: Duration = Duration::from_secs(10);
+/// Of steps. The pause after a whole count is as long as the count.
+const STEPS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
 
 /// Pins end and weeks pass even if the refs stay as they are.
 const MAX_AGE_SECONDS: u64 = 600;
@@ -43,7 +45,7 @@ struct State<T> {
 
 /// Slows a count down, and reports its progress.
 pub(super) struct Pace {
-    step_begun: Instant,
+    pacer: Pacer,
     report: Box<dyn Fn(u64) + Send + Sync>,
 }
 
@@ -82,7 +84,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
         if self.0.send_if_modified(|state| state.begin(applied, now)) {
             let (state, reported, begun) = (self.0.clone(), self.0.clone(), Instant::now());
             let counting = count(Pace {
-                step_begun: begun + PATIENCE,
+                pacer: Pacer::new(STEPS, begun + PATIENCE),
                 report: Box::new(move |refs| {
                     reported.send_modify(|it| it.latest.progress = Some(refs))
                 }),
@@ -126,11 +128,6 @@ impl Pace {
     /// Ends a step, after which this many refs are counted.
     pub(super) async fn rest(&mut self, refs: u64) {
         (self.report)(refs);
-        // Timers are too coarse for shorter steps.
-        let worked = self.step_begun.elapsed();
-        if worked >= Duration::from_millis(1) {
-            sleep((worked * REST_FACTOR).min(LONGEST_REST)).await;
-            self.step_begun = Instant::now();
-        }
+        self.pacer.pause().await;
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use weir_core::throttle::DutyCycle;
+
 use super::{Abort, Compressor};
 
 /// Work between two rests.
@@ -103,14 +105,14 @@ pub(super) enum Load {
 
 /// Rest after so much work.
 fn rest(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
-    let rest = match (load, is_nearly_full) {
-        (Load::Uploads, false) => worked * 31,
-        (Load::Uploads, true) => worked * 4,
-        (Load::Reads, false) => worked * 19,
-        (Load::Light, false) => worked / 2,
-        (Load::Reads | Load::Light, true) => Duration::ZERO,
+    let factor = match (load, is_nearly_full) {
+        (Load::Uploads, false) => 31.0,
+        (Load::Uploads, true) => 4.0,
+        (Load::Reads, false) => 19.0,
+        (Load::Light, false) => 0.5,
+        (Load::Reads | Load::Light, true) => 0.0,
     };
-    rest.min(LONGEST_REST)
+    DutyCycle::new(factor, LONGEST_REST).pause(worked)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use weir_core::Error;
+use weir_core::{Error, throttle::DutyCycle};
 
 use super::{policy::CandidateId, removal::Remover};
 use crate::{
@@ -27,9 +27,9 @@ use crate::{
     volume::Volume,
 };
 
-/// Rest after a look at all blobs, for each unit of time that it took.
-const TRANQUILITY: u32 = 19;
-const LEAST_REST: Duration = Duration::from_secs(1);
+/// Of scans of the whole index.
+const SCANS: DutyCycle =
+    DutyCycle::new(19.0, Duration::from_secs(600)).at_least(Duration::from_secs(1));
 
 /// Parts of a segment that have to be over a share for the copying of the rest to be worth it: a
 /// quarter or, if no segment has so much, a 32nd.
@@ -160,8 +160,7 @@ impl Shares {
                     return Ok(false);
                 }
                 scan.candidates = self.find_over_share(&over);
-                let rest = (begun.elapsed() * TRANQUILITY).max(LEAST_REST);
-                scan.again_at = Some(Instant::now() + rest);
+                scan.again_at = Some(Instant::now() + SCANS.pause(begun.elapsed()));
                 continue;
             };
             let now = self.clock.now();

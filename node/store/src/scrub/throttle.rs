@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-/// Rest after each step, in times of what it took: a fifth of one core and of
-/// the disk's time at most.
-const TRANQUILITY: u32 = 4;
+use weir_core::throttle::DutyCycle;
+
+/// A fifth of one core and of the disk's time at most.
+const CYCLE: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(10));
 
 /// Least rate, though the interval would allow for a lower one: a slow pass over
 /// few bytes would be lost half-way by a restart.
@@ -26,7 +27,7 @@ pub(super) struct Step {
 /// Pause after a step. `interval` is the time that the pass is spread over, `None`
 /// for a pass on demand.
 pub(super) fn rest(step: Step, interval: Option<Duration>) -> Duration {
-    let tranquil = step.took * TRANQUILITY;
+    let tranquil = CYCLE.pause(step.took);
     let Some(interval) = interval else {
         return tranquil;
     };
@@ -63,6 +64,8 @@ mod tests {
             (step(2, MIB, 16 * tib), Some(14 * DAY), 55),
             // Too much for the interval: it takes longer.
             (step(2, MIB, 10_000 * tib), Some(DAY), 8),
+            // A stalled disk does not cost five times its stall.
+            (step(60_000, MIB, tib), None, 10_000),
             (step(0, 0, 0), Some(DAY), 0),
         ] {
             let rest = rest(step, interval);
