@@ -10,7 +10,13 @@ use tokio::sync::{mpsc, watch};
 use weir_admin::{chunk_search::ChunkSearch, status::kept_text};
 use weir_auth::access::Access;
 use weir_core::{
-    Digest, NodeId, blob::Lease, clock::unix_now, disk::Disk, report::VolumeState, task::spawn,
+    Digest, NodeId,
+    background::{self, Task},
+    blob::Lease,
+    clock::unix_now,
+    disk::Disk,
+    report::VolumeState,
+    task::spawn,
 };
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
@@ -87,19 +93,16 @@ pub(crate) fn start(
         interval: INTERVAL,
     });
     let repair = Arc::new(repair);
-    spawn(refetch_damaged(
-        Arc::clone(&parts.store),
-        Arc::clone(&repair),
-        Arc::clone(&consensus),
-    ));
-    spawn(catch_up_after_stalls(
-        Arc::clone(&parts.store),
-        Arc::clone(&repair),
-    ));
-    spawn(request_passes_while_full(
-        Arc::clone(&parts.store),
-        Arc::clone(&consensus),
-    ));
+    let store = || Arc::clone(&parts.store);
+    background::spawn("damaged-copies", |task| {
+        refetch_damaged(store(), Arc::clone(&repair), Arc::clone(&consensus), task)
+    });
+    background::spawn("stall-recovery", |task| {
+        catch_up_after_stalls(store(), Arc::clone(&repair), task)
+    });
+    background::spawn("full-store", |task| {
+        request_passes_while_full(store(), Arc::clone(&consensus), task)
+    });
     spawn(follow_settings(parts.me, parts.store, consensus));
     (repair, offered)
 }
@@ -110,18 +113,20 @@ async fn refetch_damaged(
     store: Arc<LocalStore>,
     repair: Arc<Repair>,
     consensus: Arc<dyn Consensus>,
+    task: Task,
 ) {
     let (damaged, mut needs_pass) = (store.damage_notify(), false);
     drop(store);
     loop {
         tokio::select! {
             () = damaged.notified() => {
+                let _run = task.begin();
                 repair.wake();
                 needs_pass = consensus.state().borrow().retention.pinned > 0;
             }
             () = tokio::time::sleep(RETRY), if needs_pass => {
                 if consensus.state().borrow().allows_pass_request(unix_now()) {
-                    needs_pass = consensus.propose(Command::RequestPass).await.is_err();
+                    needs_pass = task.run(consensus.propose(Command::RequestPass)).await.is_err();
                 }
             }
         }
@@ -130,12 +135,13 @@ async fn refetch_damaged(
 
 /// Wakes repair when a stalled volume responds again. Uploads went around it meanwhile, and until
 /// the next round the node would report that it lacks nothing.
-async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>) {
+async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task: Task) {
     let mut was_stalled = false;
     loop {
         tokio::time::sleep(STALL_CHECK).await;
         let is_stalled = store.report().volume == VolumeState::Stalled;
         if was_stalled && !is_stalled {
+            let _run = task.begin();
             repair.wake();
         }
         was_stalled = is_stalled;
@@ -145,12 +151,16 @@ async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>) {
 /// Requests retention passes while the store refuses uploads. What a push has marked as kept
 /// stays for two passes, also if its ref is replaced at once: left to the daily ones, such blobs
 /// could keep a node full for two days.
-async fn request_passes_while_full(store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
+async fn request_passes_while_full(
+    store: Arc<LocalStore>,
+    consensus: Arc<dyn Consensus>,
+    task: Task,
+) {
     loop {
         tokio::time::sleep(RETRY).await;
         let is_wanted = consensus.state().borrow().allows_early_pass(unix_now());
         if is_wanted && store.report().volume == VolumeState::Refusing {
-            let outcome = consensus.propose(Command::RequestPass).await;
+            let outcome = task.run(consensus.propose(Command::RequestPass)).await;
             tracing::info!(?outcome, "the store is full: requesting a retention pass");
         }
     }

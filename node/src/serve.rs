@@ -25,6 +25,7 @@ use weir_auth::{
     tls::Tls,
 };
 use weir_core::{
+    background,
     disk::open_files::{self, OpenFiles},
     task::spawn,
 };
@@ -69,7 +70,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let listeners = Listeners::bind(&config, tls.as_ref()).await?;
     let (node, routes, raft) = Node::start(&config, &data, tls.clone()).await?;
     if let Some(tls) = tls {
-        spawn(tls.follow());
+        background::spawn("tls-reload", |task| tls.follow(task));
     }
     // Peers first: this node may have to take part in an election before it
     // can serve anybody.

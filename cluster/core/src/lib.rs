@@ -4,6 +4,7 @@
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
 
+pub mod background;
 pub mod blob;
 pub mod blocking;
 pub mod clock;

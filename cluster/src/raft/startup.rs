@@ -12,7 +12,7 @@ use tokio::{
     runtime::Runtime,
     sync::{Semaphore, mpsc},
 };
-use weir_core::{ClusterId, Error, NodeId, clock::WallClock, disk::Disk, task::spawn};
+use weir_core::{ClusterId, Error, NodeId, background, clock::WallClock, disk::Disk, task::spawn};
 use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
 use weir_state::{
     ClusterVersion, Command, Member, Response, Settings,
@@ -228,8 +228,8 @@ impl RaftConsensus {
         wait_for_log_metrics(&raft, ended.last_log_id).await;
         // It may not have been read since it was written, perhaps for months.
         machine.snapshots().request_check();
-        spawn(repair::run(machine.clone()));
-        spawn(machine.clone().keep_compact());
+        background::spawn("snapshot-repair", |task| repair::run(machine.clone(), task));
+        background::spawn("ref-compaction", |task| machine.clone().keep_compact(task));
         spawn(machine.clone().persist_state());
         network.attach_metrics(raft.metrics());
         let has_nothing_to_ask = is_unused || is_alone(&raft, &machine, me);
@@ -262,9 +262,13 @@ impl RaftConsensus {
         }
         spawn(proposals::run(Arc::clone(&this), queued));
         spawn(read_index::run(Arc::clone(&this), asked));
-        spawn(reconciler::run(Arc::clone(&this)));
-        spawn(compaction::run(Arc::clone(&this), log, snapshot_entries));
-        spawn(search::run(Arc::clone(&this)));
+        background::spawn("membership", |task| {
+            reconciler::run(Arc::clone(&this), task)
+        });
+        background::spawn("log-compaction", |task| {
+            compaction::run(Arc::clone(&this), log, snapshot_entries, task)
+        });
+        background::spawn("leader-search", |task| search::run(Arc::clone(&this), task));
         spawn(relay::run(Arc::clone(&this)));
         Ok(this)
     }

@@ -13,6 +13,7 @@ use tokio::{
 };
 use weir_core::{
     Error,
+    background::Task,
     report::{Census, Report},
     throttle::{DutyCycle, Pacer},
 };
@@ -32,7 +33,11 @@ const COUNTS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
 
 /// Takes a census whenever this node leads, the state has changed, and the pause is over. Ends when
 /// the listener is dropped.
-pub(super) async fn count_in_background(weak: Weak<Admin>, result: watch::Sender<Option<Census>>) {
+pub(super) async fn count_in_background(
+    weak: Weak<Admin>,
+    result: watch::Sender<Option<Census>>,
+    task: Task,
+) {
     let (mut ended, mut took, mut counted) = (Instant::now(), Duration::ZERO, None);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -52,7 +57,7 @@ pub(super) async fn count_in_background(weak: Weak<Admin>, result: watch::Sender
             continue;
         }
         let begun = Instant::now();
-        match admin.take_census().await {
+        match task.run(admin.take_census()).await {
             Ok(census) => {
                 counted = Some(roles.last_applied);
                 result.send_replace(Some(census));

@@ -8,7 +8,7 @@ use tokio::{
 };
 use tonic::Status;
 use weir_archive::Snapshot;
-use weir_core::{Digest, throttle::DutyCycle};
+use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
 
@@ -176,7 +176,7 @@ pub(super) fn unreadable(error: anyhow::Error) -> Status {
 }
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
-pub(super) async fn watch_in_background(weak: Weak<Admin>) {
+pub(super) async fn watch_in_background(weak: Weak<Admin>, task: Task) {
     let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;
@@ -190,13 +190,13 @@ pub(super) async fn watch_in_background(weak: Weak<Admin>) {
         let failed = archive.filter(|it| it.progress.error.is_some());
         if let Some(request) = failed.map(|it| it.progress.covered)
             && searched.replace(request) != Some(request)
-            && let Err(status) = admin.find_damaged_in_archive().await
+            && let Err(status) = task.run(admin.find_damaged_in_archive()).await
         {
             tracing::debug!(%status, "cannot check the archived refs");
         }
         if !state.retention.damaged.refs.is_empty() {
             let round = archive.map(|it| (it.round, it.progress.covered));
-            match admin.find_healed(round != seen).await {
+            match task.run(admin.find_healed(round != seen)).await {
                 Ok(()) => seen = round,
                 Err(status) => {
                     tracing::debug!(%status, "cannot check the damaged refs; will retry");

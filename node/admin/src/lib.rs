@@ -71,6 +71,7 @@ use tonic::{
 };
 use weir_core::{
     ClusterId, Error, NodeId,
+    background::{self, Task},
     disk::Disk,
     report::Report,
     task::{spawn, spawn_blocking},
@@ -193,9 +194,15 @@ impl Admin {
             last: Mutex::new(None),
             client_turns: Semaphore::new(pins::CLIENT_TURNS),
         });
-        spawn(poll_in_background(Arc::downgrade(&this)));
-        spawn(census::count_in_background(Arc::downgrade(&this), counted));
-        spawn(damage::watch_in_background(Arc::downgrade(&this)));
+        background::spawn("member-reports", |task| {
+            poll_in_background(Arc::downgrade(&this), task)
+        });
+        background::spawn("deduplication-statistics", |task| {
+            census::count_in_background(Arc::downgrade(&this), counted, task)
+        });
+        background::spawn("damaged-refs", |task| {
+            damage::watch_in_background(Arc::downgrade(&this), task)
+        });
         this
     }
 
@@ -312,10 +319,12 @@ fn to_status(error: Error) -> Status {
     from_error(&error)
 }
 
-async fn poll_in_background(weak: Weak<Admin>) {
+async fn poll_in_background(weak: Weak<Admin>, task: Task) {
     let (started, mut saved) = (Instant::now(), Instant::now());
     while let Some(admin) = weak.upgrade() {
+        let run = task.begin();
         let reports = admin.poll_members().await;
+        drop(run);
         let (now, watched) = (unix_now(), started.elapsed().as_secs());
         for (node, report) in reports.answers() {
             admin.history.lock().record(now, watched, node, report);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weir_core::{
-    NodeId,
+    NodeId, background,
     report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
 };
 use weir_state::{
@@ -62,6 +62,7 @@ pub(super) fn document(
         blob: damage.blob.to_string(),
     });
     ClusterStatus {
+        tasks: background::list(),
         cluster: parts.cluster.to_string(),
         seen_by: reports.name(parts.me),
         leader: leader.and_then(|id| Some(members.get(&id)?.name.clone())),

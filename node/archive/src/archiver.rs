@@ -4,7 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::time::{Instant, sleep};
-use weir_core::{Digest, throttle::DutyCycle};
+use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_state::{
     Command,
     archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
@@ -43,7 +43,7 @@ pub(super) struct Archiver {
 }
 
 /// Runs until the node stops.
-pub(super) async fn run(archive: Arc<Archive>) {
+pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let consensus = Arc::clone(&archive.parts.consensus);
     let mut archiver = Archiver::new(Arc::clone(&archive));
     let (mut state, mut retry) = (consensus.state(), REST);
@@ -64,7 +64,7 @@ pub(super) async fn run(archive: Arc<Archive>) {
             continue;
         }
         (applied, seen) = (roles.last_applied, requested);
-        match archiver.step().await {
+        match task.run(archiver.step()).await {
             Ok(overhead) => (rest, retry) = (SCANS.pause(overhead), REST),
             Err(error) => {
                 if retry == REST {

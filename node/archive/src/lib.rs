@@ -46,7 +46,7 @@ mod writer;
 
 use std::sync::Arc;
 
-use weir_core::{NodeId, blob::ClusterBlobs, task::spawn};
+use weir_core::{NodeId, background, blob::ClusterBlobs};
 use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
 pub use self::queries::Snapshot;
@@ -90,10 +90,14 @@ impl Archive {
 
     /// Starts the background tasks, which end with the runtime.
     pub fn start(self: &Arc<Self>) {
-        spawn(Arc::clone(&self.reader).follow());
-        spawn(archiver::run(Arc::clone(self)));
-        spawn(scrub::run(Arc::clone(self)));
-        spawn(scrub::report_doubts(Arc::clone(self)));
+        background::spawn("archive-catalog", |task| {
+            Arc::clone(&self.reader).follow(task)
+        });
+        background::spawn("archiver", |task| archiver::run(Arc::clone(self), task));
+        background::spawn("archive-scrub", |task| scrub::run(Arc::clone(self), task));
+        background::spawn("archive-damage", |task| {
+            scrub::report_doubts(Arc::clone(self), task)
+        });
     }
 
     fn state(&self) -> Arc<ClusterState> {

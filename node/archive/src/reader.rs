@@ -13,7 +13,7 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
-use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
+use weir_core::{Digest, background::Task, blob::SMALL_BLOB_BYTES};
 use weir_service::sources::{BlobSource, SourceError, SourceStream};
 use weir_state::{
     ClusterState,
@@ -120,11 +120,11 @@ impl ArchiveReader {
     }
 
     /// Keeps the catalog current, and checks this node's access, until the node stops.
-    pub(super) async fn follow(self: Arc<Self>) {
+    pub(super) async fn follow(self: Arc<Self>, task: Task) {
         let (mut state, mut refresh_at) = (self.state.clone(), Instant::now());
         loop {
             let seen = version(&state.borrow());
-            let is_due = Instant::now() >= refresh_at;
+            let (run, is_due) = (task.begin(), Instant::now() >= refresh_at);
             let catalog = match is_due {
                 true => self.refresh().await,
                 false => self.current().await,
@@ -133,6 +133,7 @@ impl ArchiveReader {
             // Tables may come from the cluster, so a listing does not show that objects can be read.
             let probed = async { marker::probe(&catalog?.bucket).await }.await;
             let failure = probed.err().filter(|_| seen.is_some());
+            run.end(failure.as_ref());
             let was_failing = mem::replace(&mut *self.trouble.lock(), failure.clone()).is_some();
             if let Some(error) = failure.as_ref().filter(|_| !was_failing) {
                 tracing::warn!(%error, "this node cannot read the archive; will retry");

@@ -6,6 +6,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use weir_core::background::Task;
 use weir_state::{
     Command,
     archive::{ArchiveStep, DEFAULT_SCRUB_BYTES, PackId, ScrubPosition},
@@ -21,7 +22,7 @@ const IDLE: Duration = Duration::from_secs(600);
 const DAY_SECONDS: u64 = 86_400;
 
 /// Scrubs while this node leads, until it stops.
-pub(super) async fn run(archive: Arc<Archive>) {
+pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut states, mut idle) = (archive.parts.consensus.state(), None);
     while states
         .wait_for(|state| state.archive.is_some())
@@ -44,7 +45,7 @@ pub(super) async fn run(archive: Arc<Archive>) {
         });
         let is_leader = archive.parts.consensus.roles().leader == Some(archive.parts.me);
         if is_leader && is_due && !rests && state.has_deletion_proofs() {
-            let scrubbed = archive.scrub_next().await;
+            let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");
             }
@@ -54,13 +55,14 @@ pub(super) async fn run(archive: Arc<Archive>) {
 }
 
 /// Tells the cluster what this node's reads have found, until the node stops.
-pub(super) async fn report_doubts(archive: Arc<Archive>) {
+pub(super) async fn report_doubts(archive: Arc<Archive>, task: Task) {
     let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
         let doubts = archive.reader.checks.doubts().await;
         if since.elapsed() >= IDLE {
             (reported, since) = (HashSet::new(), Instant::now());
         }
+        let run = task.begin();
         let mut outcome = archive.retire_damaged(doubts.packs).await;
         if let Some(blob) = doubts.gap.filter(|blob| !reported.contains(blob)) {
             let step = ArchiveStep::Request;
@@ -69,6 +71,7 @@ pub(super) async fn report_doubts(archive: Arc<Archive>) {
                 .map(drop);
             reported.extend(outcome.is_ok().then_some(blob));
         }
+        run.end(outcome.as_ref().err());
         if let Err(error) = outcome {
             tracing::debug!(%error, "damage in the archive waits for the next read");
         }

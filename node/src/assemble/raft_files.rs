@@ -15,9 +15,10 @@ use anyhow::{Context, anyhow};
 use arc_swap::ArcSwap;
 use weir_cluster::raft::{LogStore, StartError, StateCache};
 use weir_core::{
+    background::{self, Task},
     disk::RealDisk,
     journal::{JournalError, reserve::ReservedDisk},
-    task::{spawn, spawn_blocking},
+    task::spawn_blocking,
 };
 
 use crate::data_dir::{self, DataDir, RAFT};
@@ -44,7 +45,9 @@ impl RaftFiles {
             disk: ArcSwap::from_pointee(disk),
             replaced: AtomicU64::new(0),
         });
-        spawn(Arc::clone(&files).refill_reserve());
+        background::spawn("raft-reserve", |task| {
+            Arc::clone(&files).refill_reserve(task)
+        });
         Ok((files, state_cache, log))
     }
 
@@ -70,10 +73,10 @@ impl RaftFiles {
     }
 
     /// Refills the reserve when the disk has space again.
-    async fn refill_reserve(self: Arc<Self>) {
+    async fn refill_reserve(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(REFILL_INTERVAL).await;
-            let disk = self.disk();
+            let (_run, disk) = (task.begin(), self.disk());
             // It blocks for one call to the file system.
             if spawn_blocking(move || disk.refill()).await.is_err() {
                 return;

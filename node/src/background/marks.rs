@@ -18,8 +18,9 @@ use tokio::{
 };
 use weir_core::{
     ClusterId, Error, NodeId,
+    background::{self, Task},
     disk::{Disk, read_exact_at, replace_file},
-    task::{spawn, spawn_blocking},
+    task::spawn_blocking,
 };
 use weir_replication::{
     repair::Repair,
@@ -105,7 +106,7 @@ pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
         saved: position,
         saving: None,
     };
-    spawn(follower.run(trouble));
+    background::spawn("retention-marks", |task| follower.run(trouble, task));
     receiver
 }
 
@@ -116,7 +117,7 @@ fn load(directory: &dyn Disk) -> Option<Position> {
 }
 
 impl Follower {
-    async fn run(mut self, trouble: watch::Sender<String>) {
+    async fn run(mut self, trouble: watch::Sender<String>, task: Task) {
         let (mut states, mut looked) = (self.parts.consensus.state(), Instant::now());
         loop {
             let (state, roles) = (
@@ -145,7 +146,11 @@ impl Follower {
                 sleep(LEADER_CHECK).await;
                 continue;
             }
-            let failure = self.catch_up().await.err().map(|error| error.to_string());
+            let failure = task
+                .run(self.catch_up())
+                .await
+                .err()
+                .map(|error| error.to_string());
             looked = Instant::now();
             let was_failing = !trouble
                 .send_replace(failure.clone().unwrap_or_default())

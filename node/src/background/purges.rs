@@ -10,7 +10,11 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use weir_core::{NodeId, task::spawn};
+use weir_core::{
+    NodeId,
+    background::{self, Task},
+    task::spawn,
+};
 use weir_replication::chunking::Chunked;
 use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 
@@ -62,14 +66,13 @@ pub(super) fn start(
         chunks,
     };
     spawn(follower.run(consensus.state(), due));
-    spawn(keep_up(Arc::clone(&consensus), lists));
-    spawn(erase(
-        me,
-        store,
-        consensus,
-        numbers,
-        has_old_blobs.then_some(search),
-    ));
+    background::spawn("purge-lists", |task| {
+        keep_up(Arc::clone(&consensus), lists, task)
+    });
+    let search = has_old_blobs.then_some(search);
+    background::spawn("purge-erasure", |task| {
+        erase(me, store, consensus, numbers, search, task)
+    });
 }
 
 /// Passes changes of the purges on to the store.
@@ -139,7 +142,7 @@ impl Follower {
 }
 
 /// Keeps the lists of chunks from eviction, and ends a search whose node has died.
-async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists) {
+async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
     let mut states = consensus.state();
     let (mut watched, mut all) = ((None, Instant::now()), None);
     loop {
@@ -153,7 +156,7 @@ async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists) {
         let purges = states.borrow().blob_purges.clone();
         let (search, erasure) = (purges.chunk_search(), purges.chunk_erasure());
         all = purges.purged_chunks();
-        if let Err(error) = lists.renew(erasure.map(|it| it.list), all).await {
+        if let Err(error) = task.run(lists.renew(erasure.map(|it| it.list), all)).await {
             tracing::warn!(%error, "cannot renew a list of purged chunks; will retry");
         }
         if watched.0 != search {
@@ -174,17 +177,18 @@ async fn erase(
     consensus: Arc<dyn Consensus>,
     mut numbers: watch::Receiver<u64>,
     mut search: Option<ChunkSearch>,
+    task: Task,
 ) {
     while numbers.changed().await.is_ok() {
         let number = *numbers.borrow_and_update();
-        if let Err(error) = store.erase_purged().await {
+        if let Err(error) = task.run(store.erase_purged()).await {
             tracing::warn!(%error, "cannot erase purged blobs from the disk; will retry");
             sleep(ERASE_RETRY).await;
             numbers.mark_changed();
             continue;
         }
         if let Some(pending) = &search {
-            let repeated = repeat_missed_erasure(me, pending).await;
+            let repeated = task.run(repeat_missed_erasure(me, pending)).await;
             if let Err(error) = &repeated {
                 tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
                 sleep(SEARCH_RETRY).await;

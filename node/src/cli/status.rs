@@ -12,6 +12,7 @@ use super::{NodeArgs, admin_client, block_on, say};
 /// Examples:
 ///   weir status
 ///   weir status --node http://cache-2:8982 --json
+///   weir status --tasks
 ///   weir status --check || echo "look at the cache"
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
@@ -24,6 +25,9 @@ pub(super) struct Status {
     /// Exit with 3 if the cluster is degraded, and with 4 if it is unavailable (1: no response)
     #[arg(long)]
     check: bool,
+    /// List the background tasks of that node, with their last run and last error
+    #[arg(long)]
+    tasks: bool,
 }
 
 impl Status {
@@ -31,6 +35,8 @@ impl Status {
         let (json, status) = block_on(admin_client::status(&self.node))??;
         if self.json {
             say(json);
+        } else if self.tasks {
+            say(status.tasks_text().trim_end());
         } else {
             say(status.to_text().trim_end());
         }

@@ -57,7 +57,7 @@ use tokio::{
     sync::{Notify, mpsc, watch},
     task::AbortHandle,
 };
-use weir_core::{Digest, NodeId, blob::Inventory, report::RepairReport, task::spawn};
+use weir_core::{Digest, NodeId, background, blob::Inventory, report::RepairReport, task::spawn};
 use weir_state::{consensus::Consensus, placement::view::View};
 
 use crate::{
@@ -103,7 +103,10 @@ impl Repair {
         let woken = Arc::<Notify>::default();
         let (worker, notifier) =
             worker::Worker::new(parts, Arc::clone(&progress), Arc::clone(&woken));
-        let tasks = [spawn(worker.run()), spawn(notifier.run())];
+        let tasks = [
+            background::spawn("repair", |task| worker.run(task)),
+            spawn(notifier.run()),
+        ];
         Self {
             progress,
             woken,

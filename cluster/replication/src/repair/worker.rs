@@ -12,7 +12,7 @@ use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
 };
-use weir_core::{Error, NodeId, Slot, SlotSet, blob::Inventory, entropy};
+use weir_core::{Error, NodeId, Slot, SlotSet, background::Task, blob::Inventory, entropy};
 use weir_state::{Command, consensus::Consensus, placement::view::View};
 
 use super::{
@@ -128,7 +128,7 @@ impl Worker {
     }
 
     /// Runs until the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, task: Task) {
         let mut failures = 0;
         // The first round compares everything.
         let mut wakeup = Wakeup {
@@ -136,7 +136,9 @@ impl Worker {
             ..Wakeup::default()
         };
         loop {
+            let run = task.begin();
             let round = self.round(&wakeup).await;
+            run.end(round.trouble.as_ref());
             if round.superseded {
                 continue;
             }

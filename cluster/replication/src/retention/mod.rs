@@ -64,6 +64,7 @@ use std::{
 };
 
 use tokio::{sync::mpsc, task::AbortHandle};
+use weir_core::background;
 
 #[doc(hidden)]
 pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
@@ -75,7 +76,7 @@ pub use self::{
     pass::closure_batch_len,
     source::RulesSource,
 };
-use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::WallClock, task::spawn};
+use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::WallClock};
 use weir_state::{RefKey, consensus::Consensus};
 
 use crate::peer::Peers;
@@ -137,7 +138,7 @@ impl RetentionTask {
         Self {
             suspects,
             removed,
-            task: spawn(worker.run()).abort_handle(),
+            task: background::spawn("retention", |task| worker.run(task)).abort_handle(),
         }
     }
 

@@ -12,9 +12,9 @@ use std::{
 
 use tokio::{
     sync::{mpsc, watch},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
-use weir_core::{Digest, Error, NodeId, blob::ClusterBlobs, throttle::DutyCycle};
+use weir_core::{Digest, Error, NodeId, background::Task, blob::ClusterBlobs, throttle::DutyCycle};
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response, consensus::Consensus, damage::Damage,
     refs::manifest::ArtifactParts,
@@ -102,7 +102,7 @@ impl Worker {
     }
 
     /// Runs until the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, task: Task) {
         loop {
             let mut suspects = Vec::new();
             let received = self.suspected.recv_many(&mut suspects, PAGE_REFS);
@@ -118,25 +118,20 @@ impl Worker {
                 }
                 () = sleep_until(self.sweep_at) => true,
             };
-            let begun = Instant::now();
-            match is_due {
-                true => self.sweep().await,
-                false => {
-                    if let Err(error) = self.check(suspects).await {
-                        tracing::debug!(%error, "incomplete refs wait for the next fetch");
-                    }
+            if is_due {
+                if let Err(error) = task.run(self.sweep()).await {
+                    tracing::warn!(%error, "a sweep of refs has failed; will retry");
                 }
+            } else if let Err(error) = task.run(self.check(suspects)).await {
+                tracing::debug!(%error, "incomplete refs wait for the next fetch");
             }
-            sleep(PAGES.pause(begun.elapsed())).await;
+            task.pause(PAGES).await;
         }
     }
 
     #[cfg(any(test, feature = "testing"))]
     pub(super) async fn sweep_all(&mut self) {
-        self.sweep().await;
-        while self.reached.is_some() {
-            self.sweep().await;
-        }
+        while self.sweep().await.is_ok() && self.reached.is_some() {}
     }
 
     /// Begins a sweep at the first ref.
@@ -153,7 +148,7 @@ impl Worker {
     }
 
     /// Goes on with the sweep, if this node leads.
-    async fn sweep(&mut self) {
+    async fn sweep(&mut self) -> Result<(), Error> {
         let roles = self.consensus.roles();
         if roles.leader != Some(self.me) {
             // It may lead before the pass has ended elsewhere.
@@ -162,12 +157,11 @@ impl Worker {
                 .borrow()
                 .is_pass_due(self.clock.own(), PASS_SECONDS);
             let soon = if is_pass_due { RETRY } else { self.interval };
-            return self.end(self.interval.min(soon));
+            self.end(self.interval.min(soon));
+            return Ok(());
         }
-        if let Err(error) = self.advance(&roles.voters).await {
-            tracing::warn!(%error, "a sweep of refs has failed; will retry");
-            self.end(self.interval.min(RETRY));
-        }
+        let advanced = self.advance(&roles.voters).await;
+        advanced.inspect_err(|_| self.end(self.interval.min(RETRY)))
     }
 
     /// Takes the next page. Begins a retention pass that is due before the first page, and ends

@@ -13,6 +13,7 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::RaftMetrics;
+use weir_core::background::Task;
 
 use super::LogStore;
 use crate::raft::{
@@ -30,12 +31,18 @@ const KEPT_PART: u64 = 10;
 const KEPT_FOR_OTHERS: u64 = 8;
 
 /// Compacts the log for as long as Raft runs.
-pub(crate) async fn run(this: Arc<RaftConsensus>, log: LogStore, snapshot_entries: u64) {
+pub(crate) async fn run(
+    this: Arc<RaftConsensus>,
+    log: LogStore,
+    snapshot_entries: u64,
+    task: Task,
+) {
     let bytes = log.inner.snapshot_bytes;
     let last_before = |bytes| log.inner.index().last_before(bytes);
     let mut requested = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        let _run = task.begin();
         let metrics = this.metrics();
         let purged = metrics.purged.map_or(0, |last| last.index);
         let snapshot = metrics.snapshot.map_or(0, |last| last.index);

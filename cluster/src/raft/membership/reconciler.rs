@@ -17,7 +17,7 @@ use openraft::{
     type_config::TypeConfigExt,
 };
 use tokio::time::Instant;
-use weir_core::{NodeId, blocking, entropy, report::VolumeState};
+use weir_core::{NodeId, background::Task, blocking, entropy, report::VolumeState};
 use weir_state::{
     ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId,
     consensus::Consensus,
@@ -60,7 +60,7 @@ const REMOVAL_NOTICE: Duration = Duration::from_secs(1);
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the loop for ever; it does something only while this node leads.
-pub(crate) async fn run(this: Arc<RaftConsensus>) {
+pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
     let mut loop_state = LoopState::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -89,7 +89,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
                 continue;
             }
         }
-        if let Err(error) = step(&this, &observed, &mut loop_state).await {
+        if let Err(error) = task.run(step(&this, &observed, &mut loop_state)).await {
             // Mostly a change of leader or another change under way.
             tracing::debug!(error, "membership does not change yet");
         }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;
-use weir_core::{NodeId, entropy};
+use weir_core::{NodeId, background::Task, entropy};
 use weir_state::consensus::Consensus;
 
 use super::addresses::MAX_HINTS;
@@ -28,7 +28,7 @@ const QUICK_ROUNDS: u32 = 30;
 const OTHER_MEMBERS: usize = 8;
 
 /// Runs forever; it makes calls only while this node has no leader.
-pub(crate) async fn run(this: Arc<RaftConsensus>) {
+pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
     let (mut rounds, mut hints) = (0, Vec::new());
     loop {
         sleep(INTERVAL * if rounds > QUICK_ROUNDS { 5 } else { 1 }).await;
@@ -37,6 +37,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
             continue;
         }
         if rounds > 0 {
+            let _run = task.begin();
             hints = this.search(hints).await;
         }
         rounds = rounds.saturating_add(1);

@@ -10,7 +10,7 @@
 use std::{io, time::Duration};
 
 use openraft::RaftSnapshotBuilder;
-use weir_core::blocking;
+use weir_core::{background::Task, blocking};
 
 use crate::raft::state_machine::StateMachine;
 
@@ -18,10 +18,10 @@ use crate::raft::state_machine::StateMachine;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Checks and repairs the newest snapshot on request, for ever.
-pub(crate) async fn run(machine: StateMachine) {
+pub(crate) async fn run(machine: StateMachine, task: Task) {
     loop {
         machine.snapshots().check_requested().await;
-        match machine.repair_snapshot().await {
+        match task.run(machine.repair_snapshot()).await {
             Ok(true) => tracing::info!("the damaged snapshot was replaced by a new one"),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "the damaged snapshot cannot be replaced yet"),

@@ -5,7 +5,7 @@
 
 use std::{io, time::Duration};
 
-use weir_core::blocking;
+use weir_core::{background::Task, blocking};
 
 use super::{StateMachine, rebuild::APPLY_HEADROOM_BYTES};
 
@@ -14,7 +14,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 impl StateMachine {
     /// Checks the rows once, and compacts them whenever that is due, for ever.
-    pub(crate) async fn keep_compact(self) {
+    pub(crate) async fn keep_compact(self, task: Task) {
         if let Some(rows) = self.shared.rows()
             && let Ok(Err(error)) = blocking::run(move || rows.verify()).await
         {
@@ -22,14 +22,18 @@ impl StateMachine {
         }
         loop {
             let machine = self.clone();
-            match blocking::run(move || machine.compact()).await {
-                Ok(Ok(())) => self.shared.compaction_due.notified().await,
-                Ok(Err(error)) => {
+            let run = task.begin();
+            // An error means that Raft has stopped.
+            let Ok(compacted) = blocking::run(move || machine.compact()).await else {
+                return;
+            };
+            run.end(compacted.as_ref().err());
+            match compacted {
+                Ok(()) => self.shared.compaction_due.notified().await,
+                Err(error) => {
                     tracing::warn!(%error, "applied state cannot be compacted yet");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                // Raft has stopped.
-                Err(_) => return,
             }
         }
     }

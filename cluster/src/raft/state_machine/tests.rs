@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use futures::FutureExt;
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use tempfile::TempDir;
-use weir_core::{ClusterId, disk::RealDisk};
+use weir_core::{ClusterId, background::Task, disk::RealDisk};
 use weir_state::{Command, RequestId, Settings, testing::init_cluster};
 
 use super::*;
@@ -469,7 +469,11 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
     node.machine().get_ref(&key(1)).unwrap_err();
 
     // The next snapshot waits for the repair: an error would end Raft.
-    tokio::spawn(node.machine().clone().keep_compact());
+    tokio::spawn(
+        node.machine()
+            .clone()
+            .keep_compact(Task::new("ref-compaction")),
+    );
     assert_eq!(node.snapshot().await.meta.last_log_id, Some(log_id(3)));
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
 }

@@ -9,6 +9,7 @@ mod guarantees;
 mod plan;
 mod retention;
 mod summary;
+mod tasks;
 mod text;
 
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,7 @@ pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usag
 pub use summary::Health;
 pub(crate) use summary::expired_text;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
+pub use weir_core::background::TaskStatus;
 
 /// The whole status document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +112,9 @@ pub struct ClusterStatus {
     /// Protections that take effect with `weir finalize`.
     #[serde(default)]
     pub waiting_for_finalize: Vec<String>,
+    /// The background tasks of the node that responds.
+    #[serde(default)]
+    pub tasks: Vec<TaskStatus>,
 }
 
 /// A pinned or archived ref that is a miss for clients.

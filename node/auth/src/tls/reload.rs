@@ -10,6 +10,7 @@ use std::{
 
 use tokio::signal::unix::{SignalKind, signal};
 use weir_core::{
+    background::Task,
     clock::{seconds_until, unix_now},
     task::spawn_blocking,
 };
@@ -33,7 +34,7 @@ impl Tls {
     /// Follows the files for ever: looks for changes, and reads them at once on SIGHUP. Each look
     /// also closes the connections of clients whose certificate has expired since the last.
     #[doc(hidden)]
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn follow(self: Arc<Self>, task: Task) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
             tracing::error!("cannot listen for SIGHUP; changed TLS files are not read");
             return;
@@ -53,7 +54,7 @@ impl Tls {
             self.close_expired(std::mem::replace(&mut looked, now)..now);
             let read = self.read().await;
             if watch.is_due(&read) || is_forced {
-                self.take(&read);
+                task.begin().end(self.take(&read).err());
                 watch.decided = read;
             }
         }
@@ -67,10 +68,10 @@ impl Tls {
     }
 
     /// Loads the files if they are valid, or else keeps what there is.
-    pub(super) fn take(&self, read: &Read) {
+    pub(super) fn take(&self, read: &Read) -> anyhow::Result<()> {
         let loaded = match read {
             Ok(Some(files)) => files.clone().load(),
-            Ok(None) => return,
+            Ok(None) => return Ok(()),
             Err(error) => Err(error.clone()),
         };
         match loaded {
@@ -78,11 +79,13 @@ impl Tls {
                 let days = seconds_until(loaded.expires_at) / 86_400;
                 tracing::info!(days, "TLS files were read again; days until expiry");
                 self.replace(loaded);
+                Ok(())
             }
             Err(error) => {
                 self.failed_reloads.fetch_add(1, Relaxed);
                 let error = anyhow::Error::from(error);
                 tracing::error!("TLS files have changed and cannot be used: {error:#}");
+                Err(error)
             }
         }
     }

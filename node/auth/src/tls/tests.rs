@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use time::OffsetDateTime;
 use tokio::time::timeout;
-use weir_core::clock::seconds_until;
+use weir_core::{background::Task, clock::seconds_until};
 
 use super::{
     CertificateNames, Revocation, Tls, TlsError,
@@ -122,11 +122,11 @@ fn files_that_do_not_fit_are_counted_and_change_nothing() {
     let first = tls.server();
     // A new key, and still the old certificate.
     let leaf = files.leaf();
-    tls.take(&PemFiles::read(&files.config, None));
+    _ = tls.take(&PemFiles::read(&files.config, None));
     assert!(Arc::ptr_eq(&first, &tls.server()));
     assert_eq!(tls.report().failed_reloads, 1);
     files.put("cert.pem", &leaf.certificate);
-    tls.take(&PemFiles::read(&files.config, None));
+    _ = tls.take(&PemFiles::read(&files.config, None));
     assert!(!Arc::ptr_eq(&first, &tls.server()));
     assert_eq!(tls.report().failed_reloads, 1);
     assert!(seconds_until(tls.report().expires_at) > 86_400);
@@ -213,7 +213,7 @@ async fn an_open_connection_does_not_outlive_its_certificate() {
     let soon = OffsetDateTime::now_utc() + Duration::from_secs(1);
     let expiring = connect(&files, &tls, soon);
     let lasting = connect(&files, &tls, date_time_ymd(3001, 1, 1));
-    tokio::spawn(Arc::clone(&tls).follow());
+    tokio::spawn(Arc::clone(&tls).follow(Task::new("tls-reload")));
     let closed = timeout(Duration::from_secs(60), expiring).await;
     assert!(closed.is_ok(), "it is still open");
     assert!(lasting.now_or_never().is_none());

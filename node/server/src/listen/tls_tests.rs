@@ -25,6 +25,7 @@ use weir_auth::{
         authority::{Authority, Issued, PRIVATE, Purpose, write},
     },
 };
+use weir_core::background::Task;
 
 use super::{Listener, PortSettings, RunningServer, caller::Connection};
 
@@ -215,7 +216,7 @@ async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
         assert!(ask(stream).await.unwrap().contains("200 OK"));
     }
     // Idle meanwhile, and told nevertheless.
-    let following = tokio::spawn(scene.tls.clone().follow());
+    let following = tokio::spawn(scene.tls.clone().follow(Task::new("tls-reload")));
     scene
         .ca
         .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])

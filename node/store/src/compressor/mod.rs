@@ -22,7 +22,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use weir_core::{Digest, Error};
+use weir_core::{Digest, Error, background::Task};
 
 use self::throttle::{Load, Throttle};
 use crate::{
@@ -103,7 +103,7 @@ enum Work {
 impl Compressor {
     /// Runs until it is stopped.
     pub(crate) fn run(&self) {
-        let mut throttle = Throttle::background(self);
+        let (task, mut throttle) = (Task::new("compression"), Throttle::background(self));
         let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
         while self.control.idle(CHECK_EVERY) {
             let is_busy = throttle.load() == Load::Uploads;
@@ -119,7 +119,9 @@ impl Compressor {
                 // Under load the active segment fills up soon enough.
                 let with_active = is_needed || (is_collected && !is_busy);
                 let saved = self.index.counts().footprint().saved;
+                let run = task.begin();
                 if let Err(Abort::Failed(error)) = self.compress(&mut throttle, with_active) {
+                    run.end(Some(&error));
                     if !self.volume.is_closed() {
                         tracing::warn!(%error, "compression is suspended for a while");
                     }

@@ -7,6 +7,8 @@ mod tests;
 
 use std::sync::Arc;
 
+use weir_core::background::Task;
+
 pub(crate) use self::evictor::Evictor;
 use crate::{
     checkpoint::Checkpointer,
@@ -49,8 +51,9 @@ pub(crate) struct Maintenance {
 impl Maintenance {
     /// Runs until the queue of requests is stopped.
     pub(crate) fn run(mut self) {
-        let mut written_at = 0;
+        let (task, mut written_at) = (Task::new("eviction"), 0);
         while let Some(waiting) = self.requests.take() {
+            let run = task.begin();
             // This fences a volume that is gone; the steps below notice that.
             let _ = self.volume.check_root();
             self.volume.refresh_limit(self.index.checkpoint_len());
@@ -84,6 +87,7 @@ impl Maintenance {
                     self.checkpointer.write_current(&self.queue);
                 }
             }
+            run.end(self.volume.fenced());
         }
     }
 

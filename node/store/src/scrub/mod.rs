@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
-use weir_core::report::ScrubReport;
+use weir_core::{background::Task, report::ScrubReport};
 
 use self::pass::Pass;
 pub(crate) use self::pass::Replicas;
@@ -130,7 +130,7 @@ impl Scrub {
     /// Runs until it is stopped.
     pub(crate) fn run(&self) {
         let mut pass = Pass::resume(&self.replicas);
-        let mut rest = Duration::ZERO;
+        let (task, mut rest) = (Task::new("scrub"), Duration::ZERO);
         loop {
             self.progress.send_if_modified(|report| {
                 let now = pass.report();
@@ -145,7 +145,10 @@ impl Scrub {
                     }
                     return;
                 }
-                Wake::Work { interval, begin } => rest = self.work(&mut pass, interval, begin),
+                Wake::Work { interval, begin } => {
+                    let _run = task.begin();
+                    rest = self.work(&mut pass, interval, begin);
+                }
             }
         }
     }

@@ -1,0 +1,212 @@
+//! The runner of background work. Each task has a name, a last run and a last error, which
+//! `weir status --tasks` lists.
+//!
+//! A task is a loop that waits for work, and passes it to [`Task::run`]:
+//!
+//! ```text
+//! background::spawn("retention", |task| async move {
+//!     while due().await {
+//!         if let Err(error) = task.run(sweep()).await { … }
+//!         task.pause(CYCLE).await;
+//!     }
+//! });
+//! ```
+//!
+//! The loop belongs to the task because what wakes it differs: a timer, a change of the agreed
+//! state, a queue, a signal. The list belongs to the process, which is one node.
+
+use std::{
+    fmt::Display,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+use crate::{task, throttle::DutyCycle};
+
+/// Most characters of an error that are kept.
+const MAX_ERROR_CHARS: usize = 500;
+
+static TASKS: Mutex<Vec<Weak<Entry>>> = Mutex::new(Vec::new());
+
+/// Starts a task, which is listed until it ends or is aborted.
+pub fn spawn<F>(name: &'static str, body: impl FnOnce(Task) -> F) -> JoinHandle<()>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    task::spawn(body(Task::new(name)))
+}
+
+/// The tasks of this process, by name.
+#[must_use]
+pub fn list() -> Vec<TaskStatus> {
+    let entries: Vec<_> = TASKS.lock().iter().filter_map(Weak::upgrade).collect();
+    let mut tasks: Vec<_> = entries.iter().map(|entry| entry.status()).collect();
+    tasks.sort_by(|a, b| a.name.cmp(&b.name));
+    tasks
+}
+
+/// The state of a background task.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskStatus {
+    pub name: String,
+    /// The time that the current run has taken so far; none while the task waits.
+    pub running_seconds: Option<u64>,
+    /// Runs that have ended since the node's start, and those of them that failed.
+    pub runs: u64,
+    pub failures: u64,
+    /// The time since the last run ended, and the time that it took.
+    pub last_run_seconds_ago: Option<u64>,
+    pub last_run_ms: Option<u64>,
+    /// `true` if the last run failed.
+    pub failing: bool,
+    /// The error of the last run that failed, and the time since then.
+    pub last_error: Option<String>,
+    pub last_error_seconds_ago: Option<u64>,
+}
+
+/// A task's entry in the list.
+pub struct Task(Arc<Entry>);
+
+struct Entry {
+    name: &'static str,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    running_since: Option<Instant>,
+    runs: u64,
+    failures: u64,
+    /// Its end and its duration.
+    last_run: Option<(Instant, Duration)>,
+    is_failing: bool,
+    last_error: Option<(Instant, String)>,
+}
+
+impl Task {
+    /// For work on a thread of its own. Asynchronous work uses [`spawn`].
+    #[must_use]
+    pub fn new(name: &'static str) -> Self {
+        let history = Mutex::default();
+        let entry = Arc::new(Entry { name, history });
+        let mut tasks = TASKS.lock();
+        tasks.retain(|task| task.strong_count() > 0);
+        tasks.push(Arc::downgrade(&entry));
+        Self(entry)
+    }
+
+    /// Runs a piece of work, and records its outcome.
+    pub async fn run<T, E: Display>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let run = self.begin();
+        let result = work.await;
+        run.end(result.as_ref().err());
+        result
+    }
+
+    /// Begins a run of blocking work, or of work that returns no `Result`.
+    pub fn begin(&self) -> Run<'_> {
+        self.0.history.lock().running_since = Some(Instant::now());
+        Run(&self.0, None)
+    }
+
+    /// Pauses in proportion to the last run.
+    pub async fn pause(&self, cycle: DutyCycle) {
+        let last_run = self.0.history.lock().last_run;
+        sleep(cycle.pause(last_run.map_or(Duration::ZERO, |(_, took)| took))).await;
+    }
+}
+
+/// A run in progress. Dropping it ends the run without an error.
+#[must_use = "the run ends when this is dropped"]
+pub struct Run<'a>(&'a Entry, Option<String>);
+
+impl Run<'_> {
+    pub fn end(mut self, error: Option<impl Display>) {
+        // The alternate form includes the causes.
+        let text = error.map(|error| format!("{error:#}"));
+        self.1 = text.map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
+    }
+}
+
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        let (mut history, now) = (self.0.history.lock(), Instant::now());
+        history.last_run = history.running_since.take().map(|began| (now, now - began));
+        history.runs += 1;
+        history.is_failing = self.1.is_some();
+        if let Some(error) = self.1.take() {
+            history.failures += 1;
+            history.last_error = Some((now, error));
+        }
+    }
+}
+
+impl Entry {
+    fn status(&self) -> TaskStatus {
+        let history = self.history.lock();
+        let age = |at: Instant| at.elapsed().as_secs();
+        let (failed_at, last_error) = history.last_error.clone().unzip();
+        TaskStatus {
+            name: self.name.into(),
+            running_seconds: history.running_since.map(age),
+            runs: history.runs,
+            failures: history.failures,
+            last_run_seconds_ago: history.last_run.map(|(end, _)| age(end)),
+            last_run_ms: history.last_run.map(|(_, took)| took.as_millis() as u64),
+            failing: history.is_failing,
+            last_error,
+            last_error_seconds_ago: failed_at.map(age),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_is_listed_with_its_last_run_and_error_until_it_ends() {
+        let find = || list().into_iter().find(|task| task.name == "test");
+        let handle = spawn("test", |task| async move {
+            for result in [Err("no quorum"), Ok(())] {
+                let work = async {
+                    sleep(Duration::from_secs(2)).await;
+                    result
+                };
+                assert_eq!(task.run(work).await, result);
+                task.pause(DutyCycle::new(4.0, Duration::MAX)).await;
+            }
+        });
+        sleep(Duration::from_secs(1)).await;
+        let first = find().unwrap();
+        assert_eq!((first.running_seconds, first.runs), (Some(1), 0));
+        sleep(Duration::from_secs(2)).await;
+        assert!(find().unwrap().failing);
+        sleep(Duration::from_secs(12)).await;
+        let recovered = TaskStatus {
+            name: "test".into(),
+            running_seconds: None,
+            runs: 2,
+            failures: 1,
+            last_run_seconds_ago: Some(3),
+            last_run_ms: Some(2_000),
+            failing: false,
+            last_error: Some("no quorum".into()),
+            last_error_seconds_ago: Some(13),
+        };
+        assert_eq!(find(), Some(recovered));
+        handle.await.unwrap();
+        assert_eq!(find(), None);
+    }
+}
