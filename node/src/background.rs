@@ -13,7 +13,6 @@ use weir_core::{
     Digest, NodeId,
     background::{self, Task},
     blob::Lease,
-    clock::unix_now,
     disk::Disk,
     report::VolumeState,
     task::spawn,
@@ -25,7 +24,11 @@ use weir_replication::{
     repair::{INTERVAL, Repair, RepairParts},
     retention::RetentionAdmin,
 };
-use weir_state::{ClusterVersion, Command, consensus::Consensus, placement::view::View};
+use weir_state::{
+    ClusterVersion, Command,
+    consensus::{Consensus, cluster_now},
+    placement::view::View,
+};
 
 use crate::store::LocalStore;
 
@@ -125,7 +128,8 @@ async fn refetch_damaged(
                 needs_pass = consensus.state().borrow().retention.pinned > 0;
             }
             () = tokio::time::sleep(RETRY), if needs_pass => {
-                if consensus.state().borrow().allows_pass_request(unix_now()) {
+                let now = cluster_now(&*consensus);
+                if consensus.state().borrow().allows_pass_request(now) {
                     needs_pass = task.run(consensus.propose(Command::RequestPass)).await.is_err();
                 }
             }
@@ -158,7 +162,8 @@ async fn request_passes_while_full(
 ) {
     loop {
         tokio::time::sleep(RETRY).await;
-        let is_wanted = consensus.state().borrow().allows_early_pass(unix_now());
+        let now = cluster_now(&*consensus);
+        let is_wanted = consensus.state().borrow().allows_early_pass(now);
         if is_wanted && store.report().volume == VolumeState::Refusing {
             let outcome = task.run(consensus.propose(Command::RequestPass)).await;
             tracing::info!(?outcome, "the store is full: requesting a retention pass");

@@ -8,6 +8,8 @@
 #![allow(clippy::all, missing_docs)]
 
 pub mod codec;
+#[doc(hidden)]
+pub mod fields;
 
 pub mod google {
     pub mod bytestream {

@@ -1,4 +1,6 @@
-//! The wall clock, in Unix seconds.
+//! This node's wall clock, for logs, certificates and other events of its own.
+//!
+//! It may be wrong by years. Whatever expires for the whole cluster uses `consensus::cluster_now`.
 
 use std::{
     sync::Arc,
@@ -8,9 +10,14 @@ use std::{
 /// Source of this node's wall clock, in Unix seconds.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
+#[expect(clippy::disallowed_methods, reason = "the one place that reads it")]
+pub fn system_now() -> SystemTime {
+    SystemTime::now()
+}
+
 /// Unix time in seconds.
 pub fn unix_now() -> u64 {
-    unix_seconds(SystemTime::now())
+    unix_seconds(system_now())
 }
 
 /// Seconds since 1970; 0 for earlier times.

@@ -4,6 +4,8 @@
 //! written.
 
 pub mod artifact_name;
+#[doc(hidden)]
+pub mod closure;
 pub mod manifest;
 #[doc(hidden)]
 pub mod rows;

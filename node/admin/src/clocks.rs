@@ -11,7 +11,7 @@ use super::member_reports::MemberReports;
 const TOLERANCE_SECONDS: u64 = 60;
 
 /// The median of the members' clocks at the moment of the reports, as a Unix second.
-pub(super) fn cluster_time(reports: &MemberReports) -> u64 {
+pub(super) fn median_reported_time(reports: &MemberReports) -> u64 {
     let clocks = reports.answers().filter_map(|(_, report)| clock(report));
     let mut clocks: Vec<_> = clocks.collect();
     clocks.sort_unstable();
@@ -30,7 +30,7 @@ pub(super) fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
 /// One entry for each node whose clock differs from the majority's. Without a majority that
 /// agrees, one entry that blames nobody.
 pub(super) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
-    let now = cluster_time(reports);
+    let now = median_reported_time(reports);
     let mut offsets: Vec<_> = (reports.answers())
         .filter_map(|(id, report)| Some((offset_seconds(report, now)?, id)))
         .collect();

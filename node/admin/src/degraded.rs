@@ -144,7 +144,7 @@ fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
 /// A certificate for clients that has expired.
 fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let certificate = reports.report(id)?.certificate?;
-    (certificate.expires_at <= clocks::cluster_time(reports)).then(|| {
+    (certificate.expires_at <= clocks::median_reported_time(reports)).then(|| {
         let what = expired_text(&reports.name(id));
         Degraded::new(format!("certificate:{id}"), "P13", what, "it is renewed")
     })

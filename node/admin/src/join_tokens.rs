@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tonic::Status;
-use weir_core::clock::unix_now;
 use weir_state::{Command, JoinToken};
 
 use super::Admin;
@@ -30,12 +29,12 @@ impl Admin {
             )));
         }
         let state = self.fresh_state().await?;
-        let secret = JoinSecret::mint();
-        let token = secret.token(uses, Duration::from_secs(seconds));
+        let (secret, now) = (JoinSecret::mint(), self.now());
+        let token = secret.token(uses, now, Duration::from_secs(seconds));
         self.propose(Command::CreateJoinToken {
             name: token_name(&token.key),
             token,
-            now: unix_now(),
+            now,
         })
         .await?;
         let me = self.parts.me;

@@ -75,7 +75,7 @@ impl Selection {
 
 impl Admin {
     /// The time by which refs expire and pins end.
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         cluster_now(&*self.parts.consensus)
     }
 

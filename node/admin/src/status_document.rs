@@ -32,7 +32,10 @@ pub(super) fn document(
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
-    let (room, now) = (OwnerCapacities::of(reports), clocks::cluster_time(reports));
+    let (room, now) = (
+        OwnerCapacities::of(reports),
+        clocks::median_reported_time(reports),
+    );
     let mut nodes: Vec<_> = members
         .iter()
         .map(|(id, member)| row(reports, &room, now, *id, member))

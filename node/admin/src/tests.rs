@@ -182,7 +182,7 @@ impl Cluster {
 
     /// Has a node join with a token of its own.
     async fn join(&self, request: JoinRequest) -> Result<(), Status> {
-        let token = JoinSecret::mint().token(1, Duration::from_secs(60));
+        let token = JoinSecret::mint().token(1, unix_now(), Duration::from_secs(60));
         let name = token_name(&token.key);
         let now = unix_now();
         let create = Command::CreateJoinToken { name, token, now };

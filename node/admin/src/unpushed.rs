@@ -9,9 +9,11 @@ use weir_core::{
     blob::{SMALL_BLOB_BYTES, batches_by_size},
 };
 use weir_reapi::{
-    artifact,
-    closure::{ClosureLimits, ClosureWalk},
-    digest,
+    artifact::{Format, OPTIONAL, in_parts},
+    tree::{
+        BatchLimits,
+        closure::{ClosureLimits, ClosureWalk},
+    },
 };
 use weir_server::config::MAX_CLOSURE_DIGESTS;
 use weir_state::{
@@ -20,9 +22,6 @@ use weir_state::{
 };
 
 use super::Admin;
-
-/// Bytes of directories that are read together.
-const DIRECTORY_BATCH_BYTES: u64 = 1 << 20;
 
 /// The push has applied the configured limits.
 const LIMITS: ClosureLimits = ClosureLimits {
@@ -46,29 +45,20 @@ impl Admin {
         }
         let record = retention.read_batch(&[target]).await.remove(&target);
         let record = record.unwrap_or_default();
-        let (Some((blobs, trees)), Ok(closure)) = (
-            artifact::references(&record),
-            retention.closure(found).await,
-        ) else {
+        let Ok(closure) = retention.closure(found).await else {
             return Ok(BTreeSet::new());
         };
-        let parts = artifact::parts(target.space, &record);
-        let needed = |named: Vec<_>| {
-            let digests = named.iter().filter_map(|it| digest::parse(it).ok());
-            let mut digests: Vec<_> = digests.map(|it| it.within(target.space)).collect();
-            let left_out = artifact::OPTIONAL | found.without;
-            digests.retain(|it| parts.get(it).is_none_or(|of| !left_out.contains(*of)));
-            digests
-        };
+        let named = Format::Artifact.references(&record, target.space);
+        let needed = !(OPTIONAL | found.without) | ArtifactParts::OTHER;
         let mut walk = ClosureWalk::new(LIMITS);
-        for blob in needed(blobs) {
+        for blob in in_parts(&named.blobs, needed) {
             walk.add_blob(blob, ArtifactParts::OTHER)?;
         }
-        for tree in needed(trees) {
+        for tree in in_parts(&named.trees, needed) {
             walk.add_directory(tree, ArtifactParts::FILES)?;
         }
         while let level @ [_, ..] = &*walk.level()? {
-            for batch in batches_by_size(level, DIRECTORY_BATCH_BYTES) {
+            for batch in batches_by_size(level, BatchLimits::STORE.bytes) {
                 for (directory, bytes) in retention.read_batch(batch).await {
                     walk.take(directory, &bytes)?;
                 }

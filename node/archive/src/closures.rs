@@ -5,17 +5,20 @@ use std::collections::HashSet;
 use bytes::BytesMut;
 use futures::TryStreamExt;
 use weir_core::{
-    Digest,
-    blob::{ClusterBlobs, SMALL_BLOB_BYTES, Verified, batches_by_size, put_blob},
+    Digest, Error,
+    blob::{ClusterBlobs, SMALL_BLOB_BYTES, Verified, put_blob},
 };
-use weir_reapi::{artifact, closure, digest};
+use weir_reapi::{
+    artifact::{Format, References, in_parts},
+    tree::{self, BatchLimits, Frontier},
+};
 use weir_service::sources::SourceError;
-use weir_state::{Ref, RefKind, refs::manifest};
+use weir_state::{
+    Ref, RefKey, RefKind,
+    refs::{closure, manifest::ArtifactParts},
+};
 
 use super::{Archive, catalog::Catalog, writer::worse};
-
-/// Bytes of directories that are read together.
-const DIRECTORY_BATCH_BYTES: u64 = 1 << 20;
 
 impl Archive {
     /// The blobs that an archived ref needs; none if its manifest is lost.
@@ -38,9 +41,9 @@ pub(super) async fn closure_of(
     catalog: &Catalog,
     found: &Ref,
 ) -> Result<Vec<Digest>, SourceError> {
-    let mut closure = Vec::new();
+    let mut read = None;
     if let Some(manifest) = found.value.manifest {
-        let bytes = match blobs.peek_whole(manifest).await {
+        read = Some(match blobs.peek_whole(manifest).await {
             Ok(bytes) => bytes,
             Err(error) => {
                 let read = async {
@@ -57,22 +60,17 @@ pub(super) async fn closure_of(
                 }
                 verified.into_bytes()
             }
-        };
-        closure = manifest::decode(&bytes, found.parts())?;
+        });
     }
-    if closure.binary_search(&found.value.digest).is_err() {
-        closure.push(found.value.digest);
-    }
-    closure.extend(found.value.manifest);
-    closure.retain(|blob| !blob.is_empty_blob());
-    Ok(closure)
+    let closure = closure::of_ref(found, read.as_deref(), found.parts());
+    Ok(closure::digests(closure.map_err(Error::from)?))
 }
 
 /// Sorts blobs of a ref as a client reads them: the target and the directories, then the files of
 /// one directory after the other. Blobs that the walk does not reach come last.
 pub(super) async fn in_tree_order(
     blobs: &dyn ClusterBlobs,
-    kind: RefKind,
+    key: &RefKey,
     found: &Ref,
     unsorted: Vec<Digest>,
 ) -> Vec<Digest> {
@@ -85,25 +83,22 @@ pub(super) async fn in_tree_order(
     let mut sorted = take(Vec::from_iter(found.value.manifest));
     let mut files = Vec::new();
     let mut roots = vec![target];
-    if kind == RefKind::Blob {
+    if key.kind == RefKind::Blob {
         sorted.extend(take(vec![target]));
-        let (metadata, trees) = references(blobs, target).await;
-        sorted.extend(take(metadata));
-        roots = trees;
+        let (named, all) = (references(blobs, key, target).await, ArtifactParts::all());
+        sorted.extend(take(in_parts(&named.blobs, all)));
+        roots = in_parts(&named.trees, all);
     }
     // Tree by tree, since most pulls want the files alone.
     for root in roots {
-        let mut level = take(vec![root]);
-        while !level.is_empty() {
-            let mut next = Vec::new();
-            for batch in batches_by_size(&level, DIRECTORY_BATCH_BYTES) {
-                let read = blobs.peek_batch(batch).await;
-                for named in batch.iter().filter_map(|it| closure::parse(read.get(it)?)) {
-                    next.extend(take(named.directories));
-                    files.extend(take(named.blobs));
-                }
+        let mut frontier = Frontier::new(take(vec![root]));
+        while let Some(batch) = frontier.next_batch(BatchLimits::STORE) {
+            let read = blobs.peek_batch(&batch).await;
+            for named in batch.iter().filter_map(|it| tree::parse(read.get(it)?)) {
+                frontier.add(take(named.directories));
+                files.extend(take(named.blobs));
             }
-            sorted.extend(std::mem::replace(&mut level, next));
+            sorted.extend(batch);
         }
         sorted.append(&mut files);
     }
@@ -111,16 +106,11 @@ pub(super) async fn in_tree_order(
     sorted
 }
 
-/// The blobs and the trees that a target names, if it is an artifact.
-async fn references(blobs: &dyn ClusterBlobs, target: Digest) -> (Vec<Digest>, Vec<Digest>) {
+async fn references(blobs: &dyn ClusterBlobs, key: &RefKey, target: Digest) -> References {
     if target.size > SMALL_BLOB_BYTES {
-        return Default::default();
+        return References::default();
     }
     let bytes = blobs.peek_whole(target).await.unwrap_or_default();
-    let (metadata, trees) = artifact::references(&bytes).unwrap_or_default();
-    let parse = |named: Vec<_>| {
-        let digests = named.iter().map(digest::parse);
-        digests.filter_map(Result::ok).collect()
-    };
-    (parse(metadata), parse(trees))
+    let format = Format::of(key.kind, &key.uri).unwrap_or(Format::Artifact);
+    format.references(&bytes, target.space)
 }

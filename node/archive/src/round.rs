@@ -186,7 +186,7 @@ impl<'a> Round<'a> {
         let mut missing = self.writer.missing(&closure).await?;
         drop(closure);
         if missing.len() > 1 {
-            missing = in_tree_order(blobs, key.kind, found, missing).await;
+            missing = in_tree_order(blobs, key, found, missing).await;
         }
         self.writer.add(&missing).await
     }

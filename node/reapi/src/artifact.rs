@@ -1,73 +1,118 @@
-//! Parts of a BuildStream artifact, by the Artifact message that its ref resolves to.
+//! The blobs and trees that BuildStream's messages name.
 //!
-//! A push lists the directories and logs of an artifact, but not which is which.
+//! A push lists them, but not which part of an artifact each is, and a fetch lists nothing. So they
+//! are derived from the message that a ref resolves to.
 
 use std::collections::HashMap;
 
 use prost::Message;
 use weir_core::{Digest, Keyspace};
 use weir_proto::{buildstream::v2::Artifact, reapi};
-use weir_state::refs::manifest::ArtifactParts;
+use weir_state::{
+    RefKind,
+    refs::{artifact_name, manifest::ArtifactParts},
+};
 
 use crate::digest;
+
+/// The beginning of the URIs of sources.
+pub const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
 
 /// The parts of an artifact that BuildStream pulls only on request. It pushes refs without them.
 pub const OPTIONAL: ArtifactParts = ArtifactParts::BUILD_TREE
     .union(ArtifactParts::SOURCES)
     .union(ArtifactParts::BUILD_ROOT);
 
-/// Parts of the digests in an Artifact message, which name blobs of this keyspace; none if the
-/// bytes are no such message.
-pub fn parts(space: Keyspace, bytes: &[u8]) -> HashMap<Digest, ArtifactParts> {
-    let artifact = Artifact::decode(bytes).unwrap_or_default();
-    let mut parts: HashMap<Digest, ArtifactParts> = HashMap::new();
-    let mut add = |part: ArtifactParts, digest: &reapi::Digest| {
-        if let Ok(digest) = digest::parse(digest) {
-            *parts.entry(digest.within(space)).or_default() |= part;
-        }
-    };
-    for (part, digest) in [
-        (ArtifactParts::FILES, &artifact.files),
-        (ArtifactParts::BUILD_TREE, &artifact.buildtree),
-        (ArtifactParts::SOURCES, &artifact.sources),
-        (ArtifactParts::BUILD_ROOT, &artifact.buildroot),
-    ] {
-        digest.iter().for_each(|digest| add(part, digest));
-    }
-    for log in &artifact.logs {
-        let digest = log.digest.iter();
-        digest.for_each(|digest| add(ArtifactParts::LOGS, digest));
-    }
-    let sandboxes = artifact.buildsandbox.unwrap_or_default();
-    for digest in &sandboxes.subsandbox_digests {
-        add(ArtifactParts::BUILD_ROOT, digest);
-    }
-    parts
+/// BuildStream's messages that name other blobs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    Artifact,
+    Source,
 }
 
-/// The blobs and the directories that an Artifact message names, as a push lists them; none if
-/// the bytes are no such message.
-pub fn references(bytes: &[u8]) -> Option<(Vec<reapi::Digest>, Vec<reapi::Digest>)> {
-    let artifact = Artifact::decode(bytes).ok()?;
-    artifact.low_diversity_meta.as_ref()?;
-    let sandboxes = artifact.buildsandbox.unwrap_or_default();
-    let trees = [
-        artifact.files,
-        artifact.buildtree,
-        artifact.sources,
-        artifact.buildroot,
-    ];
-    let trees = trees.into_iter().flatten();
-    let blobs = [
-        artifact.public_data,
-        artifact.low_diversity_meta,
-        artifact.high_diversity_meta,
-    ];
-    let logs = artifact.logs.into_iter().filter_map(|log| log.digest);
-    Some((
-        blobs.into_iter().flatten().chain(logs).collect(),
-        trees.chain(sandboxes.subsandbox_digests).collect(),
-    ))
+/// The field of BuildStream's Source message that names blobs.
+#[derive(Message)]
+pub struct Source {
+    #[prost(message, optional, tag = "2")]
+    pub files: Option<reapi::Digest>,
+}
+
+/// What a message names, apart from empty blobs and malformed digests. The files come first.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub struct References {
+    pub blobs: Vec<(Digest, ArtifactParts)>,
+    pub trees: Vec<(Digest, ArtifactParts)>,
+}
+
+impl Format {
+    /// The format of the target of a ref; `None` if it is opaque or a directory.
+    pub fn of(kind: RefKind, uri: &str) -> Option<Self> {
+        match kind {
+            RefKind::Blob if uri.starts_with(artifact_name::PREFIX) => Some(Self::Artifact),
+            RefKind::Blob if uri.starts_with(SOURCE_PREFIX) => Some(Self::Source),
+            _ => None,
+        }
+    }
+
+    /// The references in a message. Any blob can be pushed under any URI, so one that is no such
+    /// message names nothing.
+    pub fn references(self, bytes: &[u8], space: Keyspace) -> References {
+        let mut references = References::default();
+        let add = |list: &mut Vec<_>, part, field: Option<&reapi::Digest>| {
+            let named = digest::within(field, space).filter(|it| !it.is_empty_blob());
+            list.extend(named.map(|digest| (digest, part)));
+        };
+        let References { blobs, trees } = &mut references;
+        if self == Self::Source {
+            let source = Source::decode(bytes).unwrap_or_default();
+            add(trees, ArtifactParts::OTHER, source.files.as_ref());
+            return references;
+        }
+        let artifact = Artifact::decode(bytes).unwrap_or_default();
+        add(trees, ArtifactParts::FILES, artifact.files.as_ref());
+        add(
+            trees,
+            ArtifactParts::BUILD_TREE,
+            artifact.buildtree.as_ref(),
+        );
+        add(trees, ArtifactParts::SOURCES, artifact.sources.as_ref());
+        add(
+            trees,
+            ArtifactParts::BUILD_ROOT,
+            artifact.buildroot.as_ref(),
+        );
+        for sandbox in &artifact.buildsandbox.unwrap_or_default().subsandbox_digests {
+            add(trees, ArtifactParts::BUILD_ROOT, Some(sandbox));
+        }
+        for metadata in [
+            artifact.public_data,
+            artifact.low_diversity_meta,
+            artifact.high_diversity_meta,
+        ] {
+            add(blobs, ArtifactParts::OTHER, metadata.as_ref());
+        }
+        for log in &artifact.logs {
+            add(blobs, ArtifactParts::LOGS, log.digest.as_ref());
+        }
+        references
+    }
+}
+
+impl References {
+    /// All parts that each digest is in.
+    pub fn parts(&self) -> HashMap<Digest, ArtifactParts> {
+        let mut parts: HashMap<_, ArtifactParts> = HashMap::new();
+        for (digest, part) in self.blobs.iter().chain(&self.trees) {
+            *parts.entry(*digest).or_default() |= *part;
+        }
+        parts
+    }
+}
+
+/// The digests of a list in [`References`] that are in any of these parts.
+pub fn in_parts(list: &[(Digest, ArtifactParts)], parts: ArtifactParts) -> Vec<Digest> {
+    let wanted = list.iter().filter(|(_, part)| parts.contains(*part));
+    wanted.map(|(digest, _)| *digest).collect()
 }
 
 #[cfg(test)]
@@ -100,21 +145,19 @@ mod tests {
             (3, ArtifactParts::BUILD_ROOT),
             (4, ArtifactParts::LOGS),
             (5, ArtifactParts::BUILD_ROOT),
+            (6, ArtifactParts::OTHER),
+            (7, ArtifactParts::OTHER),
         ];
         let expected = expected.map(|(number, parts)| (digest(number), parts));
-        assert_eq!(
-            parts(Keyspace::SHARED, &artifact.encode_to_vec()),
-            HashMap::from(expected)
-        );
-        assert_eq!(parts(Keyspace::SHARED, b"#!/bin/sh"), HashMap::new());
-        let named = references(&artifact.encode_to_vec());
-        let wires = |numbers: &[u8]| {
-            numbers
-                .iter()
-                .filter_map(|it| wire(*it))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(named, Some((wires(&[6, 7, 4]), wires(&[1, 2, 1, 3, 5]))));
-        assert_eq!(references(b""), None);
+        let read = |format: Format, bytes: &[u8]| format.references(bytes, Keyspace::SHARED);
+        let named = read(Format::Artifact, &artifact.encode_to_vec());
+        assert_eq!(named.parts(), HashMap::from(expected));
+        let all = ArtifactParts::all();
+        assert_eq!(in_parts(&named.blobs, all), [6, 7, 4].map(digest));
+        assert_eq!(in_parts(&named.trees, all), [1, 2, 1, 3, 5].map(digest));
+        assert_eq!(in_parts(&named.trees, !OPTIONAL), [digest(1)]);
+        assert_eq!(read(Format::Artifact, b"#!/bin/sh"), References::default());
+        let source = read(Format::Source, &Source { files: wire(8) }.encode_to_vec());
+        assert_eq!(source.trees, [(digest(8), ArtifactParts::OTHER)]);
     }
 }

@@ -1,7 +1,7 @@
 //! Digests in the messages of the Remote Execution API, and in the directories that
 //! clients store.
 
-use weir_core::{Digest, DigestFunction};
+use weir_core::{Digest, DigestFunction, Keyspace};
 use weir_proto::reapi;
 
 /// A digest from a client that cannot name a blob.
@@ -36,6 +36,11 @@ pub fn required(wire: Option<&reapi::Digest>, field: &str) -> Result<Digest, Inv
         Some(wire) => parse(wire),
         None => Err(InvalidDigest(format!("{field} is not set"))),
     }
+}
+
+/// The blob that a field of a stored message names; none if it is unset or malformed.
+pub fn within(field: Option<&reapi::Digest>, space: Keyspace) -> Option<Digest> {
+    Some(parse(field?).ok()?.within(space))
 }
 
 /// Converts a digest to its Protobuf message.

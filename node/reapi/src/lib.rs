@@ -1,9 +1,8 @@
-//! The messages that clients store: [`digest`]s, directory trees and BuildStream's [`artifact`]s.
+//! The messages that clients store: [`digest`]s, directory [`tree`]s and BuildStream's [`artifact`]s.
 //! All of it is untrusted input. Internal to Weir.
 
 pub mod artifact;
-pub mod closure;
 pub mod digest;
 mod grpc_status;
 pub mod inspect;
-pub mod references;
+pub mod tree;

@@ -1,5 +1,5 @@
 //! Builds the closure of a push: reads its directories, renews leases, and stores the
-//! manifest. The walk itself is in [`closure`](super::closure).
+//! manifest. The walk itself is in [`closure`](weir_reapi::tree::closure).
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,8 +11,11 @@ use weir_core::{
     task::spawn_blocking,
 };
 use weir_reapi::{
-    artifact,
-    closure::{ClosureLimits, ClosureWalk, Taken},
+    artifact::Format,
+    tree::{
+        BatchLimits,
+        closure::{ClosureLimits, ClosureWalk, Taken},
+    },
 };
 use weir_replication::chunking::Chunked;
 use weir_server::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
@@ -244,7 +247,7 @@ impl ClosureBuilder {
             Target::Blob(digest) if digest.size <= SMALL_BLOB_BYTES => {
                 let read = directories::read_whole(&*self.store, digest).await;
                 let bytes = read.ok().flatten().unwrap_or_default();
-                artifact::parts(digest.space, &bytes)
+                Format::Artifact.references(&bytes, digest.space).parts()
             }
             _ => HashMap::new(),
         }
@@ -297,7 +300,7 @@ impl ClosureBuilder {
             }
             let mut rest = &level[..];
             while !rest.is_empty() {
-                let batch = directories::next_batch(rest);
+                let batch = BatchLimits::STORE.first(rest);
                 rest = &rest[batch.len()..];
                 // The walk has checked the size against the same limit, so this wait ends.
                 let _memory = match batch {

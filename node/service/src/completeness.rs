@@ -23,12 +23,15 @@ use tokio::time::Instant;
 use weir_core::{
     Digest, Error as BlobError,
     blob::{BlobStore, Lease},
-    clock::unix_seconds,
+    clock::{system_now, unix_seconds},
 };
 use weir_server::{config::ApiConfig, listen::admission::Limits};
 use weir_state::{
     Ref, RefKey,
-    refs::manifest::{self, ArtifactParts},
+    refs::{
+        closure::{self, Closure, Unreadable},
+        manifest::ArtifactParts,
+    },
 };
 
 use super::{
@@ -106,13 +109,13 @@ impl CompletenessChecker {
             && self.readable.earlier_checks_hold()
         {
             return Ok(Completeness::Complete {
-                leased_until: SystemTime::now() + (lease - (now - leased)),
+                leased_until: system_now() + (lease - (now - leased)),
             });
         }
         let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
         let share = self.limits.answers.for_the_node();
         let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
-        let leased_until = SystemTime::now() + lease;
+        let leased_until = system_now() + lease;
         match self.check_blobs(found, granted).await {
             Ok(Readable::Lacks(absent)) => {
                 tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
@@ -168,7 +171,7 @@ impl CompletenessChecker {
     /// inconclusive check.
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
         let fetched = self.cached(found);
-        push_may_lease(found.value.pushed_at, SystemTime::now(), lease)
+        push_may_lease(found.value.pushed_at, system_now(), lease)
             || fetched.is_some_and(|check| check.leased.elapsed() < lease)
     }
 
@@ -186,28 +189,28 @@ pub(super) async fn read_closure(
     store: &dyn BlobStore,
     found: &Ref,
 ) -> Result<Option<Vec<Digest>>, BlobError> {
-    let value = &found.value;
-    let Some(digest) = value.manifest else {
-        return Ok(Some(vec![value.digest]));
+    let decode = |bytes: Option<&[u8]>| closure::of_ref(found, bytes, found.parts());
+    decode_manifest(store, found.value.manifest, decode).await
+}
+
+/// Reads a manifest, and decodes a closure from it; `None` if it is absent or corrupt.
+pub(super) async fn decode_manifest(
+    store: &dyn BlobStore,
+    manifest: Option<Digest>,
+    decode: impl FnOnce(Option<&[u8]>) -> Result<Closure, Unreadable>,
+) -> Result<Option<Vec<Digest>>, BlobError> {
+    let bytes = match manifest {
+        Some(manifest) => match directories::read_whole(store, manifest).await {
+            Err(BlobError::Corrupt(_)) => None,
+            read => read?,
+        },
+        None => None,
     };
-    let bytes = match directories::read_whole(store, digest).await {
-        Ok(Some(bytes)) => bytes,
-        Ok(None) | Err(BlobError::Corrupt(_)) => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut closure = match manifest::decode(&bytes, found.parts()) {
-        Ok(closure) => closure,
-        Err(error) => {
-            tracing::error!(%error, %digest, "the manifest of a ref cannot be read");
-            return Ok(None);
-        }
-    };
-    // Ascending as it is in the manifest.
-    if closure.binary_search(&value.digest).is_err() {
-        closure.push(value.digest);
+    let decoded = decode(bytes.as_deref());
+    if let Err(Unreadable::Corrupt { manifest, cause }) = &decoded {
+        tracing::error!(error = %cause, digest = %manifest, "a manifest cannot be decoded");
     }
-    closure.push(digest);
-    Ok(Some(closure))
+    Ok(decoded.ok().map(closure::digests))
 }
 
 /// `true` if the lease that a push granted may still hold. The push may have been up to a

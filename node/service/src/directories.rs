@@ -6,19 +6,11 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, batch_len, collect},
+    blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, collect},
 };
+use weir_reapi::tree::BatchLimits;
 
-/// Limits of one batch that is read from the store.
-pub(super) const READ_BATCH_BYTES: u64 = 4 << 20;
-const READ_BATCH_DIGESTS: usize = 2_000;
-
-/// The next digests to read together: as many as fit into one batch, at least one. The
-/// caller reads batch by batch, so that a wide level takes little memory.
-pub(crate) fn next_batch(wanted: &[Digest]) -> &[Digest] {
-    let sizes = wanted.iter().take(READ_BATCH_DIGESTS).map(|it| it.size);
-    &wanted[..batch_len(sizes, READ_BATCH_BYTES)]
-}
+pub(super) const READ_BATCH_BYTES: u64 = BatchLimits::STORE.bytes;
 
 /// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other
 /// error is the result of that digest alone, and does not mean absence. The caller has checked
@@ -85,24 +77,6 @@ mod tests {
     };
 
     use super::*;
-
-    fn sized(size: u64) -> Digest {
-        Digest {
-            hash: [1; 32],
-            size,
-            ..Digest::EMPTY
-        }
-    }
-
-    #[test]
-    fn pieces_are_bounded_and_never_empty() {
-        let small = vec![sized(10); 5_000];
-        assert_eq!(next_batch(&small).len(), READ_BATCH_DIGESTS);
-        let large = vec![sized(READ_BATCH_BYTES / 2); 5];
-        assert_eq!(next_batch(&large).len(), 2);
-        assert_eq!(next_batch(&[sized(u64::MAX), sized(1)]).len(), 1);
-        assert_eq!(next_batch(&[]).len(), 0);
-    }
 
     #[tokio::test]
     async fn small_large_and_absent_ones_come_in_order() {

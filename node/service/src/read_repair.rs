@@ -15,6 +15,7 @@ use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Put, Verified, copy_stream},
 };
+use weir_reapi::tree::BatchLimits;
 
 use super::{closure_builder::is_doubt, directories};
 
@@ -68,7 +69,7 @@ async fn store_again<B>(
         .partition(|digest| digest.size <= directories::READ_BATCH_BYTES);
     let mut rest = &small[..];
     while !rest.is_empty() {
-        let batch = directories::next_batch(rest);
+        let batch = BatchLimits::STORE.first(rest);
         rest = &rest[batch.len()..];
         for (digest, outcome) in batch.iter().zip(store_again_small(store, batch).await) {
             note(*digest, outcome)?;

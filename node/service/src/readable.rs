@@ -12,8 +12,9 @@ use weir_core::{
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES},
     task::spawn,
 };
+use weir_reapi::tree::BatchLimits;
 
-use super::{directories, read_repair};
+use super::read_repair;
 
 /// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
 const REPAIRS_AT_ONCE: usize = 4;
@@ -100,7 +101,7 @@ impl ReadCheck {
 /// wins over doubt: it lets the ref be withdrawn.
 async fn first_absent(store: &dyn BlobStore, mut rest: &[Digest]) -> Result<Option<Digest>, Error> {
     while !rest.is_empty() {
-        let batch = directories::next_batch(rest);
+        let batch = BatchLimits::STORE.first(rest);
         rest = &rest[batch.len()..];
         let is_small = |digest: &Digest| digest.size <= SMALL_BLOB_BYTES;
         let (small, large): (Vec<_>, Vec<_>) = batch.iter().copied().partition(is_small);

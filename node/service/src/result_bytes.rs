@@ -6,11 +6,9 @@
 
 use std::collections::HashMap;
 
-use bytes::{Buf, Bytes, BytesMut};
-use prost::{
-    DecodeError,
-    encoding::{self, WireType, decode_key, decode_varint},
-};
+use bytes::{Bytes, BytesMut};
+use prost::{DecodeError, encoding};
+use weir_proto::fields::fields;
 
 /// Numbers of fields in an ActionResult.
 const OUTPUT_FILES: u32 = 2;
@@ -22,70 +20,18 @@ const EXECUTION_METADATA: u32 = 9;
 const PATH: u32 = 1;
 const CONTENTS: u32 = 5;
 
-/// A field of an encoded message.
-struct Field {
-    number: u32,
-    /// With its key.
-    whole: Bytes,
-    /// Value of a string, a message or of bytes; else empty.
-    value: Bytes,
-}
-
-/// Splits an encoded message into its fields.
-fn fields(message: &Bytes) -> Result<Vec<Field>, DecodeError> {
-    let mut fields = Vec::new();
-    each_field(message, |field| fields.push(field))?;
-    Ok(fields)
-}
-
-/// Visits the fields of an encoded message, and keeps none.
-fn each_field(message: &Bytes, mut visit: impl FnMut(Field)) -> Result<(), DecodeError> {
-    let mut rest = message.clone();
-    while rest.has_remaining() {
-        let begin = message.len() - rest.len();
-        let (number, wire_type) = decode_key(&mut rest)?;
-        let mut value = Bytes::new();
-        match wire_type {
-            WireType::LengthDelimited => {
-                let len = usize::try_from(decode_varint(&mut rest)?).unwrap_or(usize::MAX);
-                if len > rest.len() {
-                    return Err(cut_short());
-                }
-                value = rest.split_to(len);
-            }
-            other => encoding::skip_field(other, number, &mut rest, Default::default())?,
-        }
-        visit(Field {
-            number,
-            whole: message.slice(begin..message.len() - rest.len()),
-            value,
-        });
-    }
-    Ok(())
-}
-
-/// Number of fields in an encoded message, up to the first malformed one.
+/// Number of fields in an encoded message, up to the first malformed one. Whoever decodes the
+/// message reports that.
 pub(super) fn count_fields(message: &Bytes) -> usize {
-    let mut count = 0;
-    // Whoever decodes the message reports the error.
-    let _ = each_field(message, |_| count += 1);
-    count
-}
-
-fn cut_short() -> DecodeError {
-    // The same error as that of any message which ends too early.
-    let early = decode_varint(&mut Bytes::new());
-    early
-        .err()
-        .unwrap_or_else(|| unreachable!("nothing is no number"))
+    fields(message).flatten().count()
 }
 
 /// Adds the metadata of the execution, empty, where a result has none: Buck2 insists on it.
 pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
     let mut has_metadata = false;
-    each_field(&result, |field| {
-        has_metadata |= field.number == EXECUTION_METADATA;
-    })?;
+    for field in fields(&result) {
+        has_metadata |= field?.number == EXECUTION_METADATA;
+    }
     if has_metadata {
         return Ok(result);
     }
@@ -93,8 +39,8 @@ pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
 }
 
 /// Adds a field of bytes.
-pub(super) fn with_bytes(message: &Bytes, number: u32, value: &Bytes) -> Bytes {
-    let mut out = BytesMut::from(&message[..]);
+pub(super) fn with_bytes(message: &[u8], number: u32, value: &Bytes) -> Bytes {
+    let mut out = BytesMut::from(message);
     encoding::bytes::encode(number, value, &mut out);
     out.freeze()
 }
@@ -105,25 +51,28 @@ pub(super) fn with_contents(
     contents: &HashMap<String, Bytes>,
 ) -> Result<Bytes, DecodeError> {
     let mut out = BytesMut::with_capacity(result.len());
-    for field in fields(result)? {
-        let contents = match field.number {
-            OUTPUT_FILES => {
-                let of_file = fields(&field.value)?;
-                let path = of_file.iter().rfind(|part| part.number == PATH);
-                let path = path.and_then(|path| str::from_utf8(&path.value).ok());
-                path.and_then(|path| contents.get(path))
-            }
-            _ => None,
-        };
-        match contents {
-            None => out.extend_from_slice(&field.whole),
-            Some(contents) => {
-                let file = with_bytes(&field.value, CONTENTS, contents);
+    for field in fields(result) {
+        let field = field?;
+        let file = field.content.filter(|_| field.number == OUTPUT_FILES);
+        let path = file.map(path_of).transpose()?.flatten();
+        match file.zip(path.and_then(|path| contents.get(path))) {
+            None => out.extend_from_slice(field.encoded),
+            Some((file, contents)) => {
+                let file = with_bytes(file, CONTENTS, contents);
                 encoding::bytes::encode(field.number, &file, &mut out);
             }
         }
     }
     Ok(out.freeze())
+}
+
+fn path_of(file: &[u8]) -> Result<Option<&str>, DecodeError> {
+    let mut path = None;
+    for field in fields(file) {
+        let field = field?;
+        path = field.content.filter(|_| field.number == PATH).or(path);
+    }
+    Ok(path.and_then(|path| str::from_utf8(path).ok()))
 }
 
 #[cfg(test)]
@@ -166,9 +115,9 @@ mod tests {
         expected.stdout_raw = Bytes::from_static(b"out");
         expected.execution_metadata = Some(ExecutedActionMetadata::default());
         assert_eq!(ActionResult::decode(filled.clone()).unwrap(), expected);
-        let unknown = fields(&filled).unwrap();
+        let unknown = fields(&filled).map(Result::unwrap).collect::<Vec<_>>();
         let unknown = unknown.iter().find(|field| field.number == UNKNOWN);
-        assert_eq!(unknown.unwrap().value, Bytes::from_static(b"new"));
+        assert_eq!(unknown.unwrap().content, Some(&b"new"[..]));
     }
 
     #[test]

@@ -17,10 +17,13 @@ use weir_server::listen::caller::Caller;
 use weir_state::{
     action_records::written,
     consensus::{Consensus, cluster_now},
-    refs::manifest::{self, ArtifactParts},
+    refs::{closure, manifest::ArtifactParts},
 };
 
-use super::{directories, readable::ReadCheck, result_outputs::outputs, settings::ClusterSettings};
+use super::{
+    completeness::decode_manifest, directories, readable::ReadCheck, result_outputs::outputs,
+    settings::ClusterSettings,
+};
 
 /// Space in a record for all but the result.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
@@ -177,10 +180,11 @@ impl ResultFinder {
         let outputs = outputs(&result, action.space)?.into_iter();
         let mut needed: Vec<_> = outputs.map(|output| output.digest).collect();
         if let Some(blob) = packed(&record.manifest)? {
-            let Some(bytes) = directories::read_whole(&*self.store, blob).await? else {
+            let decode = |bytes: Option<&[u8]>| closure::listed(blob, bytes, ArtifactParts::all());
+            let Some(listed) = decode_manifest(&*self.store, Some(blob), decode).await? else {
                 return Ok(Finding::Incomplete { record, blob });
             };
-            needed.extend(manifest::decode(&bytes, ArtifactParts::all())?);
+            needed.extend(listed);
         }
         let checked = readable.check(&needed, self.settings.lease()).await?;
         Ok(match checked.absent() {
@@ -201,4 +205,41 @@ pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
 fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {
     let malformed = |error| Error::Internal(format!("a digest in a record: {error}"));
     Ok(digest::unpack(digest).map_err(malformed)?.pop())
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::{NodeId, blob::put_bytes, testing::MemoryStore};
+    use weir_replication::testing::action_cache;
+    use weir_state::{
+        Settings,
+        testing::{MemoryConsensus, member},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_result_with_a_corrupt_manifest_is_a_miss_like_a_ref() {
+        let store = MemoryStore::new();
+        let members = vec![(NodeId(1), member(1))];
+        let consensus = Arc::new(MemoryConsensus::founded(Settings::default(), members).unwrap());
+        let finder = ResultFinder {
+            cache: action_cache(&store, &*consensus),
+            store: Arc::new(store.clone()),
+            settings: ClusterSettings::new(&*consensus),
+            consensus,
+        };
+        let action = BlobHash::from(Digest::of(b"action"));
+        let manifest = put_bytes(&store, "\x02short".into()).await.unwrap();
+        let record = ActionRecord {
+            action: action.pack().to_vec().into(),
+            ..ActionRecord::default()
+        };
+        finder.put(action, record, Some(manifest)).await.unwrap();
+        let found = finder.find("", action).await.unwrap();
+        assert!(
+            matches!(found, Finding::Incomplete { blob, .. } if blob == manifest),
+            "{found:?}"
+        );
+    }
 }

@@ -9,23 +9,17 @@
 //! they might differ (fields of newer clients), and no longer hash to the digest
 //! under which their parent names them.
 
-use std::{
-    collections::{HashSet, VecDeque},
-    sync::Arc,
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use weir_core::{Digest, blob::BlobStore};
-use weir_reapi::closure;
+use weir_reapi::tree::{BatchLimits, Frontier, MAX_DIRECTORIES, subdirectories};
 use weir_server::listen::{
     admission::memory_budget::{MemoryPermit, Share},
     caller::Caller,
 };
 
 use crate::{Error, blobs::Blobs, directories};
-
-/// Limit of directories in one tree. Their digests are in memory while it is sent.
-pub const TREE_DIRECTORIES: usize = 200_000;
 
 /// A part of a tree.
 #[derive(Default)]
@@ -64,10 +58,8 @@ impl Blobs {
             page,
             skip,
             passed: 0,
-            seen: HashSet::from([root]),
+            frontier: Frontier::new([root]),
             ready: VecDeque::new(),
-            level: vec![root],
-            below: Vec::new(),
             root,
             started: false,
         })
@@ -84,12 +76,9 @@ pub struct TreeWalk {
     skip: usize,
     /// Directories sent or skipped so far.
     passed: usize,
-    seen: HashSet<Digest>,
+    frontier: Frontier,
     /// Read, in order, not sent yet.
     ready: VecDeque<(Bytes, Option<MemoryPermit>)>,
-    /// To be read, in order: this level and the next.
-    level: Vec<Digest>,
-    below: Vec<Digest>,
     root: Digest,
     started: bool,
 }
@@ -135,19 +124,14 @@ impl TreeWalk {
     /// Reads until a directory is ready; `false` at the end of the tree.
     async fn read_more(&mut self) -> Result<bool, Error> {
         while self.ready.is_empty() {
-            if self.level.is_empty() {
-                self.level = std::mem::take(&mut self.below);
-            }
-            if self.level.is_empty() {
+            let Some(batch) = self.frontier.next_batch(BatchLimits::STORE) else {
                 return Ok(false);
-            }
-            let batch = directories::next_batch(&self.level).to_vec();
+            };
             // Two such directories do not fit into one batch.
             let large = batch.iter().find(|it| it.size > self.page.bytes as u64);
             let mut permit = large.map(|it| self.reserve(*it)).transpose()?;
             let large = large.copied();
             let found = directories::read_batch(&*self.store, &batch).await;
-            self.level.drain(..batch.len());
             for (digest, bytes) in batch.into_iter().zip(found) {
                 match bytes? {
                     Some(bytes) => {
@@ -179,16 +163,13 @@ impl TreeWalk {
 
     /// Notes the subdirectories of a directory.
     fn visit(&mut self, digest: Digest, bytes: &[u8]) -> Result<(), Error> {
-        let children = closure::subdirectories(bytes);
-        for child in children.ok_or_else(|| unsendable(digest, "it is malformed"))? {
-            let child = child.within(digest.space);
-            if self.seen.insert(child) {
-                self.below.push(child);
-            }
-        }
-        if self.seen.len() > TREE_DIRECTORIES {
+        let children =
+            subdirectories(bytes).ok_or_else(|| unsendable(digest, "it is malformed"))?;
+        self.frontier
+            .add(children.iter().map(|child| child.within(digest.space)));
+        if self.frontier.seen() > MAX_DIRECTORIES {
             return Err(Error::invalid(format!(
-                "tree has more than {TREE_DIRECTORIES} directories; read it level by level"
+                "tree has more than {MAX_DIRECTORIES} directories; read it level by level"
             )));
         }
         Ok(())

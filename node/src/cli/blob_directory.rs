@@ -10,31 +10,19 @@ use std::{
 };
 
 use anyhow::Context;
-use prost::Message;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES, types::hasher::Hasher};
-use weir_proto::reapi;
 use weir_reapi::{
-    artifact,
-    closure::{ClosureLimits, ClosureWalk},
-    digest,
+    artifact::{self, Format},
+    tree::closure::{ClosureLimits, ClosureWalk},
 };
 use weir_server::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
 use weir_state::refs::{
-    RefKind, artifact_name,
-    manifest::{self, ArtifactParts},
+    RefKind,
+    closure::{self, Unreadable},
+    manifest::ArtifactParts,
 };
 
 use super::backup::BackupRef;
-
-/// What precedes the name in the URI of a BuildStream 2 source.
-pub(super) const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
-
-/// BuildStream 2's record of a source.
-#[derive(Message)]
-pub(super) struct SourceRecord {
-    #[prost(message, optional, tag = "2")]
-    pub(super) files: Option<reapi::Digest>,
-}
 
 /// A directory with the file `XX/REST` for each blob. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,9 +142,11 @@ impl BlobDirectory {
         let mut listed = HashSet::new();
         if let Some(blob) = saved.manifest {
             closure.needed.push(blob);
-            match read(&self.path(&blob), &blob)? {
-                Some(bytes) => listed.extend(manifest::decode(&bytes, !saved.without)?),
-                None => closure.unreadable = Some(blob),
+            let bytes = read(&self.path(&blob), &blob)?;
+            match closure::listed(blob, bytes.as_deref(), !saved.without) {
+                Ok(blobs) => listed.extend(closure::digests(blobs)),
+                Err(Unreadable::Missing(_)) => closure.unreadable = Some(blob),
+                Err(Unreadable::Corrupt { cause, .. }) => return Err(cause.into()),
             }
         }
         for (blob, parts) in walk.finish() {
@@ -188,35 +178,23 @@ impl BlobDirectory {
             return Ok(walk);
         }
         walk.add_blob(target, ArtifactParts::OTHER)?;
-        let is_source = saved.uri.starts_with(SOURCE_PREFIX);
-        let may_name_others = is_source || saved.uri.starts_with(artifact_name::PREFIX);
-        if !may_name_others || target.size > SMALL_BLOB_BYTES {
+        let format = Format::of(saved.kind, &saved.uri);
+        let Some(format) = format.filter(|_| target.size <= SMALL_BLOB_BYTES) else {
             return Ok(walk);
-        }
+        };
         let path = saved.target_file.clone();
         let Some(bytes) = read(&path.unwrap_or_else(|| self.path(&target)), &target)? else {
             closure.unreadable = Some(target);
             return Ok(walk);
         };
-        let (blobs, directories) = match is_source {
-            true => {
-                let files = SourceRecord::decode(&*bytes).unwrap_or_default().files;
-                (Vec::new(), Vec::from_iter(files))
-            }
-            false => artifact::references(&bytes).unwrap_or_default(),
-        };
-        let parse = |wires: Vec<reapi::Digest>| {
-            let digests = wires.iter().filter_map(|it| digest::parse(it).ok());
-            Vec::from_iter(digests.map(|digest| digest.within(target.space)))
-        };
-        (closure.blobs, closure.directories) = (parse(blobs), parse(directories));
-        let parts = artifact::parts(target.space, &bytes);
-        let parts = |blob| parts.get(blob).copied().unwrap_or(ArtifactParts::OTHER);
-        for blob in &closure.blobs {
-            walk.add_blob(*blob, parts(blob))?;
+        let named = format.references(&bytes, target.space);
+        for (blob, parts) in named.blobs {
+            walk.add_blob(blob, parts)?;
+            closure.blobs.push(blob);
         }
-        for directory in &closure.directories {
-            walk.add_directory(*directory, parts(directory))?;
+        for (tree, parts) in named.trees {
+            walk.add_directory(tree, parts)?;
+            closure.directories.push(tree);
         }
         Ok(walk)
     }

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use weir_admin::joining::JoinSecret;
 use weir_auth::tls::ClusterCa;
-use weir_core::{ClusterId, NodeId};
+use weir_core::{ClusterId, NodeId, clock::unix_now};
 use weir_net::outbound::{Outbound, OutboundConfig};
 use weir_state::{JoinToken, Settings};
 
@@ -125,7 +125,7 @@ impl JoinSecretArgs {
     /// The token that a new cluster begins with.
     pub(super) fn token(&self) -> anyhow::Result<Option<JoinToken>> {
         let secret = self.read()?;
-        Ok(secret.map(|secret| secret.token(self.join_uses, self.join_valid)))
+        Ok(secret.map(|secret| secret.token(self.join_uses, unix_now(), self.join_valid)))
     }
 }
 

@@ -1,9 +1,7 @@
 //! Dates and times as people write them. A time without a zone is UTC.
 
-use std::time::SystemTime;
-
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use weir_core::types::units::parse_duration;
+use weir_core::{clock::system_now, types::units::parse_duration};
 
 use super::{NodeArgs, admin_client};
 
@@ -68,7 +66,7 @@ fn parse(
         let span = parse_duration(span);
         let span = span.map_err(|error| format!("{error}, or a date such as 2026-11-02"))?;
         let span = time::Duration::try_from(span).ok();
-        let then = span.and_then(|span| step(SystemTime::now().into(), span));
+        let then = span.and_then(|span| step(system_now().into(), span));
         then.ok_or_else(|| format!("{text:?} is too far from now"))?
     };
     Ok(time.unix_timestamp().try_into().unwrap_or(0))

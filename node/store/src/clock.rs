@@ -8,7 +8,7 @@
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::Instant,
 };
 
 /// Largest store time: the top bit of a last access says "touched". 68 years.
@@ -55,10 +55,4 @@ pub(crate) fn lease_end(now: u32, lease_seconds: u32) -> u32 {
     now.saturating_add(lease_seconds)
         .saturating_add(1)
         .min(TIME_MAX)
-}
-
-/// Unix time in seconds, for events that people read. Leases never depend on it.
-pub(crate) fn unix_now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_secs()
 }

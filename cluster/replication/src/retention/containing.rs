@@ -6,7 +6,7 @@ use weir_core::{
     Digest, Error,
     blob::{ClusterBlobs, batches_by_size},
 };
-use weir_state::{ClusterState, ContentHash, Ref, refs::manifest};
+use weir_state::{ClusterState, ContentHash, Ref, refs::closure};
 
 /// Bytes of manifests that are held at once, unless a single one is larger.
 const BATCH_BYTES: u64 = 16 << 20;
@@ -38,8 +38,9 @@ pub(super) async fn containing(
             };
             for index in &by_manifest[blob] {
                 answers[*index] = match &bytes {
-                    Ok(bytes) => manifest::decode(bytes, refs[*index].parts())
-                        .map(|closure| closure.into_iter().any(is_wanted)),
+                    Ok(bytes) => closure::listed(*blob, Some(bytes), refs[*index].parts())
+                        .map(|closure| closure.iter().any(|(blob, _)| is_wanted(*blob)))
+                        .map_err(Error::from),
                     // Without its manifest a ref is never served again, unless it is archived.
                     Err(Error::NotFound(_)) if !state.is_archived(refs[*index]) => Ok(false),
                     Err(error) => Err(error.clone()),

@@ -19,7 +19,7 @@ use weir_core::{
 use weir_state::{
     ClusterState, Command, Ref, RefKey,
     consensus::Consensus,
-    refs::manifest::{self, ArtifactParts},
+    refs::{closure::of_ref, manifest::ArtifactParts},
     retention::Usage,
 };
 
@@ -319,20 +319,6 @@ pub(super) fn closure(
     read: &HashMap<Digest, Bytes>,
     parts: ArtifactParts,
 ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {
-    let other = ArtifactParts::OTHER;
-    let target = found.value.digest;
-    let mut closure = match found.value.manifest {
-        None => Vec::new(),
-        Some(manifest) => {
-            let bytes = read.get(&manifest).ok_or(Error::NotFound(manifest))?;
-            let mut closure = manifest::decode_parts(bytes, parts)?;
-            closure.push((manifest, other));
-            closure
-        }
-    };
-    if !closure.iter().any(|(digest, _)| *digest == target) {
-        closure.push((target, other));
-    }
-    closure.retain(|(digest, _)| !digest.is_empty_blob());
-    Ok(closure)
+    let manifest = found.value.manifest.and_then(|it| read.get(&it));
+    Ok(of_ref(found, manifest.map(|bytes| &bytes[..]), parts)?)
 }

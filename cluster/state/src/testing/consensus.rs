@@ -33,6 +33,7 @@ pub struct MemoryConsensus {
     /// `true` if all members are shown as voters, and not this node alone.
     all_vote: AtomicBool,
     barriers: AtomicU64,
+    now: Mutex<Option<u64>>,
 }
 
 #[derive(Default)]
@@ -80,6 +81,7 @@ impl MemoryConsensus {
             quorum: AtomicBool::new(true),
             all_vote: AtomicBool::new(false),
             barriers: AtomicU64::new(0),
+            now: Mutex::default(),
         }
     }
 
@@ -103,6 +105,11 @@ impl MemoryConsensus {
     /// barriers answer [`Error::NoQuorum`] at once; applied state stays readable.
     pub fn set_quorum(&self, there: bool) {
         self.quorum.store(there, Ordering::SeqCst);
+    }
+
+    /// Stops cluster time at a Unix second. Until then, it is this machine's time.
+    pub fn set_now(&self, now: u64) {
+        *self.now.lock() = Some(now);
     }
 
     /// Shows all members as voters from now on.
@@ -181,6 +188,10 @@ impl Consensus for MemoryConsensus {
 
     fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.subscribe()
+    }
+
+    fn now(&self) -> Option<u64> {
+        *self.now.lock()
     }
 
     fn roles(&self) -> Roles {

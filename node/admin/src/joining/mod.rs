@@ -33,7 +33,6 @@ pub use bootstrap::Bootstrap;
 pub use service::JoiningService;
 
 use weir_auth::tls::NodeTls;
-use weir_core::clock::unix_now;
 
 /// Shortest secret. A shorter one could be guessed from a proof.
 const SECRET_CHARACTERS: usize = 32;
@@ -74,11 +73,11 @@ impl JoinSecret {
         JoinKey(hash.chain_update(&self.0).finalize().into())
     }
 
-    /// The token with this secret, for so many nodes and so long from now on.
-    pub fn token(&self, uses: u32, valid: Duration) -> JoinToken {
+    /// The token with this secret, for so many nodes and so long from the Unix second `now`.
+    pub fn token(&self, uses: u32, now: u64, valid: Duration) -> JoinToken {
         JoinToken {
             key: self.key(),
-            expires_at: unix_now().saturating_add(valid.as_secs()),
+            expires_at: now.saturating_add(valid.as_secs()),
             uses,
             nodes: Default::default(),
         }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use hmac::Mac;
 use tonic::{Request, Response, Status};
 use weir_auth::tls::NodeTls;
-use weir_core::clock::seconds_until;
 use weir_proto::cluster::{
     IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse,
     joining_server::{Joining, JoiningServer},
@@ -47,7 +46,7 @@ impl Joining for JoiningService {
                  weir token create",
             ));
         };
-        if seconds_until(token.expires_at) == 0 {
+        if token.expires_at <= self.admin.now() {
             return Err(Status::unauthenticated(
                 "this join token has expired; create another one: weir token create",
             ));

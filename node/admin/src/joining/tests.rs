@@ -18,7 +18,7 @@ use weir_server::listen::{Listener, PortSettings, RunningServer};
 use weir_state::{Command, consensus::Consensus};
 
 use super::{
-    JoinSecret, JoiningService,
+    Invitation, JoinSecret, JoiningService,
     client::{JoinError, Joined, join, shake_hands},
     token_name,
 };
@@ -71,7 +71,7 @@ impl Scene {
 
     async fn token(&self, uses: u32, valid: Duration) -> JoinSecret {
         let secret = JoinSecret::mint();
-        let token = secret.token(uses, valid);
+        let token = secret.token(uses, unix_now(), valid);
         let create = Command::CreateJoinToken {
             name: token_name(&token.key),
             token,
@@ -128,6 +128,22 @@ async fn a_token_admits_as_many_machines_as_it_is_for() {
     let expired = scene.join(&expired, 23).await.err().unwrap();
     assert!(expired.contains("has expired"), "{expired}");
     assert_eq!(scene.cluster.state().members.len(), 2);
+}
+
+#[tokio::test]
+async fn a_node_whose_clock_is_ahead_neither_deletes_nor_rejects_valid_tokens() {
+    let scene = Scene::new().await;
+    scene.cluster.consensus.set_now(unix_now() - 86_400);
+    let mut secrets = Vec::new();
+    for _ in 0..2 {
+        let created = scene.cluster.admin.create_join_token(1, 3_600).await;
+        secrets.push(Invitation::parse(&created.unwrap()).unwrap().secret);
+    }
+    let mut tokens = scene.cluster.state().join_tokens.clone().into_values();
+    assert!(tokens.all(|token| token.expires_at < unix_now()));
+    for (id, secret) in (20..).zip(&secrets) {
+        scene.join(secret, id).await.unwrap();
+    }
 }
 
 #[tokio::test]

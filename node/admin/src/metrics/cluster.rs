@@ -37,7 +37,7 @@ impl Page {
             "1 if this node is the leader",
             u64::from(leader == Some(me)),
         );
-        let now = clocks::cluster_time(reports);
+        let now = clocks::median_reported_time(reports);
         let offset = reports
             .report(me)
             .and_then(|own| clocks::offset_seconds(own, now));

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Status, body::Body, server::Grpc};
 use weir_proto::{codec::ReservingCodec, reapi::GetTreeRequest};
-use weir_reapi::digest;
+use weir_reapi::{digest, tree::MAX_DIRECTORIES};
 use weir_server::listen::{
     admission::{Limits, memory_budget::MemoryPermit, response::hold_permit},
     caller::Caller,
 };
 use weir_service::{
     blobs::Blobs,
-    tree::{PageLimits, TREE_DIRECTORIES, TreePage, TreeWalk},
+    tree::{PageLimits, TreePage, TreeWalk},
 };
 
 use super::{
@@ -104,7 +104,7 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
         token => token
             .parse()
             .ok()
-            .filter(|skip| (1..=TREE_DIRECTORIES).contains(skip))
+            .filter(|skip| (1..=MAX_DIRECTORIES).contains(skip))
             .ok_or_else(|| Status::invalid_argument("page_token is not from this server"))?,
     };
     let page = PageLimits {

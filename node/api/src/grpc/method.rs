@@ -7,17 +7,17 @@ use std::{convert::Infallible, future::Future, marker::PhantomData, pin::Pin};
 
 use bytes::Buf;
 use http::{Request, Response};
-use prost::{
-    DecodeError, Message,
-    encoding::{DecodeContext, decode_key, skip_field},
-};
+use prost::{DecodeError, Message};
 use tonic::{
     Status,
     body::Body,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder},
     server::Grpc,
 };
-use weir_proto::codec::{ReservingEncoder, small_buffers};
+use weir_proto::{
+    codec::{ReservingEncoder, small_buffers},
+    fields::fields,
+};
 use weir_server::listen::caller::Connection;
 
 use super::arguments::connection;
@@ -136,14 +136,8 @@ impl<U: Message + Default> Decoder for FieldLimitDecoder<U> {
 }
 
 /// Counts the fields at the top level of an encoded message.
-fn count_fields(mut message: &[u8]) -> Result<usize, DecodeError> {
-    let mut count = 0;
-    while !message.is_empty() {
-        let (number, wire_type) = decode_key(&mut message)?;
-        skip_field(wire_type, number, &mut message, DecodeContext::default())?;
-        count += 1;
-    }
-    Ok(count)
+fn count_fields(message: &[u8]) -> Result<usize, DecodeError> {
+    fields(message).try_fold(0, |count, field| field.map(|_| count + 1))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use std::{
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -26,6 +26,7 @@ use rcgen::{
     RevokedCertParams, SerialNumber,
 };
 use rustls::pki_types::CertificateDer;
+use weir_core::clock::system_now;
 use x509_parser::{
     parse_x509_certificate, parse_x509_crl, pem::parse_x509_pem,
     revocation_list::CertificateRevocationList,
@@ -190,7 +191,7 @@ impl Authority {
             }
             revoked_certs.push(RevokedCertParams {
                 serial_number,
-                revocation_time: SystemTime::now().into(),
+                revocation_time: system_now().into(),
                 reason_code: None,
                 invalidity_date: None,
             });
@@ -199,7 +200,7 @@ impl Authority {
     }
 
     fn write_revoked(&self, revoked_certs: Vec<RevokedCertParams>) -> anyhow::Result<()> {
-        let now = SystemTime::now();
+        let now = system_now();
         let list = CertificateRevocationListParams {
             this_update: now.into(),
             next_update: (now + CA_DAYS * DAY).into(),
@@ -254,7 +255,7 @@ pub(super) fn ca(name: &str) -> CertificateParams {
 }
 
 fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
-    let now = SystemTime::now();
+    let now = system_now();
     params.not_before = (now - CLOCK_SKEW).into();
     params.not_after = (now + lifetime).into();
 }

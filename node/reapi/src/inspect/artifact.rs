@@ -3,14 +3,11 @@
 use bytes::Bytes;
 use prost::Message;
 use weir_core::Digest;
-use weir_proto::{buildstream::v2::artifact::LogFile, reapi};
+use weir_proto::{buildstream::v2::artifact::LogFile, fields::fields, reapi};
 use weir_state::refs::artifact_name::{ArtifactName, normal_element};
 
-use super::{
-    Error, Node, Source,
-    fields::{digest, fields},
-    read_one, resolve, yaml,
-};
+use super::{Error, Node, Source, read_one, resolve, yaml};
+use crate::digest;
 
 /// Limits of an Artifact message. Nearly all of it lists dependencies.
 const MAX_BYTES: u64 = 4 << 20;
@@ -143,7 +140,7 @@ impl Artifact {
     }
 
     pub fn decode(blob: Digest, bytes: Bytes) -> Result<Self, Error> {
-        let is_small = fields(bytes.clone()).nth(MAX_FIELDS).is_none();
+        let is_small = fields(&bytes).nth(MAX_FIELDS).is_none();
         let message = is_small
             .then(|| ArtifactMessage::decode(bytes).ok())
             .flatten();
@@ -152,7 +149,7 @@ impl Artifact {
             .ok_or_else(|| {
                 Error::Unreadable(format!("blob {blob} is not a BuildStream artifact"))
             })?;
-        let named = |field: &Option<reapi::Digest>| digest(field.as_ref(), blob.space);
+        let named = |field: &Option<reapi::Digest>| digest::within(field.as_ref(), blob.space);
         Ok(Self {
             files: named(&message.files),
             buildtree: named(&message.buildtree),

@@ -5,14 +5,13 @@ use prost::Message;
 use weir_core::{Digest, task::spawn_blocking};
 use weir_proto::reapi::{DirectoryNode, FileNode, SymlinkNode};
 
-use super::{
-    Error, Source,
-    fields::{digest, fields},
-    read_one,
+use super::{Error, Source, read_one};
+use crate::{
+    digest,
+    tree::{self, EntryKind, MAX_DECODED_BYTES},
 };
 
-/// Limits of one directory. Its bytes suffice for some 300,000 files.
-pub(super) const MAX_BYTES: u64 = 32 << 20;
+/// Limits of one directory, beside [`MAX_DECODED_BYTES`].
 const MAX_ENTRIES: usize = 500_000;
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
@@ -38,7 +37,7 @@ pub struct Entry {
 
 /// The entries of a directory, sorted by name.
 pub async fn read_directory(source: &dyn Source, blob: Digest) -> Result<Vec<Entry>, Error> {
-    let bytes = read_one(source, blob, "directory", MAX_BYTES).await?;
+    let bytes = read_one(source, blob, "directory", MAX_DECODED_BYTES).await?;
     compute(blob.size, move || decode(blob, bytes)).await
 }
 
@@ -87,12 +86,9 @@ pub(super) fn join(directory: &str, name: &str) -> String {
 pub fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
     let invalid = |why: &str| Error::Unreadable(format!("directory {blob} {why}"));
     let mut entries = Vec::new();
-    for field in fields(bytes) {
-        let (number, content) = field.map_err(|_| invalid("is malformed"))?;
-        if !(1..=3).contains(&number) {
-            continue;
-        }
-        let entry = entry(blob, number, content).ok_or_else(|| invalid("has a malformed entry"))?;
+    for encoded in tree::entries(&bytes) {
+        let (kind, content) = encoded.ok_or_else(|| invalid("is malformed"))?;
+        let entry = entry(blob, kind, content).ok_or_else(|| invalid("has a malformed entry"))?;
         if matches!(&*entry.name, "" | "." | "..") || entry.name.contains(['/', '\0']) {
             return Err(invalid(&format!("has the invalid name {:?}", entry.name)));
         }
@@ -110,23 +106,23 @@ pub fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
     }
 }
 
-fn entry(directory: Digest, field: u32, content: Bytes) -> Option<Entry> {
+fn entry(directory: Digest, kind: EntryKind, content: &[u8]) -> Option<Entry> {
     let content = Some(content).filter(|it| it.len() <= MAX_ENTRY_BYTES)?;
-    let (name, node) = match field {
-        1 => {
+    let (name, node) = match kind {
+        EntryKind::File => {
             let file = FileNode::decode(content).ok()?;
             let node = Node::File {
-                digest: digest(file.digest.as_ref(), directory.space)?,
+                digest: digest::within(file.digest.as_ref(), directory.space)?,
                 executable: file.is_executable,
             };
             (file.name, node)
         }
-        2 => {
+        EntryKind::Directory => {
             let child = DirectoryNode::decode(content).ok()?;
-            let digest = digest(child.digest.as_ref(), directory.space)?;
+            let digest = digest::within(child.digest.as_ref(), directory.space)?;
             (child.name, Node::Directory(digest))
         }
-        _ => {
+        EntryKind::Symlink => {
             let link = SymlinkNode::decode(content).ok();
             let link = link.filter(|it| !it.target.is_empty() && !it.target.contains('\0'))?;
             (link.name, Node::Symlink(link.target))

@@ -7,7 +7,6 @@
 mod artifact;
 pub mod comparison;
 pub mod directory;
-mod fields;
 pub mod file_changes;
 pub mod log;
 mod outputs;
@@ -23,7 +22,7 @@ pub mod yaml;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use weir_core::{Digest, blob::batch_len};
+use weir_core::Digest;
 
 pub use self::artifact::Artifact;
 pub use self::artifact::Part;
@@ -96,10 +95,4 @@ fn check_size(blob: Digest, what: &str, limit: u64) -> Result<(), Error> {
             "{what} {blob} is over the limit of {limit} bytes"
         ))),
     }
-}
-
-/// The first blobs that fit into one call of [`Source::read`], at least one.
-fn next_batch(blobs: &[Digest]) -> &[Digest] {
-    let sizes = blobs.iter().take(BATCH_BLOBS).map(|blob| blob.size);
-    &blobs[..batch_len(sizes, BATCH_BYTES)]
 }

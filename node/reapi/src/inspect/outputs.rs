@@ -14,13 +14,11 @@ use weir_proto::reapi::{
     ActionResult, Directory, DirectoryNode, FileNode, OutputDirectory, SymlinkNode,
 };
 
-use super::{
-    Content, Entry, Error, Node, Source, Target,
-    directory::check_path,
-    fields::{digest, fields},
-    read_one,
+use super::{Content, Entry, Error, Node, Source, Target, directory::check_path, read_one};
+use crate::{
+    digest::{self, to_wire},
+    tree::{EntryKind, entries},
 };
-use crate::digest::to_wire;
 
 /// Limits of the Tree messages of one result, and of the directories that it holds in memory.
 const MAX_TREE_BYTES: u64 = 64 << 20;
@@ -55,12 +53,13 @@ impl Outputs {
             (result.stderr_raw, result.stderr_digest),
         ];
         this.streams = streams.map(|(raw, named)| match raw.is_empty() {
-            true => digest(named.as_ref(), space).filter(|blob| blob.size > 0),
+            true => digest::within(named.as_ref(), space).filter(|blob| blob.size > 0),
             false => Some(this.keep(raw)),
         });
         for file in result.output_files {
             let node = Node::File {
-                digest: digest(file.digest.as_ref(), space).ok_or_else(|| malformed(&file.path))?,
+                digest: digest::within(file.digest.as_ref(), space)
+                    .ok_or_else(|| malformed(&file.path))?,
                 executable: file.is_executable,
             };
             this.add(file.path, node);
@@ -139,18 +138,18 @@ impl Outputs {
         output: &OutputDirectory,
         allowed: &mut u64,
     ) -> Result<Digest, Error> {
-        let Some(tree) = digest(output.tree_digest.as_ref(), self.space) else {
-            let root = digest(output.root_directory_digest.as_ref(), self.space);
+        let Some(tree) = digest::within(output.tree_digest.as_ref(), self.space) else {
+            let root = digest::within(output.root_directory_digest.as_ref(), self.space);
             return root.ok_or_else(|| malformed(&output.path));
         };
         let bytes = read_one(&*self.below, tree, "tree", *allowed).await?;
         *allowed -= tree.size;
         let mut root = self.keep(Bytes::new());
-        for field in fields(bytes) {
-            let (number, directory) = field.map_err(|_| malformed(&output.path))?;
-            let directory = self.keep(directory);
+        for field in entries(&bytes) {
+            let (kind, directory) = field.ok_or_else(|| malformed(&output.path))?;
+            let directory = self.keep(bytes.slice_ref(directory));
             self.check_count()?;
-            if number == 1 {
+            if kind == EntryKind::File {
                 root = directory;
             }
         }

@@ -1,14 +1,17 @@
 //! Sizes of whole trees. Each distinct directory is read once, however often it occurs: a few
 //! kilobytes can describe a tree that no walk would ever finish.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use weir_core::Digest;
 
-use super::{Error, Node, Source, check_size, directory, next_batch};
+use super::{BATCH_BLOBS, BATCH_BYTES, Error, Node, Source, check_size, directory};
+use crate::tree::{BatchLimits, Frontier, MAX_DECODED_BYTES, MAX_DIRECTORIES};
 
-/// Most subdirectories that the distinct directories of one count may list.
-const MAX_SUBDIRECTORIES: usize = 200_000;
+const BATCH: BatchLimits = BatchLimits {
+    bytes: BATCH_BYTES,
+    blobs: BATCH_BLOBS,
+};
 
 /// What is in a directory and below it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -26,13 +29,10 @@ pub async fn count(
     source: &dyn Source,
     roots: &[Digest],
 ) -> Result<HashMap<Digest, Totals>, Error> {
-    let mut seen: HashSet<_> = roots.iter().copied().collect();
-    let mut queue = Vec::from_iter(seen.iter().copied());
-    let (mut done, mut listed, mut read) = (0, 0, HashMap::new());
-    while done < queue.len() {
-        let batch = next_batch(&queue[done..]).to_vec();
-        done += batch.len();
-        check_size(batch[0], "directory", directory::MAX_BYTES)?;
+    let mut frontier = Frontier::new(roots.iter().copied());
+    let (mut listed, mut read) = (0, HashMap::new());
+    while let Some(batch) = frontier.next_batch(BATCH) {
+        check_size(batch[0], "directory", MAX_DECODED_BYTES)?;
         let (contents, size) = (
             source.read(&batch).await?,
             batch.iter().map(|it| it.size).sum(),
@@ -44,16 +44,16 @@ pub async fn count(
         let summaries: Vec<_> = directory::compute(size, || summaries.collect()).await?;
         for (blob, (own, children)) in summaries {
             listed += children.len();
-            if listed > MAX_SUBDIRECTORIES {
+            if listed > MAX_DIRECTORIES {
                 return Err(Error::Unreadable(format!(
-                    "the tree has more than {MAX_SUBDIRECTORIES} directories"
+                    "the tree has more than {MAX_DIRECTORIES} directories"
                 )));
             }
-            queue.extend(children.iter().filter(|child| seen.insert(**child)));
+            frontier.add(children.iter().copied());
             read.insert(blob, (own, children));
         }
     }
-    Ok(add_up(queue, &read))
+    Ok(add_up(roots.to_vec(), &read))
 }
 
 /// The totals of a directory without those of its subdirectories, and these.

@@ -2,11 +2,11 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use prost::{
-    Message,
-    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+use prost::Message;
+use weir_proto::{
+    fields::{Field, fields},
+    reapi::ToolDetails,
 };
-use weir_proto::reapi::ToolDetails;
 
 /// Pants uses the older name.
 static HEADERS: [HeaderName; 2] = [
@@ -50,16 +50,13 @@ impl<'a> Metadata<'a> {
         tool.trim().to_owned()
     }
 
-    fn decode(mut message: &'a [u8]) -> Option<Self> {
+    fn decode(message: &'a [u8]) -> Option<Self> {
         let mut this = Self::default();
-        while !message.is_empty() {
-            let (number, wire_type) = decode_key(&mut message).ok()?;
-            if wire_type != WireType::LengthDelimited {
-                skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
-                continue;
-            }
-            let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-            let field = message.split_off(..length)?;
+        for field in fields(message) {
+            let Field {
+                number, content, ..
+            } = field.ok()?;
+            let Some(field) = content else { continue };
             match number {
                 1 => this.tool_details = field,
                 3 => this.invocation = str::from_utf8(field).ok()?,

@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use futures::{FutureExt, future::BoxFuture};
@@ -21,6 +21,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::BoxError;
+use weir_core::clock::system_now;
 use weir_net::http2::{self, Http2Settings};
 
 use super::{
@@ -132,7 +133,7 @@ async fn serve_http1(
 
 /// HTTP caches need the header, which hyper adds to responses by HTTP/1.1.
 fn with_date(mut response: Response<Body>) -> Response<Body> {
-    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(system_now())) {
         response.headers_mut().entry(DATE).or_insert(date);
     }
     response

@@ -7,14 +7,17 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use http::{HeaderValue, Request, StatusCode, Uri, header::USER_AGENT};
 use percent_encoding::percent_decode;
 use tokio::sync::broadcast;
 use weir_auth::access::Identity;
-use weir_core::{clock::unix_now, report::Traffic};
+use weir_core::{
+    clock::{system_now, unix_now},
+    report::Traffic,
+};
 use weir_proto::cluster::{BuildClient, RejectedCalls, RequestRow, build_entry::Outcome};
 
 use super::request_names::{CANCELLED, RequestName, is_success};
@@ -226,7 +229,7 @@ impl Details {
         if let Some(entry) = &mut noted.entry {
             entry.label = label(&metadata);
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now = system_now().duration_since(UNIX_EPOCH);
         builds.record(Call {
             client: BuildClient {
                 identity: self.identity.to_string(),

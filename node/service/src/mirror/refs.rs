@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use weir_core::{Digest, Keyspace};
-use weir_reapi::references::{Format, References};
+use weir_reapi::artifact::{Format, OPTIONAL, References, in_parts};
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::{
     RefKey, RefKind, RefValue,
@@ -211,7 +211,7 @@ async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, Copy
         return Ok(None);
     };
     let references = found.references().await?;
-    let required = [references.blobs, references.directories].concat();
+    let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
     found.remote.check_present(&required).await?;
     Ok(Some(found))
 }
@@ -233,8 +233,7 @@ impl Found {
         let store = remote.store();
         let bytes = read_whole(&store, target).await?;
         let bytes = bytes.ok_or_else(|| store.explain_miss(target))?;
-        // Any blob can be pushed under such a URI, and is then opaque.
-        Ok(format.references(&bytes, target.space).unwrap_or_default())
+        Ok(format.references(&bytes, target.space))
     }
 }
 
@@ -243,8 +242,8 @@ impl Copier {
         let remote = &found.remote;
         let references = found.references().await?;
         let mut roots = Roots {
-            blobs: references.blobs,
-            directories: references.directories,
+            blobs: in_parts(&references.blobs, !OPTIONAL),
+            directories: in_parts(&references.trees, !OPTIONAL),
         };
         let mut required = roots.clone();
         let target = if found.key.kind == RefKind::Blob {
@@ -257,7 +256,7 @@ impl Copier {
         remote.copy(&self.closures, &required).await?;
         let required_directories = roots.directories.len();
         if remote.upstream.config().build_trees {
-            for tree in references.optional {
+            for tree in in_parts(&references.trees, OPTIONAL) {
                 if self.copy_optional(remote, tree).await? {
                     roots.directories.push(tree);
                 }

@@ -8,15 +8,19 @@ use prost_types::{Any, Timestamp};
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 use weir_proto::{
     asset::{FetchBlobResponse, FetchDirectoryResponse, Qualifier},
+    buildstream::v2::Artifact,
     reapi,
 };
-use weir_reapi::{artifact, digest};
+use weir_reapi::{
+    artifact::{SOURCE_PREFIX, Source},
+    digest,
+};
 use weir_state::refs::{RefKind, artifact_name};
 
 use super::layout::{BlobFile, RefFile, RefFormat};
 use crate::cli::{
     backup::BackupRef,
-    blob_directory::{BlobDirectory, SOURCE_PREFIX, SavedRef, SourceRecord},
+    blob_directory::{BlobDirectory, SavedRef},
 };
 
 /// A ref to import.
@@ -93,15 +97,18 @@ impl RefFile {
             RefFormat::Asset => self.asset(&Any::decode(bytes)?)?,
             RefFormat::Source => {
                 let uri = format!("{SOURCE_PREFIX}{name}");
-                self.found(RefKind::Directory, uri, SourceRecord::decode(bytes)?.files)?
+                self.found(RefKind::Directory, uri, Source::decode(bytes)?.files)?
             }
             RefFormat::ElementSources => {
-                let files = SourceRecord::decode(bytes)?.files;
+                let files = Source::decode(bytes)?.files;
                 digest::required(files.as_ref(), "files")?;
                 return self.self_targeted(format!("{SOURCE_PREFIX}{name}"), bytes);
             }
             RefFormat::Artifact => {
-                artifact::references(bytes).context("expected an artifact of BuildStream 2")?;
+                let metadata = Artifact::decode(bytes)
+                    .ok()
+                    .and_then(|it| it.low_diversity_meta);
+                metadata.context("expected an artifact of BuildStream 2")?;
                 let built = Provenance::decode(bytes)?;
                 if built.was_workspaced || built.build_deps.iter().any(|it| it.was_workspaced) {
                     return Ok(Record::FromWorkspace);

@@ -8,12 +8,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use parking_lot::Mutex;
 use weir_core::{
     Digest, Error,
+    clock::unix_now,
     types::key::{ActionKey, BlobKind},
 };
 use weir_state::action_records::{ResultEvent, ResultEvents};
 
 use crate::{
-    clock::{Clock, unix_now},
+    clock::Clock,
     files::{self, FileNames},
     index::{Index, LargeEntry},
     layout::{

@@ -1,8 +1,10 @@
 use std::collections::BTreeMap;
 
+use prost::Message;
 use weir_proto::reapi::{Directory, DirectoryNode, FileNode, SymlinkNode, Tree};
 
 use super::*;
+use crate::{digest, tree::Named};
 
 const WIDE: ClosureLimits = ClosureLimits {
     digests: 10_000,

@@ -12,19 +12,10 @@
 use std::collections::HashMap;
 
 use indexmap::IndexMap;
-use prost::{
-    Message,
-    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
-};
 use weir_core::{Digest, Error};
-use weir_proto::reapi;
 use weir_state::refs::manifest::ArtifactParts;
 
-use crate::digest;
-
-/// Numbers of fields in a Directory and in a Tree.
-const FILE_OR_ROOT: u32 = 1;
-const CHILD: u32 = 2;
+use super::parse;
 
 /// Limits of one walk; see `ApiConfig`.
 #[derive(Clone, Copy, Debug)]
@@ -54,13 +45,6 @@ pub enum Taken {
     Walked,
     /// Something else; it is a leaf.
     Opaque,
-}
-
-/// The digests in a Directory or Tree message.
-#[derive(Default, PartialEq, Eq, Debug)]
-pub struct Named {
-    pub blobs: Vec<Digest>,
-    pub directories: Vec<Digest>,
 }
 
 impl ClosureWalk {
@@ -164,77 +148,6 @@ impl ClosureWalk {
         }
         self.closure.into_iter().collect()
     }
-}
-
-/// Parses the digests in a Directory or Tree; `None` if the message is neither.
-///
-/// A Tree's bytes may decode as a Directory by chance (field 1 is a message in
-/// both). But then they hold a file without a digest, which no Directory does.
-/// So the strict reading as a Directory goes first, then that as a Tree.
-pub fn parse(bytes: &[u8]) -> Option<Named> {
-    let mut named = Named::default();
-    if collect(bytes, Some(&mut named.directories), &mut named.blobs).is_some() {
-        return Some(named);
-    }
-    let mut named = Named::default();
-    let mut has_root = false;
-    // Child directories are inside the message; they need not be blobs.
-    each_entry(bytes, |number, directory| {
-        has_root |= number == FILE_OR_ROOT;
-        collect(directory, None, &mut named.blobs)
-    })?;
-    has_root.then_some(named)
-}
-
-/// Collects the digests in one directory; `None` if it is malformed.
-fn collect(
-    directory: &[u8],
-    mut directories: Option<&mut Vec<Digest>>,
-    blobs: &mut Vec<Digest>,
-) -> Option<()> {
-    each_entry(directory, |number, node| {
-        // A FileNode has its name and digest in the same fields.
-        let node = reapi::DirectoryNode::decode(node).ok()?;
-        let digest = digest::parse(node.digest.as_ref()?).ok()?;
-        if number == FILE_OR_ROOT {
-            blobs.push(digest);
-        } else if let Some(directories) = &mut directories {
-            directories.push(digest);
-        }
-        Some(())
-    })
-}
-
-/// Digests of the subdirectories of a Directory; `None` if it is malformed.
-pub fn subdirectories(directory: &[u8]) -> Option<Vec<Digest>> {
-    let mut digests = Vec::new();
-    each_entry(directory, |number, node| {
-        let node = reapi::DirectoryNode::decode(node).ok()?;
-        if number == CHILD {
-            digests.push(digest::parse(node.digest.as_ref()?).ok()?);
-        }
-        Some(())
-    })?;
-    Some(digests)
-}
-
-/// Visits the entries of a Directory or Tree, with the numbers of their fields. Decoded all at
-/// once, empty ones would take sixty times their bytes.
-fn each_entry(mut message: &[u8], mut visit: impl FnMut(u32, &[u8]) -> Option<()>) -> Option<()> {
-    while !message.is_empty() {
-        let (number, wire_type) = decode_key(&mut message).ok()?;
-        match (number, wire_type) {
-            (FILE_OR_ROOT | CHILD, WireType::LengthDelimited) => {
-                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-                let (entry, rest) = message.split_at_checked(length)?;
-                visit(number, entry)?;
-                message = rest;
-            }
-            (FILE_OR_ROOT | CHILD, _) => return None,
-            _ => skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?,
-        }
-    }
-    Some(())
 }
 
 #[cfg(test)]
