@@ -4,10 +4,13 @@
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
 
+pub mod address;
 pub mod dial;
 pub mod http2;
 pub mod outbound;
 pub mod pem;
 pub mod resolver;
+pub mod retry;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod token;

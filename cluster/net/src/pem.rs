@@ -13,7 +13,10 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer},
+};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 /// Largest file. Revocation lists of public CAs reach tens of megabytes.
@@ -58,6 +61,33 @@ pub fn certificates_in(name: &str, text: &str) -> Result<Vec<CertificateDer<'sta
     PemFile { path, bytes }.certificates()
 }
 
+/// Reads a file with the CAs that a client trusts. Whatever else it contains is left out.
+pub fn read_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    PemFile::read(path)?.cas()
+}
+
+/// The same for a text that [`encode`] has written; none without a text.
+pub fn parse_cas(text: Option<&str>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let file = |text: &str| PemFile {
+        path: "the CA".into(),
+        bytes: text.into(),
+    };
+    text.map_or(Ok(Vec::new()), |text| file(text).cas())
+}
+
+/// Certificates as PEM.
+#[must_use]
+pub fn encode(certificates: &[CertificateDer<'_>]) -> String {
+    let section = |certificate: &CertificateDer<'_>| {
+        let lines = certificate
+            .chunks(48)
+            .map(|it| BASE64_STANDARD.encode(it) + "\n");
+        let lines: String = lines.collect();
+        format!("{BEGIN}{CERTIFICATE}{DASHES}\n{lines}{END}{CERTIFICATE}{DASHES}\n")
+    };
+    certificates.iter().map(section).collect()
+}
+
 /// The bytes of a file, with its name for errors.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
@@ -96,6 +126,16 @@ impl PemFile {
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found = self.all(&[CERTIFICATE], "a certificate")?;
         Ok(found.into_iter().map(CertificateDer::from).collect())
+    }
+
+    /// The certificates that can be trust anchors, at least one.
+    fn cas(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let mut cas = self.certificates()?;
+        cas.retain(|ca| RootCertStore::empty().add(ca.clone()).is_ok());
+        match cas.is_empty() {
+            true => Err(self.malformed("a CA certificate", "its certificates are damaged")),
+            false => Ok(cas),
+        }
     }
 
     /// All revocation lists, at least one.

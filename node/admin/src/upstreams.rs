@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, path::Path};
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use tonic::Status;
-use weir_net::outbound;
+use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
 use weir_state::{
@@ -137,7 +137,7 @@ fn validate(config: &Upstream) -> anyhow::Result<Vec<Address>> {
             !ca.contains("PRIVATE KEY-----"),
             "--upstream-ca contains a private key"
         );
-        outbound::parse_cas(Some(ca)).context("--upstream-ca")?;
+        pem::parse_cas(Some(ca)).context("--upstream-ca")?;
     }
     for (flag, path) in [
         ("--upstream-token-file", &config.token_file),

@@ -13,11 +13,10 @@ use jsonwebtoken::dangerous::insecure_decode_claims;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weir_core::{clock::unix_now, text_file, types::units::display::time_text};
+use weir_net::token::clean_token;
 
 use super::{
-    block_on,
-    connection::clean_token,
-    say,
+    block_on, say,
     terminal::note,
     token::github::{Github, GithubArgs},
 };

@@ -6,12 +6,11 @@ use std::{
 };
 
 use anyhow::Context;
-use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weir_admin::status::table;
 use weir_core::types::units::{display::bytes_text, parse_duration_ms, parse_rate, parse_seconds};
-use weir_net::pem::read_certificates;
+use weir_net::pem;
 use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ListUpstreamsRequest, RemoveUpstreamRequest, UpstreamRow,
 };
@@ -173,17 +172,9 @@ fn checked_url(url: &str) -> anyhow::Result<String> {
     Ok(url.trim().trim_end_matches('/').into())
 }
 
-/// The certificates of a file in PEM, and nothing else of it: it may also contain a private key.
+/// The certificates of a file, and nothing else of it: it may also contain a private key.
 fn read_ca(path: &Path) -> anyhow::Result<String> {
-    let mut pem = String::new();
-    for certificate in read_certificates(path)? {
-        let lines = certificate
-            .chunks(48)
-            .map(|it| BASE64_STANDARD.encode(it) + "\n");
-        let lines: String = lines.collect();
-        pem += &format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n");
-    }
-    Ok(pem)
+    Ok(pem::encode(&pem::read_cas(path)?))
 }
 
 async fn list(mut admin: admin_client::Client, output: Output) -> anyhow::Result<ExitCode> {

@@ -7,11 +7,8 @@ use clap::Args;
 use serde_json::json;
 use weir_api::grpc::capabilities::{CALLER_KEY, MAY_KEY};
 use weir_auth::access::Identity;
-use weir_proto::reapi::{
-    CacheCapabilities, FindMissingBlobsRequest, GetCapabilitiesRequest,
-    capabilities_client::CapabilitiesClient,
-    content_addressable_storage_client::ContentAddressableStorageClient,
-};
+use weir_proto::reapi::CacheCapabilities;
+use weir_reapi::client::Client;
 
 use super::{
     Output, block_on,
@@ -78,11 +75,8 @@ pub(super) async fn introduce(
     url: &Address,
     instance: &str,
 ) -> anyhow::Result<Introduction> {
-    let request = GetCapabilitiesRequest {
-        instance_name: instance.into(),
-    };
-    let mut client = CapabilitiesClient::new(connection.clone());
-    let response = client.get_capabilities(request).await;
+    let client = Client::new(connection.clone(), instance).without_retries();
+    let response = client.capabilities().await;
     let response = response.map_err(|status| explain(url, status))?;
     let header = |key| {
         let value = response.metadata().get(key)?;
@@ -106,12 +100,8 @@ pub(super) async fn introduce(
 /// The node's reason for letting a client do nothing. Capabilities are for everybody, so it takes
 /// another call to hear it.
 pub(super) async fn denial(connection: &Connection, instance: &str) -> String {
-    let request = FindMissingBlobsRequest {
-        instance_name: instance.into(),
-        ..FindMissingBlobsRequest::default()
-    };
-    let mut client = ContentAddressableStorageClient::new(connection.clone());
-    match client.find_missing_blobs(request).await {
+    let client = Client::new(connection.clone(), instance).without_retries();
+    match client.find_missing(&[]).await {
         Err(status) => status.message().into(),
         Ok(_) => "the access rules have just changed; try again".into(),
     }

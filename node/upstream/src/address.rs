@@ -1,13 +1,13 @@
 //! URLs of upstreams.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{fmt, str::FromStr};
 
-use url::Url;
+use weir_net::address::{self, AuthorityError};
 
 /// The server that a URL names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Address {
-    /// A name or an IP address, IPv6 in brackets.
+    /// A name or an IP address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
     pub is_tls: bool,
@@ -39,41 +39,35 @@ impl FromStr for Address {
             return Err(AddressError::Credentials);
         }
         let (scheme, rest) = text.trim().split_once("://").ok_or(AddressError::Scheme)?;
-        let scheme = match &*scheme.to_ascii_lowercase() {
-            "http" | "grpc" => "http",
-            "https" | "grpcs" => "https",
-            _ => return Err(AddressError::Scheme),
-        };
+        let (is_tls, default_port) = address::scheme(scheme).ok_or(AddressError::Scheme)?;
         let authority = rest.trim_end_matches('/');
         if authority.contains(['/', '\\', '?', '#']) {
             return Err(AddressError::Path);
         }
-        let url = Url::parse(&format!("{scheme}://{authority}")).map_err(|error| match error {
-            url::ParseError::InvalidPort if authority.matches(':').count() == 1 => {
-                AddressError::Port
-            }
+        let (host, port) = address::host_and_port(authority).map_err(|error| match error {
+            AuthorityError::Port(_) => AddressError::Port,
             _ => AddressError::Host,
         })?;
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
-        let host = url.host_str().filter(|host| host.chars().all(is_plain));
-        let port = url.port_or_known_default().filter(|port| *port != 0);
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+        if host.is_empty() || !host.chars().all(is_plain) {
+            return Err(AddressError::Host);
+        }
         Ok(Self {
-            host: host.ok_or(AddressError::Host)?.into(),
-            port: port.ok_or(AddressError::Port)?,
-            is_tls: scheme == "https",
+            host: host.to_ascii_lowercase(),
+            port: port.unwrap_or(default_port),
+            is_tls,
         })
     }
 }
 
 impl Address {
     pub fn is_loopback(&self) -> bool {
-        let ip = self.host.trim_matches(['[', ']']).parse::<IpAddr>();
-        self.host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
+        address::is_loopback(&self.host)
     }
 
     /// `host:port`.
     pub(super) fn authority(&self) -> String {
-        format!("{}:{}", self.host, self.port)
+        address::authority(&self.host, self.port)
     }
 }
 

@@ -1,13 +1,14 @@
 //! ByteStream reads from an upstream, which resume after an interruption.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use tokio::{sync::OwnedSemaphorePermit, time::sleep};
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::Streaming;
-use weir_core::{Digest, DigestFunction};
-use weir_proto::bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient};
+use weir_core::Digest;
+use weir_net::retry::Retries;
+use weir_proto::bytestream::ReadResponse;
 use weir_service::sources::{SourceError, SourceStream};
 
 use super::{
@@ -15,18 +16,8 @@ use super::{
     instance::RemoteInstance,
 };
 
-/// The pause before each attempt to resume a read.
-const RESUME_PAUSES: [Duration; 3] = [
-    Duration::ZERO,
-    Duration::from_millis(250),
-    Duration::from_secs(1),
-];
-
 /// Largest buffer that a [`SourceStream`] yields.
 const BUFFER_BYTES: usize = 1 << 20;
-
-/// Largest message of a stream. Some servers exceed gRPC's default of 4 MiB by their framing.
-const MESSAGE_BYTES: usize = 5 << 20;
 
 /// Most consecutive messages without data. An endless series of them would never stall.
 const MAX_EMPTY_MESSAGES: usize = 16;
@@ -41,7 +32,7 @@ pub(super) async fn open(
     }
     let turn = Arc::clone(&remote.client.streams).acquire_owned().await;
     let turn = turn.expect("the semaphore is never closed");
-    let started = remote.use_storage(start(&remote, blob, 0)).await;
+    let started = remote.use_storage(start(&remote, blob, None)).await;
     let (messages, first) = started.map_err(|failure| failure.for_blob(blob))?;
     let reader = Reader {
         remote,
@@ -49,7 +40,7 @@ pub(super) async fn open(
         messages,
         unread: first,
         offset: 0,
-        resumed: 0,
+        resumes: Retries::STANDARD,
         _turn: turn,
     };
     let buffers = stream::try_unfold(reader, |mut reader| async move {
@@ -69,7 +60,7 @@ struct Reader {
     /// Bytes that have been received and not returned, and their offset in the blob.
     unread: Bytes,
     offset: u64,
-    resumed: usize,
+    resumes: Retries,
     _turn: OwnedSemaphorePermit,
 }
 
@@ -92,11 +83,9 @@ impl Reader {
     async fn receive_or_resume(&mut self) -> Result<Bytes, Failure> {
         let mut received = receive(&mut self.messages, self.blob.size - self.offset).await;
         while matches!(&received, Err(failure) if failure.kind == Kind::Interrupted)
-            && let Some(pause) = RESUME_PAUSES.get(self.resumed)
+            && self.resumes.pause().await
         {
-            self.resumed += 1;
-            sleep(*pause).await;
-            let started = start(&self.remote, self.blob, self.offset).await;
+            let started = start(&self.remote, self.blob, Some(self.offset)).await;
             received = started.map(|(messages, first)| {
                 self.messages = messages;
                 first
@@ -106,24 +95,25 @@ impl Reader {
     }
 }
 
-/// Calls Read at an offset, and returns the stream with its first bytes.
+/// Calls Read, from the start or to resume at an offset, and returns the stream with its first bytes.
 async fn start(
     remote: &RemoteInstance,
     blob: Digest,
-    offset: u64,
+    resume_at: Option<u64>,
 ) -> Result<(Streaming<ReadResponse>, Bytes), Failure> {
-    let request = &ReadRequest {
-        resource_name: resource_name(&remote.instance, blob),
-        read_offset: offset.try_into().unwrap_or(i64::MAX),
-        read_limit: 0,
-    };
-    let client = &remote.client;
-    client.counts.blob_requests.inc();
-    let call = client.storage.call(&remote.via, |transport| async move {
-        let mut client = ByteStreamClient::new(transport).max_decoding_message_size(MESSAGE_BYTES);
-        client.read(request.clone()).await
-    });
-    let mut messages = call.await?.into_inner();
+    let offset = resume_at.unwrap_or(0);
+    remote.client.counts.blob_requests.inc();
+    let call = remote
+        .client
+        .storage
+        .call(remote, blob.space, |client| async move {
+            match resume_at {
+                // The reader has retries of its own.
+                Some(_) => client.without_retries().read(blob, offset).await,
+                None => client.read(blob, offset).await,
+            }
+        });
+    let mut messages = call.await?;
     let first = receive(&mut messages, blob.size - offset).await?;
     Ok((messages, first))
 }
@@ -148,15 +138,4 @@ async fn next_data(messages: &mut Streaming<ReadResponse>) -> Result<Option<Byte
         }
     }
     Err(Failure::malformed("messages without data"))
-}
-
-fn resource_name(instance: &str, blob: Digest) -> String {
-    let function = match blob.space.function {
-        // The protocol forbids naming this one.
-        DigestFunction::Sha256 => String::new(),
-        function => format!("{}/", function.name()),
-    };
-    let (hash, size) = (blob.hash_hex(), blob.size);
-    let name = format!("{instance}/blobs/{function}{hash}/{size}");
-    name.trim_start_matches('/').into()
 }

@@ -10,18 +10,14 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Response, Status};
 use weir_core::Digest;
-use weir_proto::reapi::{
-    BatchReadBlobsRequest, FindMissingBlobsRequest, GetCapabilitiesRequest, ServerCapabilities,
-    batch_read_blobs_response, capabilities_client::CapabilitiesClient,
-    content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
-};
-use weir_reapi::digest::to_wire;
+use weir_proto::reapi::ServerCapabilities;
+use weir_reapi::client::{MAX_CALL_DIGESTS, ReadBlob};
 use weir_service::sources::{BlobSource, SourceError, SourceStream};
 
 use super::{
     blob_stream,
     failure::{Failure, Kind},
-    instance::{RemoteInstance, parse_digest},
+    instance::RemoteInstance,
     link::Link,
 };
 
@@ -30,12 +26,6 @@ const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// Bytes of a batch response for each blob, besides its data.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
-
-/// Most digests in one call.
-const CALL_DIGESTS: usize = 4_096;
-
-/// Largest batch response: a full batch, and an error message for each blob.
-const BATCH_RESPONSE_BYTES: usize = MESSAGE_BYTES as usize + CALL_DIGESTS * 256;
 
 /// Most concurrent calls for one batch or presence check.
 const CONCURRENT_CALLS: usize = 4;
@@ -106,13 +96,10 @@ impl RemoteInstance {
         &self,
         link: &Link,
     ) -> Result<Response<ServerCapabilities>, Failure> {
-        let call = link.call(&self.via, |transport| async move {
-            let instance_name = self.instance.clone();
-            let request = GetCapabilitiesRequest { instance_name };
-            let mut client = CapabilitiesClient::new(transport);
-            client.get_capabilities(request).await
-        });
-        call.await
+        link.call(self, self.space, |client| async move {
+            client.capabilities().await
+        })
+        .await
     }
 
     /// The size limit of a batch, for which the upstream is asked once.
@@ -163,36 +150,15 @@ impl RemoteInstance {
         let bytes = blobs.iter().map(|blob| blob.size).sum();
         client.rate.admit(bytes).await;
         client.counts.blob_requests.inc();
-        let call = client.storage.call(&self.via, |transport| async move {
-            let request = BatchReadBlobsRequest {
-                instance_name: self.instance.clone(),
-                digests: blobs.iter().copied().map(to_wire).collect(),
-                acceptable_compressors: Vec::new(),
-                digest_function: space.function as i32,
-            };
-            let mut cas = CasClient::new(transport).max_decoding_message_size(BATCH_RESPONSE_BYTES);
-            cas.batch_read_blobs(request).await
+        let call = client.storage.call(self, space, |client| async move {
+            client.read_batch(blobs, None).await
         });
-        let mut entries = HashMap::new();
-        for entry in call.await?.into_inner().responses {
-            entries.insert(parse_digest(entry.digest.as_ref(), space)?, entry);
-        }
-        if entries.len() != blobs.len() || !blobs.iter().all(|blob| entries.contains_key(blob)) {
-            return Err(Failure::malformed("other blobs than the requested ones"));
-        }
         let read = |(blob, entry)| (blob, self.data_of(blob, entry));
-        Ok(entries.into_iter().map(read).collect())
+        Ok(call.await?.into_iter().map(read).collect())
     }
 
-    fn data_of(
-        &self,
-        blob: Digest,
-        entry: batch_read_blobs_response::Response,
-    ) -> Result<Bytes, SourceError> {
-        if let Some(status) = entry.status.filter(|status| status.code != 0) {
-            let status = Status::new(status.code.into(), status.message);
-            return Err(Failure::from(status).for_blob(blob));
-        }
+    fn data_of(&self, blob: Digest, entry: Result<ReadBlob, Status>) -> Result<Bytes, SourceError> {
+        let entry = entry.map_err(|status| Failure::from(status).for_blob(blob))?;
         let size = entry.data.len() as u64;
         self.client.counts.bytes.inc_by(size);
         match size == blob.size && entry.compressor == 0 {
@@ -205,22 +171,12 @@ impl RemoteInstance {
         &self,
         blobs: &[Digest],
     ) -> Result<HashSet<Digest>, Failure> {
-        let space = blobs[0].space;
-        let call = self.client.storage.call(&self.via, |transport| async move {
-            let request = FindMissingBlobsRequest {
-                instance_name: self.instance.clone(),
-                blob_digests: blobs.iter().copied().map(to_wire).collect(),
-                digest_function: space.function as i32,
-            };
-            CasClient::new(transport).find_missing_blobs(request).await
-        });
-        let missing = call.await?.into_inner().missing_blob_digests;
-        let missing = missing.iter().map(|wire| parse_digest(Some(wire), space));
-        let missing: HashSet<_> = missing.collect::<Result<_, _>>()?;
-        match blobs.iter().filter(|blob| missing.contains(blob)).count() == missing.len() {
-            true => Ok(missing),
-            false => Err(Failure::malformed("a digest that was not requested")),
-        }
+        self.client
+            .storage
+            .call(self, blobs[0].space, |client| async move {
+                client.find_missing(blobs).await
+            })
+            .await
     }
 }
 
@@ -236,7 +192,7 @@ fn split(blobs: &[Digest], limit: u64) -> Vec<Vec<Digest>> {
     for blob in blobs.iter().filter(|it| it.size > 0 && seen.insert(**it)) {
         bytes = bytes.saturating_add(cost(blob));
         let fits = |part: &[Digest]| {
-            bytes <= limit && part.len() < CALL_DIGESTS && part[0].space == blob.space
+            bytes <= limit && part.len() < MAX_CALL_DIGESTS && part[0].space == blob.space
         };
         match parts.last_mut() {
             Some(part) if fits(part) => part.push(*blob),
@@ -268,6 +224,10 @@ mod tests {
         check([0], 1_000, &[]);
         check([371, 0, 371, 373, 1], 1_000, &[2, 1]);
         check([1, 5_000, 2, 3], 1_000, &[1, 1, 2]);
-        check(1..=5_000, u64::MAX, &[CALL_DIGESTS, 5_000 - CALL_DIGESTS]);
+        check(
+            1..=5_000,
+            u64::MAX,
+            &[MAX_CALL_DIGESTS, 5_000 - MAX_CALL_DIGESTS],
+        );
     }
 }

@@ -7,7 +7,7 @@ use http::HeaderValue;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use weir_auth::tls::read_identity;
 use weir_core::text_file;
-use weir_net::outbound::{TlsClient, parse_cas};
+use weir_net::{outbound::TlsClient, pem::parse_cas, token::clean_token};
 use weir_state::upstreams::Upstream;
 
 /// Longest token. Servers limit all headers together to about as much.
@@ -80,18 +80,12 @@ fn read_token(path: &str) -> anyhow::Result<String> {
 
 /// Accepts one word only, so that a wrong path cannot send a key or a configuration file away.
 fn parse_token(text: &str) -> anyhow::Result<String> {
-    let around = |c: char| c.is_whitespace() || c == '"' || c == '\'';
-    let text = text.trim_matches(around);
-    let token = match text.split_once(' ') {
-        Some((word, rest)) if word.eq_ignore_ascii_case("bearer") => rest.trim_matches(around),
-        _ => text,
-    };
-    ensure!(!token.is_empty(), "it is empty");
+    let token = clean_token(text)?;
     ensure!(
-        token.len() <= TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_graphic()),
-        "expected one line of at most {TOKEN_BYTES} visible ASCII characters"
+        token.len() <= TOKEN_BYTES && !token.contains(' '),
+        "expected one word of at most {TOKEN_BYTES} characters"
     );
-    Ok(token.into())
+    Ok(token)
 }
 
 #[cfg(test)]

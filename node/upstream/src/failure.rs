@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use tonic::{Code, Status};
 use weir_core::{Digest, types::printable::printable};
+use weir_reapi::client::is_interruption;
 use weir_service::sources::SourceError;
 
 /// Most characters of an upstream's error message that are kept.
@@ -63,9 +64,7 @@ impl From<Status> for Failure {
                 Kind::Unsupported
             }
             Code::PermissionDenied | Code::Unauthenticated => Kind::Denied,
-            Code::Unavailable | Code::Cancelled | Code::Aborted => Kind::Interrupted,
-            // A reset stream or a broken connection has one of these.
-            Code::Unknown | Code::Internal => Kind::Interrupted,
+            code if is_interruption(code) => Kind::Interrupted,
             Code::DeadlineExceeded => Kind::Timeout,
             _ => Kind::Unusable,
         };

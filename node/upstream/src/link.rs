@@ -12,13 +12,15 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, transport::Channel};
-use weir_core::{Digest, task::spawn_blocking};
+use weir_core::{Digest, Keyspace, task::spawn_blocking};
+use weir_reapi::client::Client;
 use weir_state::upstreams::Upstream;
 
 use super::{
     breaker::{Admission, Breaker, Outcome},
     credentials::Credentials,
     failure::{Failure, Kind},
+    instance::RemoteInstance,
     transport::{self, Transport},
 };
 
@@ -104,25 +106,22 @@ impl Link {
         result
     }
 
-    /// Makes a call, and repeats it once if it was interrupted, as by the restart of a server.
+    /// Makes a call to an instance. Retries leave half of the lookup timeout for the attempts.
     pub(super) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        via: &HeaderValue,
-        send: impl Fn(Transport) -> F,
+        remote: &RemoteInstance,
+        space: Keyspace,
+        send: impl FnOnce(Client) -> F,
     ) -> Result<T, Failure> {
-        let transport = self.transport(via).await;
+        let transport = self.transport(&remote.via).await;
         let transport =
             transport.map_err(|error| Failure::new(Kind::Unusable, format!("{error:#}")))?;
-        let mut may_repeat = true;
-        loop {
-            let failure = match send(transport.clone()).await {
-                Ok(response) => return Ok(response),
-                Err(status) => self.failure(&status, &transport.credentials),
-            };
-            if failure.kind != Kind::Interrupted || !std::mem::take(&mut may_repeat) {
-                return Err(failure);
-            }
-        }
+        let credentials = Arc::clone(&transport.credentials);
+        let mut client = Client::new(transport, &remote.instance);
+        client.function = Some(space.function);
+        client.retries = client.retries.within(self.lookup_timeout() / 2);
+        let sent = send(client).await;
+        sent.map_err(|status| self.failure(&status, &credentials))
     }
 
     pub(super) fn record_bad_blob(&self, blob: Digest, cause: &str) {

@@ -3,11 +3,9 @@
 use async_trait::async_trait;
 use weir_core::{Digest, DigestFunction};
 use weir_proto::{
-    asset::{FetchBlobRequest, FetchDirectoryRequest, Qualifier, fetch_client::FetchClient},
-    reapi::{self, ActionResult, GetActionResultRequest, action_cache_client::ActionCacheClient},
-    rpc,
+    asset::{FetchBlobRequest, Qualifier},
+    reapi::ActionResult,
 };
-use weir_reapi::digest::to_wire;
 use weir_service::sources::{SourceError, UpstreamCache, UpstreamRef};
 use weir_state::{RefKind, upstreams::Upstream};
 
@@ -15,20 +13,6 @@ use super::{
     failure::{Failure, Kind},
     instance::{RemoteInstance, parse_digest},
 };
-
-/// Largest response for a ref. It repeats the URI and the qualifiers.
-const REF_BYTES: usize = 256 << 10;
-
-/// Largest action result: what gRPC clients accept by default.
-const RESULT_BYTES: usize = 4 << 20;
-
-/// The fields that the responses of FetchBlob and FetchDirectory have in common.
-struct Fetched {
-    status: Option<rpc::Status>,
-    uri: String,
-    digest: Option<reapi::Digest>,
-    function: i32,
-}
 
 #[async_trait]
 impl UpstreamCache for RemoteInstance {
@@ -86,16 +70,19 @@ impl RemoteInstance {
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
     ) -> Result<UpstreamRef, Failure> {
-        let request = self.fetch_request(uris, qualifiers, oldest);
-        let fetched = match kind {
-            RefKind::Blob => self.fetch_blob(&request).await?,
-            _ => self.fetch_directory(&request).await?,
-        };
+        let request = &self.fetch_request(uris, qualifiers, oldest);
+        let call = self
+            .client
+            .index
+            .call(self, self.space, |client| async move {
+                client.fetch(request, kind != RefKind::Blob).await
+            });
+        let fetched = call.await?;
         // A server that does not name the function predates all but SHA-256.
         let function = fetched.function.max(DigestFunction::Sha256 as i32);
         // A status within the response concerns the asset, and not the server.
         let is_found = fetched.status.is_none_or(|status| status.code == 0);
-        if !is_found || function != request.digest_function {
+        if !is_found || function != self.space.function as i32 {
             return Err(miss());
         }
         let uri = match &request.uris[..] {
@@ -117,7 +104,6 @@ impl RemoteInstance {
     ) -> FetchBlobRequest {
         let qualifiers = qualifiers.iter().cloned();
         FetchBlobRequest {
-            instance_name: self.instance.clone(),
             // A server that downloads the asset from its origin has to give up before this node.
             timeout: (self.client.index.lookup_timeout() / 2).try_into().ok(),
             oldest_content_accepted: oldest.map(|seconds| prost_types::Timestamp {
@@ -128,59 +114,17 @@ impl RemoteInstance {
             qualifiers: qualifiers
                 .map(|(name, value)| Qualifier { name, value })
                 .collect(),
-            digest_function: self.space.function as i32,
+            ..FetchBlobRequest::default()
         }
     }
 
-    async fn fetch_blob(&self, request: &FetchBlobRequest) -> Result<Fetched, Failure> {
-        let call = self.client.index.call(&self.via, |transport| async move {
-            let mut client = FetchClient::new(transport).max_decoding_message_size(REF_BYTES);
-            client.fetch_blob(request.clone()).await
-        });
-        let response = call.await?.into_inner();
-        Ok(Fetched {
-            status: response.status,
-            uri: response.uri,
-            digest: response.blob_digest,
-            function: response.digest_function,
-        })
-    }
-
-    async fn fetch_directory(&self, request: &FetchBlobRequest) -> Result<Fetched, Failure> {
-        let request = &FetchDirectoryRequest {
-            instance_name: request.instance_name.clone(),
-            timeout: request.timeout,
-            oldest_content_accepted: request.oldest_content_accepted,
-            uris: request.uris.clone(),
-            qualifiers: request.qualifiers.clone(),
-            digest_function: request.digest_function,
-        };
-        let call = self.client.index.call(&self.via, |transport| async move {
-            let mut client = FetchClient::new(transport).max_decoding_message_size(REF_BYTES);
-            client.fetch_directory(request.clone()).await
-        });
-        let response = call.await?.into_inner();
-        Ok(Fetched {
-            status: response.status,
-            uri: response.uri,
-            digest: response.root_directory_digest,
-            function: response.digest_function,
-        })
-    }
-
     pub(super) async fn get_result(&self, action: Digest) -> Result<ActionResult, Failure> {
-        let call = self.client.index.call(&self.via, |transport| async move {
-            let request = GetActionResultRequest {
-                instance_name: self.instance.clone(),
-                action_digest: Some(to_wire(action)),
-                digest_function: self.space.function as i32,
-                ..GetActionResultRequest::default()
-            };
-            let client = ActionCacheClient::new(transport);
-            let mut client = client.max_decoding_message_size(RESULT_BYTES);
-            client.get_action_result(request).await
-        });
-        Ok(call.await?.into_inner())
+        self.client
+            .index
+            .call(self, self.space, |client| async move {
+                client.action_result(action).await
+            })
+            .await
     }
 }
 

@@ -10,6 +10,7 @@
 //! nodes are called through `weir_replication::peer`, which never uses a proxy.
 
 mod config;
+pub mod http;
 mod proxy;
 #[cfg(test)]
 mod tests;
@@ -24,26 +25,19 @@ use std::{
 
 use anyhow::Context;
 use arc_swap::ArcSwap;
-use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Empty;
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     time::timeout,
 };
-use weir_core::task::{AbortOnDrop, spawn};
 
 pub use self::config::OutboundConfig;
 pub use self::proxy::Proxy;
 use self::proxy::ProxyRules;
 pub use self::tls::TlsClient;
-pub use self::tls::parse_cas;
 use crate::dial;
-use crate::pem::read_certificates;
+use crate::pem::read_cas;
 
 pub const USER_AGENT: &str = concat!("weir/", env!("CARGO_PKG_VERSION"));
 
@@ -90,7 +84,7 @@ impl Outbound {
             let read = proxies.read_credentials(file);
             read.with_context(|| format!("outbound.proxy_credentials: {}", file.display()))?;
         }
-        let cas = config.ca.as_deref().map(read_certificates).transpose();
+        let cas = config.ca.as_deref().map(read_cas).transpose();
         Ok(Self {
             proxies,
             proxy_resolves_downloads: config.proxy_resolves_downloads,
@@ -124,8 +118,8 @@ impl Outbound {
     }
 
     /// `true` if a download from this server leaves the name lookup to a proxy.
-    pub fn proxy_resolves_download(&self, to: Destination<'_>) -> bool {
-        self.proxy_resolves_downloads && self.proxy_to(to).is_some()
+    pub fn proxy_resolves_download(&self, host: &str, port: u16, is_tls: bool) -> bool {
+        self.proxy_resolves_downloads && self.proxy_for(host, port, is_tls).is_some()
     }
 
     /// Connects to any address of a server. A proxy resolves the name itself.
@@ -147,7 +141,7 @@ impl Outbound {
 
     /// Connects to one of these addresses of a server, of which there must be one, and to no other,
     /// not even through a proxy.
-    pub async fn connect_at(
+    async fn connect_at(
         &self,
         to: Destination<'_>,
         addresses: &[SocketAddr],
@@ -203,16 +197,4 @@ async fn within_timeout<T>(connecting: impl Future<Output = io::Result<T>>) -> i
     timeout(CONNECT_TIMEOUT, connecting)
         .await
         .map_err(timed_out)?
-}
-
-/// Sends the only request of an HTTP/1.1 connection. Dropping the handle closes the connection.
-pub async fn send(
-    socket: Box<dyn Socket>,
-    request: Request<()>,
-) -> hyper::Result<(Response<Incoming>, AbortOnDrop<()>)> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
-    // Its errors reach the response or its body.
-    let connection = AbortOnDrop(spawn(async move { drop(connection.await) }));
-    let request = request.map(|()| Empty::<Bytes>::new());
-    Ok((sender.send_request(request).await?, connection))
 }

@@ -13,7 +13,7 @@ use weir_core::text_file;
 
 use super::USER_AGENT;
 use crate::{
-    dial,
+    address, dial,
     outbound::config::{ProxyChoice, ProxyException, ProxyUrl},
 };
 
@@ -111,10 +111,7 @@ fn is_local(host: &str) -> bool {
 impl Proxy {
     /// Opens a tunnel to a name, or to an IP address without brackets. The caller limits the time.
     pub async fn tunnel(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let target = match host.contains(':') {
-            true => format!("[{host}]:{port}"),
-            false => format!("{host}:{port}"),
-        };
+        let target = address::authority(host, port);
         let explain = |error| {
             io::Error::other(format!(
                 "the proxy {self} opens no tunnel to {target}: {error}"

@@ -2,10 +2,9 @@
 
 use std::{io, sync::Arc};
 
-use anyhow::{Context, ensure};
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -24,7 +23,7 @@ pub struct TlsClient {
 }
 
 impl TlsClient {
-    pub fn http1(cas: Vec<CertificateDer<'static>>) -> anyhow::Result<Self> {
+    pub(super) fn http1(cas: Vec<CertificateDer<'static>>) -> anyhow::Result<Self> {
         Self::new(cas, None, Vec::new())
     }
 
@@ -81,21 +80,4 @@ impl TlsClient {
             .connect(name, stream)
             .await
     }
-}
-
-/// The CA certificates in PEM text, at least one; none without a text.
-pub fn parse_cas(pem: Option<&str>) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let Some(pem) = pem else {
-        return Ok(Vec::new());
-    };
-    let cas = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let cas = cas.context("the CA certificates are not valid PEM")?;
-    ensure!(
-        !cas.is_empty(),
-        "there is no CA certificate in the PEM text"
-    );
-    for ca in &cas {
-        RootCertStore::empty().add(ca.clone())?;
-    }
-    Ok(cas)
 }

@@ -30,6 +30,10 @@ use object_store::{
     path::Path,
 };
 use weir_core::{task::spawn_blocking, types::printable::printable};
+use weir_net::{
+    outbound::http::innermost,
+    retry::{Backoff, Retries},
+};
 use weir_state::archive::BucketConfig;
 
 pub use self::location::Location;
@@ -40,14 +44,14 @@ use self::{
 /// Time without a byte sent or received after which a request fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Few and quick, since a client may be waiting. A request that has stalled is not repeated.
+/// The standard retries, in the library's terms. A request that has stalled is not repeated.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(50),
-        max_backoff: Duration::from_millis(500),
-        base: 3.0,
+        init_backoff: Backoff::FIRST,
+        max_backoff: Retries::MAX_PAUSE,
+        base: 2.0,
     },
-    max_retries: 3,
+    max_retries: Retries::COUNT,
     retry_timeout: Duration::from_secs(5),
 };
 
@@ -127,7 +131,7 @@ impl Bucket {
         opened.map_err(|error| BucketError::Failed(format!("{error:#}")))
     }
 
-    /// Blocks to read credentials and CA certificates.
+    /// Blocks to read the credentials.
     fn build(config: &BucketConfig, stall_timeout: Duration) -> anyhow::Result<Self> {
         let location = Location::of(config)?;
         let transport = Transport::new(config.ca.as_deref(), stall_timeout)?;
@@ -372,11 +376,4 @@ fn failure(verb: &str, name: &str, error: &(dyn Error + 'static)) -> BucketError
         },
         _ => BucketError::Failed(text),
     }
-}
-
-fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error
 }

@@ -4,8 +4,7 @@
 //! frozen server. So a request fails when no bytes have moved for some time.
 
 use std::{
-    io,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -13,18 +12,11 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{future::BoxFuture, stream};
-use http::{Method, Response, StatusCode, Uri};
+use futures::stream;
+use http::{Method, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited, StreamBody};
-use hyper::{body::Incoming, rt::ReadBufCursor};
-use hyper_util::{
-    client::legacy::{
-        Client,
-        connect::{Connected, Connection},
-    },
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-};
+use hyper::body::Incoming;
 use object_store::{
     ClientOptions,
     client::{
@@ -37,17 +29,16 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
 };
-use weir_net::outbound::{Destination, Outbound, Socket, TlsClient, parse_cas};
-
-use super::{
-    innermost,
-    rejection::{self, Rejection},
+use weir_net::{
+    outbound::{
+        self,
+        http::{Connector, innermost},
+    },
+    pem::parse_cas,
+    retry::Backoff,
 };
 
-/// Amazon closes idle connections after about 20 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-
-const MAX_IDLE_CONNECTIONS: usize = 32;
+use super::rejection::{self, Rejection};
 
 /// Bytes of an upload that count as progress. hyper would take a whole pack at once.
 const STEP_BYTES: usize = 64 << 10;
@@ -58,8 +49,7 @@ const MAX_REJECTION_BYTES: usize = 64 << 10;
 /// Longest page of a listing: 1,000 objects with the longest names take 2 MiB.
 const MAX_LISTING_BYTES: usize = 16 << 20;
 
-/// Pauses between the attempts of a throttled request.
-const FIRST_THROTTLE_PAUSE: Duration = Duration::from_millis(200);
+/// Longest pause between the attempts of a throttled request.
 const LONGEST_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A throttled request is repeated for this many stall timeouts.
@@ -67,7 +57,7 @@ const THROTTLE_FACTOR: u32 = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
-    client: Client<Dialer, Upload>,
+    client: outbound::http::HttpClient<Upload>,
     stall_timeout: Duration,
     throttle_patience: Duration,
     /// The last time that a request was throttled. A blocking mutex: never held across an await.
@@ -75,13 +65,8 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    /// Blocks to read the system's CA certificates, unless `ca` replaces them.
     pub(super) fn new(ca: Option<&str>, stall_timeout: Duration) -> anyhow::Result<Self> {
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-            .build(Dialer(TlsClient::http1(parse_cas(ca)?)?));
+        let client = outbound::http::HttpClient::new(Connector::trusting(&parse_cas(ca)?));
         Ok(Self {
             client,
             stall_timeout,
@@ -100,11 +85,11 @@ impl Transport {
     async fn send(&self, request: HttpRequest) -> Result<Response<Incoming>, HttpError> {
         let host = request.uri().authority().map(ToString::to_string);
         let progress = Arc::new(Notify::new());
-        let mut response = self.client.request(request.map(|body| Upload {
+        let mut response = pin!(self.client.send(request.map(|body| Upload {
             body,
             rest: Bytes::new(),
             progress: Arc::clone(&progress),
-        }));
+        })));
         let response = loop {
             tokio::select! {
                 response = &mut response => break response,
@@ -113,15 +98,12 @@ impl Transport {
                 }
             }
         };
-        response.map_err(|error| {
-            let (host, cause) = (host.unwrap_or_default(), innermost(&error));
-            match error.is_connect() {
-                true => problem(
-                    HttpErrorKind::Connect,
-                    format!("no connection to {host}: {cause}"),
-                ),
-                false => interrupted(cause),
-            }
+        response.map_err(|error| match error.is_connect {
+            true => problem(
+                HttpErrorKind::Connect,
+                format!("no connection to {}: {error}", host.unwrap_or_default()),
+            ),
+            false => interrupted(&error),
         })
     }
 
@@ -148,7 +130,7 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     /// Turns error responses into errors here, since the library would quote their bodies.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (started, mut pause) = (Instant::now(), FIRST_THROTTLE_PAUSE);
+        let (started, mut backoff) = (Instant::now(), Backoff::up_to(LONGEST_THROTTLE_PAUSE));
         loop {
             let (mut head, body) = self.send(request.clone()).await?.into_parts();
             let body = self.watch(body);
@@ -168,8 +150,7 @@ impl HttpService for Transport {
             if rejection::is_throttling(status, &body) && started.elapsed() < self.throttle_patience
             {
                 *self.throttled.lock() = Some(Instant::now());
-                sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-                pause = LONGEST_THROTTLE_PAUSE.min(pause * 2);
+                sleep(backoff.next_pause()).await;
                 continue;
             }
             let rejection = Rejection {
@@ -256,73 +237,5 @@ impl Body for Upload {
 
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(self.rest.len() as u64 + self.body.size_hint().lower())
-    }
-}
-
-/// Opens the connections of the pool.
-#[derive(Clone)]
-struct Dialer(TlsClient);
-
-impl Dialer {
-    async fn dial(self, uri: Uri) -> io::Result<Stream> {
-        let is_tls = uri.scheme_str() == Some("https");
-        let to = Destination {
-            host: uri.host().unwrap_or_default(),
-            port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
-            tls: is_tls.then_some(&self.0),
-        };
-        let socket = Outbound::current().connect(to).await?;
-        Ok(Stream(TokioIo::new(socket)))
-    }
-}
-
-impl tower::Service<Uri> for Dialer {
-    type Response = Stream;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Stream>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        Box::pin(self.clone().dial(uri))
-    }
-}
-
-/// A socket with the traits that the pool requires.
-struct Stream(TokioIo<Box<dyn Socket>>);
-
-impl Connection for Stream {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl hyper::rt::Read for Stream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: ReadBufCursor<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl hyper::rt::Write for Stream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }

@@ -8,13 +8,12 @@ use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http::{
     Request, StatusCode, Uri,
-    header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT},
+    header::{ACCEPT, AUTHORIZATION},
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
-use weir_core::task::spawn_blocking;
-use weir_net::outbound::{self, Destination, Outbound, TlsClient};
+use weir_net::outbound::http::Connector;
 
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,9 +25,6 @@ const MAX_BYTES: usize = 256 << 10;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SecureUrl {
     uri: Uri,
-    /// Without the brackets of an IPv6 address.
-    host: String,
-    is_tls: bool,
 }
 
 impl SecureUrl {
@@ -43,15 +39,15 @@ impl SecureUrl {
         if authority.port().is_none() && authority.as_str() != authority.host() {
             return Err("expected a port from 1 to 65535");
         }
-        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        // Access rules contain these URLs, so every version must accept the same ones.
+        let host = authority.host().trim_matches(['[', ']']);
         let is_loopback =
             host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let is_tls = match uri.scheme_str() {
-            Some("https") => true,
-            Some("http") if is_loopback => false,
-            _ => return Err(expected),
-        };
-        Ok(Self { uri, host, is_tls })
+        match uri.scheme_str() {
+            Some("https") => Ok(Self { uri }),
+            Some("http") if is_loopback => Ok(Self { uri }),
+            _ => Err(expected),
+        }
     }
 
     pub(super) fn with_query(&self) -> String {
@@ -75,28 +71,13 @@ impl SecureUrl {
         cas: &[CertificateDer<'static>],
         bearer: Option<&str>,
     ) -> anyhow::Result<Bytes> {
-        let port = self
-            .uri
-            .port_u16()
-            .unwrap_or(if self.is_tls { 443 } else { 80 });
-        let cas = cas.to_vec();
-        let tls = match self.is_tls {
-            true => Some(spawn_blocking(|| TlsClient::http1(cas)).await??),
-            false => None,
-        };
-        let (host, tls) = (&*self.host, tls.as_ref());
-        let socket = Outbound::current()
-            .connect(Destination { host, port, tls })
-            .await?;
-        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
-        let mut request = Request::get(path)
-            .header(HOST, self.uri.authority().map_or("", |host| host.as_str()))
-            .header(ACCEPT, "application/json")
-            .header(USER_AGENT, outbound::USER_AGENT);
+        let mut request = Request::get(&self.uri).header(ACCEPT, "application/json");
         if let Some(token) = bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        let (response, _connection) = outbound::send(socket, request.body(())?).await?;
+        let response = Connector::trusting(cas)
+            .send_once(request.body(())?)
+            .await?;
         let status = response.status();
         ensure!(
             !status.is_redirection(),

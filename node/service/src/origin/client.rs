@@ -8,18 +8,15 @@ use std::{
 
 use http::{
     HeaderValue, Request, Response, StatusCode,
-    header::{ACCEPT, ACCEPT_ENCODING, HOST, LOCATION, USER_AGENT},
+    header::{ACCEPT, ACCEPT_ENCODING, LOCATION},
 };
 use hyper::body::Incoming;
-use tokio::{sync::OnceCell, time::timeout};
+use tokio::time::timeout;
 use url::{Host, Position, Url};
-use weir_core::{
-    task::{AbortOnDrop, spawn_blocking},
-    types::printable::printable,
-};
+use weir_core::types::printable::printable;
 use weir_net::{
     dial,
-    outbound::{self, Destination, Outbound, Socket, TlsClient},
+    outbound::{Outbound, http::Connector},
 };
 
 use super::{
@@ -33,13 +30,11 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Reply {
     pub(super) response: Response<Incoming>,
     pub(super) is_tls: bool,
-    _connection: AbortOnDrop<()>,
 }
 
 #[derive(Default)]
 pub(super) struct Client {
-    /// Made on first use: most nodes never need the system's certificates.
-    tls: OnceCell<TlsClient>,
+    connector: Connector,
 }
 
 impl Client {
@@ -48,16 +43,15 @@ impl Client {
         loop {
             let url = hop.url();
             let request = request(&hop, location).map_err(|error| unreachable(url, error))?;
-            let socket = self.connect(&hop, guard).await?;
-            let sent = timeout(STALL, outbound::send(socket, request)).await;
+            let connector = self.connector(&hop, guard).await?;
+            let sent = timeout(STALL, connector.send_once(request)).await;
             let sent = sent.map_err(|_| Failure::Stalled)?;
-            let (response, connection) = sent.map_err(|error| unreachable(url, error))?;
+            let response = sent.map_err(|error| unreachable(url, error))?;
             match response.status() {
                 StatusCode::OK => {
                     return Ok(Reply {
                         response,
                         is_tls: is_tls(url),
-                        _connection: connection,
                     });
                 }
                 status if matches!(status.as_u16(), 301..=303 | 307 | 308) => {
@@ -70,28 +64,16 @@ impl Client {
         }
     }
 
-    async fn connect(&self, hop: &Hop, guard: &Guard) -> Result<Box<dyn Socket>, Failure> {
+    async fn connector(&self, hop: &Hop, guard: &Guard) -> Result<Connector, Failure> {
         let url = hop.url();
-        let tls = match is_tls(url) {
-            true => Some(self.tls().await.map_err(|it| unreachable(url, it))?),
-            false => None,
-        };
-        let to = Destination {
-            host: url.host_str().ok_or(Failure::NotAllowed)?,
-            port: url.port_or_known_default().unwrap_or_default(),
-            tls,
-        };
-        let outbound = Outbound::current();
-        let socket = match outbound.proxy_resolves_download(to) {
-            true => outbound.connect(to).await,
-            false => outbound.connect_at(to, &resolve(hop, guard).await?).await,
-        };
-        socket.map_err(|error| unreachable(url, error))
-    }
-
-    async fn tls(&self) -> anyhow::Result<&TlsClient> {
-        let load = || async { spawn_blocking(|| TlsClient::http1(Vec::new())).await? };
-        self.tls.get_or_try_init(load).await
+        let host = url.host_str().ok_or(Failure::NotAllowed)?;
+        let port = url.port_or_known_default().unwrap_or_default();
+        Ok(
+            match Outbound::current().proxy_resolves_download(host, port, is_tls(url)) {
+                true => self.connector.clone(),
+                false => self.connector.only_to(resolve(hop, guard).await?),
+            },
+        )
     }
 }
 
@@ -118,8 +100,8 @@ async fn resolve(hop: &Hop, guard: &Guard) -> Result<Vec<SocketAddr>, Failure> {
 
 fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
     let url = hop.url();
-    let mut request = Request::get(&url[Position::BeforePath..Position::AfterQuery])
-        .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
+    let without_user = &url[Position::BeforeHost..Position::AfterQuery];
+    let mut request = Request::get(format!("{}://{without_user}", url.scheme()))
         .header(ACCEPT_ENCODING, "identity")
         .body(())?;
     let headers = request.headers_mut();
@@ -128,11 +110,9 @@ fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
             headers.append(name, value.clone());
         }
     }
-    for (name, default) in [(ACCEPT, "*/*"), (USER_AGENT, outbound::USER_AGENT)] {
-        headers
-            .entry(name)
-            .or_insert(HeaderValue::from_static(default));
-    }
+    headers
+        .entry(ACCEPT)
+        .or_insert(HeaderValue::from_static("*/*"));
     Ok(request)
 }
 

@@ -6,8 +6,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use weir_admin::archive::{ENVIRONMENT, INSTANCE_METADATA};
 use weir_archive::bucket::Location;
-use weir_core::text_file;
-use weir_net::outbound;
+use weir_net::pem;
 use weir_state::archive::{BucketConfig, CredentialSource};
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -104,17 +103,7 @@ fn chosen<'a>(given: &'a Option<String>, current: Option<&'a str>) -> Option<&'a
 
 /// The certificates of a PEM file, without any private key in it: they become agreed state.
 fn read_ca(file: &str) -> anyhow::Result<String> {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-    let text = text_file::read(Path::new(file))?;
-    let mut pem = String::new();
-    for block in text.split(BEGIN).skip(1) {
-        let (body, _) = block.split_once(END).context("a certificate has no end")?;
-        let lines: Vec<_> = body.split_whitespace().collect();
-        pem += &format!("{BEGIN}\n{}\n{END}\n", lines.join("\n"));
-    }
-    outbound::parse_cas(Some(&pem))?;
-    Ok(pem)
+    Ok(pem::encode(&pem::read_cas(Path::new(file))?))
 }
 
 #[cfg(test)]

@@ -1,15 +1,10 @@
 //! The address of a node, as it is given to any command.
 
-use std::{
-    convert::Infallible,
-    fmt,
-    net::{IpAddr, Ipv6Addr},
-    str::FromStr,
-};
+use std::{convert::Infallible, fmt, str::FromStr};
 
-use anyhow::{Context, bail, ensure};
-use http::uri::Authority;
+use anyhow::{Context, bail};
 use percent_encoding::percent_decode_str;
+use weir_net::address;
 
 /// An address as it was typed. It is parsed only on use, and shown without the password that it
 /// may have: clap would repeat a value that it rejects.
@@ -66,64 +61,42 @@ impl Address {
 
     fn endpoint(&self, default_port: u16) -> anyhow::Result<Endpoint> {
         let (scheme, userinfo, rest) = self.parts();
-        let (scheme, default_port) = match scheme.map(str::to_lowercase).as_deref() {
+        let (scheme, default_port) = match scheme.map(|name| (name, address::scheme(name))) {
             None => (Scheme::Unstated, default_port),
-            Some("http" | "grpc") => (Scheme::Plain, 80),
-            Some("https" | "grpcs") => (Scheme::Tls, 443),
-            Some(other) => bail!(
+            Some((_, Some((false, port)))) => (Scheme::Plain, port),
+            Some((_, Some((true, port)))) => (Scheme::Tls, port),
+            Some((other, None)) => bail!(
                 "the scheme {other:?} is unknown; use https or grpcs for TLS, http or grpc for \
                  plain text"
             ),
         };
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        let (host, port) = host_and_port(authority)?;
+        let (host, port) = address::host_and_port(authority)?;
         let password = userinfo.and_then(|userinfo| Some(userinfo.split_once(':')?.1));
         Ok(Endpoint {
             scheme,
-            host,
+            host: if host.is_empty() {
+                "127.0.0.1".into()
+            } else {
+                host
+            },
             port: port.unwrap_or(default_port),
             token: password.map(|text| percent_decode_str(text).decode_utf8_lossy().into()),
         })
     }
 }
 
-fn host_and_port(text: &str) -> anyhow::Result<(String, Option<u16>)> {
-    ensure!(
-        text.parse::<Ipv6Addr>().is_err(),
-        "an IPv6 address needs brackets, as in [::1]:8980"
-    );
-    ensure!(!text.is_empty(), "the host is missing");
-    let authority: Authority = text.parse().context("the host is not valid")?;
-    let port = match text[authority.host().len()..].strip_prefix(':') {
-        Some(port) => {
-            let number = port.parse().ok().filter(|number| *number > 0);
-            Some(number.with_context(|| format!("the port {port:?} is not from 1 to 65535"))?)
-        }
-        None => None,
-    };
-    let host = match authority.host().trim_matches(['[', ']']) {
-        "" => "127.0.0.1",
-        host => host,
-    };
-    Ok((host.into(), port))
-}
-
 impl Endpoint {
     /// `true` if what is sent there stays on this machine.
     pub(in crate::cli) fn is_loopback(&self) -> bool {
-        let address = self.host.parse::<IpAddr>();
-        self.host.eq_ignore_ascii_case("localhost")
-            || address.is_ok_and(|address| address.to_canonical().is_loopback())
+        address::is_loopback(&self.host)
     }
 }
 
 /// `host:port`.
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
+        f.write_str(&address::authority(&self.host, self.port))
     }
 }
 

@@ -9,10 +9,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
+use rustls::{ClientConfig, pki_types::CertificateDer};
 use weir_auth::tls::read_identity;
 use weir_core::text_file;
-use weir_net::{outbound::TlsClient, pem::read_certificates};
+use weir_net::{outbound::TlsClient, pem::read_cas, token::clean_token};
 
 /// An empty value counts as unset, because CI systems expand a missing secret to that.
 #[derive(Args, Clone, Default)]
@@ -111,26 +111,6 @@ impl CredentialArgs {
     }
 }
 
-/// Removes what comes along when a token is copied: white space, quotes, `Bearer`.
-pub(in crate::cli) fn clean_token(text: &str) -> anyhow::Result<String> {
-    let around = |c: char| c.is_whitespace() || "\u{feff}\"'".contains(c);
-    let text = text.trim_matches(around);
-    let token = match text.split_once(' ') {
-        Some((word, rest)) if word.eq_ignore_ascii_case("bearer") => rest.trim_matches(around),
-        _ => text,
-    };
-    ensure!(!token.is_empty(), "the token is empty");
-    ensure!(
-        !token.contains('\n'),
-        "the token has several lines; expected the token alone"
-    );
-    ensure!(
-        token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
-        "the token has invalid characters"
-    );
-    Ok(token.into())
-}
-
 /// Rejects a file with a private key: the `ca.pem` of a data directory would work, and people would
 /// hand it out.
 fn read_ca(ca: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
@@ -140,14 +120,7 @@ fn read_ca(ca: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
          --print-ca` prints, or use the ca.pem of `weir certs`",
         ca.display()
     );
-    let cas = read_certificates(ca)?;
-    let (usable, _) = RootCertStore::empty().add_parsable_certificates(cas.clone());
-    ensure!(
-        usable > 0,
-        "the certificates in {} are damaged",
-        ca.display()
-    );
-    Ok(cas)
+    Ok(read_cas(ca)?)
 }
 
 #[cfg(test)]
@@ -157,31 +130,6 @@ mod tests {
     use weir_auth::tls::ClusterCa;
 
     use super::*;
-
-    #[test]
-    fn a_token_is_read_as_people_copy_it() {
-        for text in [
-            "s3cret",
-            " s3cret\r\n",
-            "\u{feff}s3cret\n",
-            "Bearer s3cret",
-            "bearer  s3cret\n",
-            "\"s3cret\"",
-        ] {
-            assert_eq!(clean_token(text).unwrap(), "s3cret", "{text:?}");
-        }
-        for (text, cause) in [
-            ("\n", "empty"),
-            ("s3cret\nmore", "several lines"),
-            ("\x1b[1ms3cret", "characters"),
-        ] {
-            let error = clean_token(text).unwrap_err().to_string();
-            assert!(
-                error.contains(cause) && !error.contains("s3cret"),
-                "{error}"
-            );
-        }
-    }
 
     #[test]
     fn a_ca_with_its_private_key_is_refused() {

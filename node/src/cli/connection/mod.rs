@@ -21,12 +21,10 @@ use tonic::{
     transport::{self, Channel},
 };
 use tower::Service;
+use weir_net::token::clean_token;
 
+pub(super) use self::address::{Address, Endpoint, Scheme};
 use self::dial::{DialError, Stream};
-pub(super) use self::{
-    address::{Address, Endpoint, Scheme},
-    credentials::clean_token,
-};
 pub use self::{
     credentials::CredentialArgs,
     dialer::{Dialer, DialerError},

@@ -7,15 +7,8 @@ use bytes::Bytes;
 use rand::RngCore;
 use tonic::{Code, Status};
 use weir_core::{Digest, DigestFunction};
-use weir_proto::{
-    asset::{FetchBlobRequest, fetch_client::FetchClient},
-    reapi::{
-        BatchReadBlobsRequest, BatchUpdateBlobsRequest, batch_update_blobs_request,
-        compressor::Value as Compressor,
-        content_addressable_storage_client::ContentAddressableStorageClient as Cas,
-    },
-};
-use weir_reapi::digest;
+use weir_proto::{asset::FetchBlobRequest, reapi::compressor::Value as Compressor};
+use weir_reapi::client::Client;
 
 use super::report::{Failed, Report};
 use crate::cli::{
@@ -173,63 +166,50 @@ impl Calls<'_> {
         Ok(())
     }
 
+    fn cache(&self) -> Client {
+        let mut cache = Client::new(self.connection.clone(), &self.client.instance);
+        cache.function = Some(DigestFunction::Sha256);
+        cache.without_retries()
+    }
+
     async fn write(&self, blob: &Bytes) -> anyhow::Result<()> {
-        let request = BatchUpdateBlobsRequest {
-            instance_name: self.client.instance.clone(),
-            requests: vec![batch_update_blobs_request::Request {
-                digest: Some(digest(blob)),
-                data: blob.clone(),
-                compressor: Compressor::Identity as i32,
-            }],
-            digest_function: DigestFunction::Sha256 as i32,
-        };
-        let mut cas = Cas::new(self.connection.clone());
-        let response = cas.batch_update_blobs(request).await.map_err(advise)?;
-        let response = response.into_inner().responses.pop();
-        let status = response.context("the response is empty")?.status;
-        match status.filter(|status| status.code != Code::Ok as i32) {
-            Some(status) => Err(advise(Status::new(status.code.into(), status.message))),
-            None => Ok(()),
-        }
+        let written = self
+            .cache()
+            .write_batch(&[(Digest::of(blob), blob.clone())])
+            .await;
+        written
+            .and_then(|it| it.into_values().collect())
+            .map_err(advise)
     }
 
     /// The bytes that the cache has under the digest of a blob; none for a miss.
     async fn read(&self, blob: &Bytes, compressor: Compressor) -> anyhow::Result<Option<Bytes>> {
-        let request = BatchReadBlobsRequest {
-            instance_name: self.client.instance.clone(),
-            digests: vec![digest(blob)],
-            acceptable_compressors: vec![compressor as i32],
-            digest_function: DigestFunction::Sha256 as i32,
-        };
-        let mut cas = Cas::new(self.connection.clone());
-        let response = cas.batch_read_blobs(request).await.map_err(advise)?;
-        let response = response.into_inner().responses.pop();
-        let response = response.context("the response is empty")?;
-        let status = response.status.unwrap_or_default();
-        match Code::from(status.code) {
-            Code::Ok if compressor == Compressor::Zstd => {
+        let read = self
+            .cache()
+            .read_batch(&[Digest::of(blob)], Some(compressor))
+            .await;
+        let read = read.map_err(advise)?.into_values().next();
+        match read.context("the response is empty")? {
+            Ok(read) if compressor == Compressor::Zstd => {
                 ensure!(
-                    response.compressor == compressor as i32,
+                    read.compressor == compressor as i32,
                     "the response is not compressed; set api.compression on all nodes"
                 );
-                let plain = zstd::bulk::decompress(&response.data, BLOB_BYTES)?;
-                Ok(Some(plain.into()))
+                Ok(Some(zstd::bulk::decompress(&read.data, BLOB_BYTES)?.into()))
             }
-            Code::Ok => Ok(Some(response.data)),
-            Code::NotFound => Ok(None),
-            code => Err(advise(Status::new(code, status.message))),
+            Ok(read) => Ok(Some(read.data)),
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            Err(status) => Err(advise(status)),
         }
     }
 
     /// BuildStream's index: a proxy may pass on the CAS and not this service.
     async fn look_up_ref(&self) -> anyhow::Result<()> {
         let request = FetchBlobRequest {
-            instance_name: self.client.instance.clone(),
             uris: vec![format!("urn:weir:doctor:{:x}", rand::random::<u128>())],
             ..FetchBlobRequest::default()
         };
-        let mut fetch = FetchClient::new(self.connection.clone());
-        match fetch.fetch_blob(request).await {
+        match self.cache().fetch(&request, false).await {
             Err(status) if status.code() != Code::NotFound => Err(advise(status)),
             _ => Ok(()),
         }
@@ -241,10 +221,6 @@ fn new_blob() -> Bytes {
     let mut blob = vec![0; BLOB_BYTES];
     rand::rng().fill_bytes(&mut blob[..BLOB_BYTES / 4]);
     blob.into()
-}
-
-fn digest(blob: &[u8]) -> weir_proto::reapi::Digest {
-    digest::to_wire(Digest::of(blob))
 }
 
 async fn in_time<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

@@ -10,6 +10,7 @@ use std::{fs, path::PathBuf, process::ExitCode};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use weir_reapi::client::Client;
 
 use self::{
     layout::{ImportItem, Walk},
@@ -70,10 +71,8 @@ impl Import {
         let dir = &self.dir;
         fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         let uploader = Uploader {
-            connection: self.client.connect(&self.url).await?,
+            client: Client::new(self.client.connect(&self.url).await?, &self.client.instance),
             url: self.url.clone(),
-            instance: self.client.instance.clone(),
-            function: None,
         };
         let mut imported = Imported::default();
         let refs = match dir.join(export::REFS).exists() {
@@ -130,7 +129,7 @@ impl Import {
                 }
                 Err(error) => {
                     let path = file.path.display().to_string();
-                    failed_refs.push(FailedRef::report(&uploader.instance, &path, &error));
+                    failed_refs.push(FailedRef::report(&uploader.client.instance, &path, &error));
                     None
                 }
             },

@@ -11,17 +11,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{Digest, clock::unix_now, task::spawn_blocking};
 use weir_proto::{
-    asset::{
-        FetchBlobRequest, FetchDirectoryRequest, PushBlobRequest, PushDirectoryRequest,
-        fetch_client::FetchClient, push_client::PushClient,
-    },
+    asset::{FetchBlobRequest, PushBlobRequest, PushDirectoryRequest, push_client::PushClient},
     buildstream::v2::{
         GetReferenceRequest, UpdateReferenceRequest,
         reference_storage_client::ReferenceStorageClient,
     },
     reapi,
 };
-use weir_reapi::digest::to_wire;
+use weir_reapi::{client::Transport, digest::to_wire};
 use weir_state::refs::RefKind;
 
 use super::{
@@ -56,10 +53,8 @@ impl Uploader {
         for found in refs {
             // An error recurs when the ref is set, and is reported then.
             let closure = found.objects.closure(&found.saved).unwrap_or_default();
-            let Self {
-                instance, function, ..
-            } = self.for_ref(found);
-            let place = places.entry((instance, function));
+            let client = self.for_ref(found).client;
+            let place = places.entry((client.instance, client.function));
             let (_, blobs) = place.or_insert_with(|| (found, BTreeSet::new()));
             blobs.extend(closure.optional);
             blobs.extend(needed_by_clients(found, closure.needed));
@@ -88,7 +83,7 @@ impl Uploader {
             .map(async |found| {
                 let uploader = self.for_ref(&found);
                 let outcome = uploader.set_ref(&found).await?;
-                anyhow::Ok((uploader.instance, found.saved.uri, outcome))
+                anyhow::Ok((uploader.client.instance, found.saved.uri, outcome))
             })
             .buffered(REFS_AT_ONCE);
         let mut progress = ProgressLine::default();
@@ -114,9 +109,9 @@ impl Uploader {
     fn for_ref(&self, found: &FoundRef) -> Self {
         let mut uploader = self.clone();
         if let Some(instance) = &found.exported_from {
-            uploader.function = Some(found.saved.target.space.function);
-            if uploader.instance.is_empty() {
-                uploader.instance.clone_from(instance);
+            uploader.client.function = Some(found.saved.target.space.function);
+            if uploader.client.instance.is_empty() {
+                uploader.client.instance.clone_from(instance);
             }
         }
         uploader
@@ -172,12 +167,23 @@ impl Uploader {
     }
 
     async fn push(&self, found: &FoundRef, closure: &Closure) -> Result<(), Status> {
+        self.client
+            .call(|transport| self.push_once(transport, found, closure))
+            .await
+    }
+
+    async fn push_once(
+        &self,
+        transport: Transport,
+        found: &FoundRef,
+        closure: &Closure,
+    ) -> Result<(), Status> {
         let wires = |digests: &[Digest]| digests.iter().copied().map(to_wire).collect();
-        let (instance_name, uris) = (self.instance.clone(), vec![found.saved.uri.clone()]);
+        let (instance_name, uris) = (self.client.instance.clone(), vec![found.saved.uri.clone()]);
         let (qualifiers, expire_at) = (found.qualifiers.clone(), found.expire_at);
         let target = Some(to_wire(found.saved.target));
-        let digest_function = self.function.map_or(0, |function| function as i32);
-        let mut client = PushClient::new(self.connection.clone());
+        let digest_function = self.client.digest_function();
+        let mut client = PushClient::new(transport.clone());
         match found.saved.kind {
             RefKind::Blob => {
                 let request = PushBlobRequest {
@@ -206,7 +212,7 @@ impl Uploader {
                 client.push_directory(request).await.map(drop)
             }
             RefKind::BuildStream1 => {
-                let mut client = ReferenceStorageClient::new(self.connection.clone());
+                let mut client = ReferenceStorageClient::new(transport);
                 let request = UpdateReferenceRequest {
                     instance_name,
                     keys: uris,
@@ -219,41 +225,28 @@ impl Uploader {
 
     /// The target that clients get for a ref; none for a miss.
     async fn fetch(&self, found: &FoundRef) -> Result<Option<reapi::Digest>, Status> {
-        let (instance_name, uri) = (self.instance.clone(), found.saved.uri.clone());
-        let qualifiers = found.qualifiers.clone();
-        let digest_function = self.function.map_or(0, |function| function as i32);
-        let mut client = FetchClient::new(self.connection.clone());
+        let uri = &found.saved.uri;
         let fetched = match found.saved.kind {
-            RefKind::Blob => {
+            RefKind::BuildStream1 => {
+                let response = self.client.call(|transport| async move {
+                    let (instance_name, key) = (self.client.instance.clone(), uri.clone());
+                    ReferenceStorageClient::new(transport)
+                        .get_reference(GetReferenceRequest { instance_name, key })
+                        .await
+                });
+                response.await.map(|it| it.into_inner().digest)
+            }
+            kind => {
                 let request = FetchBlobRequest {
-                    instance_name,
-                    uris: vec![uri],
-                    qualifiers,
-                    digest_function,
+                    uris: vec![uri.clone()],
+                    qualifiers: found.qualifiers.clone(),
                     ..FetchBlobRequest::default()
                 };
-                let response = client.fetch_blob(request).await;
-                response.map(|it| it.into_inner().blob_digest)
-            }
-            RefKind::Directory => {
-                let request = FetchDirectoryRequest {
-                    instance_name,
-                    uris: vec![uri],
-                    qualifiers,
-                    digest_function,
-                    ..FetchDirectoryRequest::default()
-                };
-                let response = client.fetch_directory(request).await;
-                response.map(|it| it.into_inner().root_directory_digest)
-            }
-            RefKind::BuildStream1 => {
-                let mut client = ReferenceStorageClient::new(self.connection.clone());
-                let request = GetReferenceRequest {
-                    instance_name,
-                    key: uri,
-                };
-                let response = client.get_reference(request).await;
-                response.map(|it| it.into_inner().digest)
+                let fetched = self
+                    .client
+                    .fetch(&request, kind == RefKind::Directory)
+                    .await;
+                fetched.map(|it| it.digest)
             }
         };
         match fetched {

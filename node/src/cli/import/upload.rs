@@ -1,7 +1,7 @@
 //! Uploads the files of blobs that the cluster lacks.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashSet,
     fs::File,
     io::{self, Read},
 };
@@ -11,25 +11,16 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use weir_core::{Digest, DigestFunction, task::spawn_blocking};
-use weir_proto::{
-    bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
-    reapi::{
-        BatchUpdateBlobsRequest, FindMissingBlobsRequest, batch_update_blobs_request,
-        content_addressable_storage_client::ContentAddressableStorageClient,
-    },
-};
-use weir_reapi::digest::to_wire;
+use weir_core::{Digest, task::spawn_blocking};
+use weir_proto::bytestream::WriteRequest;
+use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
 
 use super::{layout::BlobFile, totals::Sum};
 use crate::cli::{
     admin_client,
-    connection::{Address, Connection, explain},
+    connection::{Address, explain},
     terminal::{ProgressLine, note},
 };
-
-/// Digests in one FindMissingBlobs call: less than 1 MiB.
-const ASKED_AT_ONCE: usize = 10_000;
 
 /// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
 /// [`GROUP_BLOBS`] of them.
@@ -82,11 +73,8 @@ type Outcome = Option<Result<(), Status>>;
 
 #[derive(Clone)]
 pub(super) struct Uploader {
-    pub(super) connection: Connection,
+    pub(super) client: Client,
     pub(super) url: Address,
-    pub(super) instance: String,
-    /// Of the blobs; none for the default of the instance.
-    pub(super) function: Option<DigestFunction>,
 }
 
 impl Uploader {
@@ -112,19 +100,10 @@ impl Uploader {
 
     /// Those of the blobs that the cluster lacks.
     pub(super) async fn find_missing(&self, blobs: &[Digest]) -> anyhow::Result<HashSet<Digest>> {
-        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
         let mut missing = HashSet::new();
-        for blobs in blobs.chunks(ASKED_AT_ONCE) {
-            let request = FindMissingBlobsRequest {
-                instance_name: self.instance.clone(),
-                blob_digests: blobs.iter().copied().map(to_wire).collect(),
-                digest_function: self.function.map_or(0, |function| function as i32),
-            };
-            let response = cas.find_missing_blobs(request).await;
-            let response = response.map_err(|status| explain(&self.url, status))?;
-            let digests = response.into_inner().missing_blob_digests.into_iter();
-            let hashes: HashSet<String> = digests.map(|digest| digest.hash).collect();
-            missing.extend(blobs.iter().filter(|it| hashes.contains(&it.hash_hex())));
+        for blobs in blobs.chunks(MAX_CALL_DIGESTS) {
+            let found = self.client.find_missing(blobs).await;
+            missing.extend(found.map_err(|status| explain(&self.url, status))?);
         }
         Ok(missing)
     }
@@ -171,61 +150,36 @@ impl Uploader {
                 match blob.open().and_then(|mut file| file.read_to_end(&mut data)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => None,
                     Err(error) => Some(Err(error)),
-                    Ok(_) => Some(Ok(batch_update_blobs_request::Request {
-                        digest: Some(to_wire(blob.digest)),
-                        data: data.into(),
-                        ..batch_update_blobs_request::Request::default()
-                    })),
+                    Ok(_) => Some(Ok((blob.digest, Bytes::from(data)))),
                 }
             });
             requests.collect::<io::Result<Vec<_>>>()
         });
-        let request = BatchUpdateBlobsRequest {
-            instance_name: self.instance.clone(),
-            requests: reading.await??,
-            digest_function: self.function.map_or(0, |function| function as i32),
-        };
-        let mut cas = ContentAddressableStorageClient::new(self.connection.clone());
-        let answer = cas.batch_update_blobs(request).await;
-        let answers = answer.map_err(admin_client::explain)?.into_inner();
-        let answers = answers.responses.into_iter().map(|answer| {
-            let status = answer.status.unwrap_or_default();
-            let outcome = match status.code {
-                0 => Ok(()),
-                code => Err(Status::new(Code::from(code), status.message)),
-            };
-            (answer.digest.unwrap_or_default().hash, outcome)
-        });
-        let mut answers: HashMap<String, _> = answers.collect();
-        let hashes = group.iter().map(|blob| blob.digest.hash_hex());
-        Ok(hashes.map(|hash| answers.remove(&hash)).collect())
+        let written = self.client.write_batch(&reading.await??).await;
+        let mut outcomes = written.map_err(admin_client::explain)?;
+        Ok(group.iter().map(|it| outcomes.remove(&it.digest)).collect())
     }
 
     async fn stream(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
-        let digest = &blob.digest;
-        let prefix = match &*self.instance {
-            "" => String::new(),
-            instance => format!("{instance}/"),
-        };
-        let function = self
-            .function
-            .map_or_else(String::new, |it| format!("{}/", it.name()));
-        let upload: u64 = rand::random();
-        let name = format!(
-            "{prefix}uploads/{upload:x}/blobs/{function}{}/{}",
-            digest.hash_hex(),
-            digest.size
-        );
+        let is_transient = |it: &anyhow::Result<Outcome>| matches!(it, Ok(Some(written)) if is_interrupted(written));
+        self.client
+            .retries
+            .clone()
+            .run(|| self.stream_once(blob), is_transient)
+            .await
+    }
+
+    async fn stream_once(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
+        let name = self.client.upload_name(blob.digest);
         let (messages, received) = mpsc::channel(2);
         let blob = blob.clone();
         let reading = spawn_blocking(move || send(&blob, &name, &messages));
-        let mut client = ByteStreamClient::new(self.connection.clone());
-        let written = client.write(ReceiverStream::new(received)).await;
+        let written = self.client.write(ReceiverStream::new(received)).await;
         match reading.await? {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // Nobody has listened to the end: the answer says why.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-            _ => Ok(Some(written.map(drop))),
+            _ => Ok(Some(written)),
         }
     }
 }

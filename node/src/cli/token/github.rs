@@ -7,18 +7,13 @@ use clap::Args;
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
-use tokio::time::sleep;
 use weir_auth::access::https::SecureUrl;
 use weir_core::clock::unix_now;
-
-use crate::cli::connection::clean_token;
+use weir_net::{retry::Retries, token::clean_token};
 
 /// Variables that the runner sets in a job with the permission `id-token: write`.
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const SECRET_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
-
-/// Pauses before the second and third attempt. Bazel gives a credential helper ten seconds.
-const PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 /// Seconds that GitHub's tokens last, assumed for one that does not say.
 const USUAL_LIFETIME: u64 = 300;
@@ -71,15 +66,11 @@ impl Github {
         Ok(Some(Self { url, secret }))
     }
 
-    /// Requests a token, in up to three attempts.
+    /// Requests a token, with retries. Bazel gives a credential helper ten seconds.
     pub(in crate::cli) async fn token(&self) -> anyhow::Result<JobToken> {
-        for pause in PAUSES {
-            match self.request().await {
-                Ok(token) => return Ok(token),
-                Err(_) => sleep(pause).await,
-            }
-        }
-        let last = self.request().await;
+        let last = Retries::STANDARD
+            .run(|| self.request(), Result::is_err)
+            .await;
         last.with_context(|| format!("cannot get an OIDC token from {}", self.url))
     }
 

@@ -1,0 +1,53 @@
+//! Bearer tokens, as people save and paste them. No error quotes one.
+
+use anyhow::ensure;
+
+/// Removes what comes along when a token is copied: white space, quotes, `Bearer`.
+pub fn clean_token(text: &str) -> anyhow::Result<String> {
+    let around = |c: char| c.is_whitespace() || "\u{feff}\"'".contains(c);
+    let text = text.trim_matches(around);
+    let token = match text.split_once(' ') {
+        Some((word, rest)) if word.eq_ignore_ascii_case("bearer") => rest.trim_matches(around),
+        _ => text,
+    };
+    ensure!(!token.is_empty(), "the token is empty");
+    ensure!(
+        !token.contains('\n'),
+        "the token has several lines; expected the token alone"
+    );
+    ensure!(
+        token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
+        "the token has invalid characters"
+    );
+    Ok(token.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_read_as_people_copy_it() {
+        for text in [
+            "s3cret",
+            " s3cret\r\n",
+            "\u{feff}s3cret\n",
+            "Bearer s3cret",
+            "bearer  s3cret\n",
+            "\"s3cret\"",
+        ] {
+            assert_eq!(clean_token(text).unwrap(), "s3cret", "{text:?}");
+        }
+        for (text, cause) in [
+            ("\n", "empty"),
+            ("s3cret\nmore", "several lines"),
+            ("\x1b[1ms3cret", "characters"),
+        ] {
+            let error = clean_token(text).unwrap_err().to_string();
+            assert!(
+                error.contains(cause) && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    }
+}

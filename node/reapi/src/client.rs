@@ -1,0 +1,387 @@
+//! The client of other caches, and of Weir itself in commands.
+//!
+//! Every call can be repeated, and is when it was interrupted. Responses are limited in size, and
+//! checked against their requests: one that does not match fails with DATA_LOSS. Hashes are for the
+//! caller to verify.
+
+use std::collections::{HashMap, HashSet};
+
+use bytes::Bytes;
+use futures::Stream;
+use tonic::{
+    Code, Response, Status, Streaming,
+    body::Body,
+    codegen::{StdError, http},
+};
+use tower::{Service, ServiceExt, util::BoxCloneSyncService};
+use weir_core::{Digest, DigestFunction};
+use weir_net::retry::Retries;
+use weir_proto::{
+    asset::{FetchBlobRequest, FetchDirectoryRequest, fetch_client::FetchClient},
+    bytestream::{ReadRequest, ReadResponse, WriteRequest, byte_stream_client::ByteStreamClient},
+    reapi::{
+        self, ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest,
+        FindMissingBlobsRequest, GetActionResultRequest, GetCapabilitiesRequest,
+        ServerCapabilities, action_cache_client::ActionCacheClient, batch_update_blobs_request,
+        capabilities_client::CapabilitiesClient, compressor::Value as Compressor,
+        content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
+    },
+    rpc,
+};
+
+use crate::digest::to_wire;
+
+/// Most digests in one call.
+pub const MAX_CALL_DIGESTS: usize = 4_096;
+
+/// Largest message with blobs. It exceeds gRPC's usual 4 MiB by the framing of some servers, and
+/// by an error message for each blob of a batch.
+const MAX_BLOB_MESSAGE_BYTES: usize = 5 << 20;
+
+/// Largest response for a ref. It repeats the URI and the qualifiers.
+const MAX_REF_BYTES: usize = 256 << 10;
+
+/// A connection with its credentials.
+pub type Transport = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>;
+
+/// Calls to one instance of a server. Cheap to clone.
+#[derive(Clone)]
+pub struct Client {
+    transport: Transport,
+    pub instance: String,
+    /// None for the default of the instance.
+    pub function: Option<DigestFunction>,
+    pub retries: Retries,
+}
+
+/// A blob of a batch, as the server has sent it.
+pub struct ReadBlob {
+    pub data: Bytes,
+    pub compressor: i32,
+}
+
+/// The fields that the responses of FetchBlob and FetchDirectory have in common.
+pub struct Fetched {
+    pub status: Option<rpc::Status>,
+    pub uri: String,
+    pub digest: Option<reapi::Digest>,
+    pub function: i32,
+}
+
+/// `true` if the connection or the server has failed, so that another attempt may succeed.
+#[must_use]
+pub fn is_interruption(code: Code) -> bool {
+    // A reset stream or a broken connection has one of the last two.
+    use Code::{Aborted, Cancelled, Internal, Unavailable, Unknown};
+    matches!(code, Unavailable | Cancelled | Aborted | Unknown | Internal)
+}
+
+impl Client {
+    pub fn new<S, B>(transport: S, instance: &str) -> Self
+    where
+        S: Service<http::Request<Body>, Response = http::Response<B>>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Error: Into<StdError>,
+        S::Future: Send,
+        B: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+    {
+        let transport = transport
+            .map_response(|response: http::Response<B>| response.map(Body::new))
+            .map_err(|error: S::Error| Status::from_error(error.into()));
+        Self {
+            transport: Transport::new(transport),
+            instance: instance.into(),
+            function: None,
+            retries: Retries::STANDARD,
+        }
+    }
+
+    #[must_use]
+    pub fn without_retries(self) -> Self {
+        Self {
+            retries: Retries::NONE,
+            ..self
+        }
+    }
+
+    /// Makes any call, with retries.
+    pub async fn call<T, F>(&self, send: impl Fn(Transport) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let attempt = || send(self.transport.clone());
+        self.retries.clone().run(attempt, is_interrupted).await
+    }
+
+    /// The digest function as a field of a request.
+    #[must_use]
+    pub fn digest_function(&self) -> i32 {
+        self.function.map_or(0, |function| function as i32)
+    }
+
+    pub async fn capabilities(&self) -> Result<Response<ServerCapabilities>, Status> {
+        self.call(|transport| async move {
+            let instance_name = self.instance.clone();
+            CapabilitiesClient::new(transport)
+                .get_capabilities(GetCapabilitiesRequest { instance_name })
+                .await
+        })
+        .await
+    }
+
+    /// The missing ones of at most [`MAX_CALL_DIGESTS`] blobs.
+    pub async fn find_missing(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Status> {
+        let response = self.call(|transport| async move {
+            let request = FindMissingBlobsRequest {
+                instance_name: self.instance.clone(),
+                blob_digests: blobs.iter().copied().map(to_wire).collect(),
+                digest_function: self.digest_function(),
+            };
+            CasClient::new(transport).find_missing_blobs(request).await
+        });
+        let missing = response.await?.into_inner().missing_blob_digests;
+        let missing = by_request(blobs, missing.into_iter().map(|wire| (Some(wire), ())))?;
+        Ok(missing.into_keys().collect())
+    }
+
+    /// Reads distinct blobs in one message. The result has each of them.
+    pub async fn read_batch(
+        &self,
+        blobs: &[Digest],
+        compressor: Option<Compressor>,
+    ) -> Result<HashMap<Digest, Result<ReadBlob, Status>>, Status> {
+        let response = self.call(|transport| async move {
+            let request = BatchReadBlobsRequest {
+                instance_name: self.instance.clone(),
+                digests: blobs.iter().copied().map(to_wire).collect(),
+                acceptable_compressors: Vec::from_iter(compressor.map(i32::from)),
+                digest_function: self.digest_function(),
+            };
+            let mut cas =
+                CasClient::new(transport).max_decoding_message_size(MAX_BLOB_MESSAGE_BYTES);
+            cas.batch_read_blobs(request).await
+        });
+        let entries = response
+            .await?
+            .into_inner()
+            .responses
+            .into_iter()
+            .map(|it| {
+                let (data, compressor) = (it.data, it.compressor);
+                (
+                    it.digest,
+                    outcome(it.status).map(|()| ReadBlob { data, compressor }),
+                )
+            });
+        for_each(blobs, entries)
+    }
+
+    /// Uploads distinct blobs in one message. The result has each of them.
+    pub async fn write_batch(
+        &self,
+        blobs: &[(Digest, Bytes)],
+    ) -> Result<HashMap<Digest, Result<(), Status>>, Status> {
+        let digests: Vec<_> = blobs.iter().map(|(blob, _)| *blob).collect();
+        let entry = |(blob, data): &(Digest, Bytes)| batch_update_blobs_request::Request {
+            digest: Some(to_wire(*blob)),
+            data: data.clone(),
+            compressor: Compressor::Identity.into(),
+        };
+        let attempt = || async {
+            let request = BatchUpdateBlobsRequest {
+                instance_name: self.instance.clone(),
+                requests: blobs.iter().map(entry).collect(),
+                digest_function: self.digest_function(),
+            };
+            let response = CasClient::new(self.transport.clone())
+                .batch_update_blobs(request)
+                .await?;
+            let entries = response.into_inner().responses.into_iter();
+            for_each(&digests, entries.map(|it| (it.digest, outcome(it.status))))
+        };
+        let is_any_interrupted = |written: &Result<HashMap<_, _>, _>| match written {
+            Ok(blobs) => blobs.values().any(is_interrupted),
+            Err(_) => is_interrupted(written),
+        };
+        self.retries.clone().run(attempt, is_any_interrupted).await
+    }
+
+    /// Starts to read a blob at an offset.
+    pub async fn read(&self, blob: Digest, offset: u64) -> Result<Streaming<ReadResponse>, Status> {
+        let response = self.call(|transport| async move {
+            let request = ReadRequest {
+                resource_name: self.resource_name("blobs", blob),
+                read_offset: offset.try_into().unwrap_or(i64::MAX),
+                read_limit: 0,
+            };
+            let mut client =
+                ByteStreamClient::new(transport).max_decoding_message_size(MAX_BLOB_MESSAGE_BYTES);
+            client.read(request).await
+        });
+        Ok(response.await?.into_inner())
+    }
+
+    /// The resource name for a new upload.
+    #[must_use]
+    pub fn upload_name(&self, blob: Digest) -> String {
+        self.resource_name(&format!("uploads/{:x}/blobs", rand::random::<u64>()), blob)
+    }
+
+    /// Uploads a blob as a stream. Only the caller can repeat that.
+    pub async fn write(
+        &self,
+        messages: impl Stream<Item = WriteRequest> + Send + 'static,
+    ) -> Result<(), Status> {
+        let mut client = ByteStreamClient::new(self.transport.clone());
+        client.write(messages).await.map(drop)
+    }
+
+    /// Looks up a ref, with the instance and the digest function of this client.
+    pub async fn fetch(
+        &self,
+        request: &FetchBlobRequest,
+        is_directory: bool,
+    ) -> Result<Fetched, Status> {
+        self.call(|transport| async move {
+            let mut client = FetchClient::new(transport).max_decoding_message_size(MAX_REF_BYTES);
+            let request = FetchBlobRequest {
+                instance_name: self.instance.clone(),
+                digest_function: self.digest_function(),
+                ..request.clone()
+            };
+            if !is_directory {
+                let it = client.fetch_blob(request).await?.into_inner();
+                return Ok(Fetched {
+                    status: it.status,
+                    uri: it.uri,
+                    digest: it.blob_digest,
+                    function: it.digest_function,
+                });
+            }
+            let request = FetchDirectoryRequest {
+                instance_name: request.instance_name,
+                timeout: request.timeout,
+                oldest_content_accepted: request.oldest_content_accepted,
+                uris: request.uris,
+                qualifiers: request.qualifiers,
+                digest_function: request.digest_function,
+            };
+            let it = client.fetch_directory(request).await?.into_inner();
+            Ok(Fetched {
+                status: it.status,
+                uri: it.uri,
+                digest: it.root_directory_digest,
+                function: it.digest_function,
+            })
+        })
+        .await
+    }
+
+    /// Reads an action result of at most 4 MiB, which is what gRPC clients accept by default.
+    pub async fn action_result(&self, action: Digest) -> Result<ActionResult, Status> {
+        let response = self.call(|transport| async move {
+            let request = GetActionResultRequest {
+                instance_name: self.instance.clone(),
+                action_digest: Some(to_wire(action)),
+                digest_function: self.digest_function(),
+                ..GetActionResultRequest::default()
+            };
+            ActionCacheClient::new(transport)
+                .get_action_result(request)
+                .await
+        });
+        Ok(response.await?.into_inner())
+    }
+
+    fn resource_name(&self, kind: &str, blob: Digest) -> String {
+        let function = match self.function {
+            // The protocol forbids naming this one.
+            None | Some(DigestFunction::Sha256) => String::new(),
+            Some(function) => format!("{}/", function.name()),
+        };
+        let (instance, hash, size) = (&self.instance, blob.hash_hex(), blob.size);
+        let name = format!("{instance}/{kind}/{function}{hash}/{size}");
+        name.trim_start_matches('/').into()
+    }
+}
+
+/// `true` if the result is a failure that another attempt may not have.
+pub fn is_interrupted<T>(result: &Result<T, Status>) -> bool {
+    result.as_ref().is_err_and(|it| is_interruption(it.code()))
+}
+
+fn outcome(status: Option<rpc::Status>) -> Result<(), Status> {
+    match status.filter(|status| status.code != 0) {
+        Some(status) => Err(Status::new(status.code.into(), status.message)),
+        None => Ok(()),
+    }
+}
+
+/// The entries of a response, by the requested blobs that they name.
+fn by_request<T>(
+    blobs: &[Digest],
+    entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,
+) -> Result<HashMap<Digest, T>, Status> {
+    let requested: HashMap<_, _> = blobs.iter().map(|it| ((it.hash, it.size), *it)).collect();
+    let entry = |(wire, value): (Option<reapi::Digest>, T)| {
+        let named = crate::digest::parse(&wire?).ok()?;
+        Some((*requested.get(&(named.hash, named.size))?, value))
+    };
+    let entries: Option<_> = entries.map(entry).collect();
+    entries.ok_or_else(|| Status::data_loss("malformed response: a blob that was not requested"))
+}
+
+/// The same for a response that must name every blob.
+fn for_each<T>(
+    blobs: &[Digest],
+    entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,
+) -> Result<HashMap<Digest, T>, Status> {
+    let entries = by_request(blobs, entries)?;
+    match blobs.iter().all(|blob| entries.contains_key(blob)) {
+        true => Ok(entries),
+        false => Err(Status::data_loss(
+            "malformed response: a requested blob is left out",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        convert::Infallible,
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering::Relaxed},
+        },
+    };
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_interrupted_calls_are_repeated() {
+        for (code, retries, expected) in [
+            (Code::Unavailable, Retries::STANDARD, 1 + Retries::COUNT),
+            (Code::Unavailable, Retries::NONE, 1),
+            (Code::PermissionDenied, Retries::STANDARD, 1),
+        ] {
+            let calls = Arc::new(AtomicUsize::new(0));
+            let counted = Arc::clone(&calls);
+            let server = tower::service_fn(move |_| {
+                counted.fetch_add(1, Relaxed);
+                async move { Ok::<_, Infallible>(Status::new(code, "").into_http::<Body>()) }
+            });
+            let client = Client {
+                retries,
+                ..Client::new(server, "")
+            };
+            let written = client.write_batch(&[(Digest::of(b"a"), "a".into())]).await;
+            assert_eq!(
+                (written.unwrap_err().code(), calls.load(Relaxed)),
+                (code, expected)
+            );
+        }
+    }
+}
