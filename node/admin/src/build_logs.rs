@@ -15,23 +15,23 @@ use weir_proto::cluster::{
 };
 use weir_replication::peer::identity;
 
-use super::Admin;
+use crate::monitor::Monitor;
 
 /// Deadline of a call to one member, including the handshake.
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 20 << 20;
 
-pub struct BuildLogsService(Arc<Admin>);
+pub struct BuildLogsService(Arc<Monitor>);
 
-impl Admin {
+impl Monitor {
     #[doc(hidden)]
     pub fn build_logs_service(self: &Arc<Self>) -> BuildLogsServer<BuildLogsService> {
         BuildLogsServer::new(BuildLogsService(Arc::clone(self)))
     }
 
     fn own_builds(&self, query: &BuildQuery) -> BuildRecords {
-        let log = self.parts.metrics.activity.builds();
+        let log = self.metrics.activity.builds();
         log.map(|log| log.read(query)).unwrap_or_default()
     }
 
@@ -41,17 +41,17 @@ impl Admin {
         address: &str,
         query: &BuildQuery,
     ) -> Option<BuildRecords> {
-        let channel = self.parts.ca.peer_tls().dial()(address.to_owned()).await;
+        let channel = self.ca.peer_tls().dial()(address.to_owned()).await;
         let client = BuildLogsClient::new(channel.ok()?);
         let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
         let mut request = Request::new(query.clone());
-        identity::stamp(&mut request, self.parts.cluster, self.parts.me, id);
+        identity::stamp(&mut request, self.cluster.id, self.cluster.me, id);
         Some(client.read(request).await.ok()?.into_inner())
     }
 }
 
 #[async_trait]
-impl BuildLogs for Admin {
+impl BuildLogs for Monitor {
     async fn read(&self, query: BuildQuery) -> Gathered<BuildRecords> {
         let reports = self.last_reports().await;
         let mut calls = Vec::new();
@@ -60,7 +60,7 @@ impl BuildLogs for Admin {
             calls.push(async move {
                 let call = self.builds_of(*id, &member.peer_address, query);
                 let records = match is_up {
-                    _ if *id == self.parts.me => Some(self.own_builds(query)),
+                    _ if *id == self.cluster.me => Some(self.own_builds(query)),
                     true => timeout(CALL_DEADLINE, call).await.ok().flatten(),
                     false => None,
                 };
@@ -84,9 +84,9 @@ impl BuildLogs for Admin {
 #[async_trait]
 impl build_logs_server::BuildLogs for BuildLogsService {
     async fn read(&self, request: Request<BuildQuery>) -> Result<Response<BuildRecords>, Status> {
-        let parts = &self.0.parts;
-        identity::check(request.metadata(), parts.cluster, parts.me)?;
-        let state = parts.consensus.state().borrow().clone();
+        let job = &self.0;
+        identity::check(request.metadata(), job.cluster.id, job.cluster.me)?;
+        let state = job.cluster.consensus.state().borrow().clone();
         identity::check_sender(request.metadata(), &state.removed)?;
         Ok(Response::new(self.0.own_builds(request.get_ref())))
     }

@@ -20,7 +20,7 @@ use weir_core::{
 use weir_replication::retention::RulesSource;
 use weir_state::ClusterVersion;
 
-use super::Admin;
+use crate::monitor::Monitor;
 
 /// Interval at which a node checks whether a census is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,30 +34,30 @@ const COUNTS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
 /// Takes a census whenever this node leads, the state has changed, and the pause is over. Ends when
 /// the listener is dropped.
 pub(super) async fn count_in_background(
-    weak: Weak<Admin>,
+    weak: Weak<Monitor>,
     result: watch::Sender<Option<Census>>,
     task: Task,
 ) {
     let (mut ended, mut took, mut counted) = (Instant::now(), Duration::ZERO, None);
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(admin) = weak.upgrade() else { return };
-        let roles = admin.parts.consensus.roles();
-        let version = admin.parts.consensus.state().borrow().version;
-        if roles.leader != Some(admin.parts.me)
+        let Some(job) = weak.upgrade() else { return };
+        let roles = job.cluster.consensus.roles();
+        let version = job.cluster.consensus.state().borrow().version;
+        if roles.leader != Some(job.cluster.me)
             || version < ClusterVersion::CHUNKING
             || counted == Some(roles.last_applied)
         {
             continue;
         }
-        let reports = admin.last.lock().clone();
+        let reports = job.last.lock().clone();
         let has_chunks =
             reports.is_some_and(|all| all.answers().any(|(_, report)| knows_of_chunks(report)));
         if ended.elapsed() < pause(took, has_chunks) {
             continue;
         }
         let begun = Instant::now();
-        match task.run(admin.take_census()).await {
+        match task.run(job.take_census()).await {
             Ok(census) => {
                 counted = Some(roles.last_applied);
                 result.send_replace(Some(census));
@@ -68,14 +68,14 @@ pub(super) async fn count_in_background(
     }
 }
 
-impl Admin {
+impl Monitor {
     async fn take_census(&self) -> Result<Census, Error> {
-        let (consensus, retention) = (&*self.parts.consensus, &self.parts.retention);
+        let (consensus, retention) = (&*self.cluster.consensus, &self.retention);
         consensus.opened().await?;
         let rules = RulesSource::new(consensus.state()).rules();
         let mut pacer = Pacer::new(PAGES, Instant::now());
         let rest = move |_| pacer.pause();
-        let survey = retention.survey(consensus, (*rules).clone(), self.now(), rest);
+        let survey = retention.survey(consensus, (*rules).clone(), self.cluster.now(), rest);
         Ok(survey.await?.census())
     }
 }

@@ -1,22 +1,31 @@
 //! Changes of cluster settings and access rules.
 
+use std::sync::Arc;
+
 use tonic::Status;
 use weir_auth::access::Access;
 use weir_core::types::units::display::duration_text;
 use weir_proto::cluster::Rules;
-use weir_replication::retention;
+use weir_replication::retention::{self, RetentionAdmin};
 use weir_state::{
     ClusterState, ClusterVersion, Command, Document, Settings, settings::SettingError,
 };
 
-use super::Admin;
+use crate::{cluster_handle::ClusterHandle, monitor::Monitor};
 
 const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
 
-impl Admin {
+/// Changes of settings, access rules and retention rules.
+pub(crate) struct Configuration {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) retention: RetentionAdmin,
+}
+
+impl Configuration {
     /// Changes the settings given as `name=value`, all in one step; the others stay.
     pub(super) async fn change_settings(&self, pairs: &[String]) -> Result<String, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let settings = changed(&state, pairs)?;
         if settings == state.settings {
             return Ok("nothing changes: the settings have these values already".into());
@@ -33,7 +42,8 @@ impl Admin {
         }
         let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
         let replaces = state.precondition(Box::new(state.settings.clone()));
-        self.propose(Command::ChangeSettings { settings, replaces })
+        self.cluster
+            .propose(Command::ChangeSettings { settings, replaces })
             .await?;
         Ok(if moves {
             format!("{said}; a new epoch begins and blobs move, see `weir status`")
@@ -46,7 +56,7 @@ impl Admin {
     pub(super) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
         let access = Access::parse(&rules.text).and_then(Access::check_instances);
         let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         // A node of the version before could not read them, and would allow nothing.
         if access.has_limits() && !state.has_retention() {
             return Err(Status::failed_precondition(
@@ -65,7 +75,9 @@ impl Admin {
             return Ok(UNCHANGED.into());
         }
         let (text, replaces) = (rules.text, rules.revision);
-        self.propose(Command::SetAccess { text, replaces }).await?;
+        self.cluster
+            .propose(Command::SetAccess { text, replaces })
+            .await?;
         let mut message = "the access rules are changed, on all nodes that respond".to_owned();
         let previous = Access::parse(&state.access.text).unwrap_or_default();
         for failure in access.try_new_key_urls(&previous).await {
@@ -78,12 +90,13 @@ impl Admin {
     pub(super) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
         retention::rules::Rules::parse(&rules.text)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         if is_applied(&rules, &state.retention.rules, "retention")? {
             return Ok(UNCHANGED.into());
         }
         let (text, replaces) = (rules.text, rules.revision);
-        self.propose(Command::SetRetention { text, replaces })
+        self.cluster
+            .propose(Command::SetRetention { text, replaces })
             .await?;
         Ok(
             "the retention rules are changed; refs that no rule keeps any more can be evicted \

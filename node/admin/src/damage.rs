@@ -12,7 +12,8 @@ use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
 
-use super::{Admin, to_status};
+use super::to_status;
+use crate::refs::Refs;
 
 /// Of the checks of damaged refs.
 const CHECKS: DutyCycle =
@@ -20,14 +21,14 @@ const CHECKS: DutyCycle =
 
 /// Checks refs against the nodes and the archive. It lists the bucket once, and only if it has to.
 pub(super) struct Checker<'a> {
-    admin: &'a Admin,
+    job: &'a Refs,
     archive: OnceCell<Snapshot<'a>>,
 }
 
-impl Admin {
+impl Refs {
     pub(super) fn checker(&self) -> Checker<'_> {
         Checker {
-            admin: self,
+            job: self,
             archive: OnceCell::new(),
         }
     }
@@ -35,10 +36,10 @@ impl Admin {
     /// Reports the archived refs that have lost a blob. Garbage collection does that too, but runs
     /// only where the cluster may write to the bucket.
     async fn find_damaged_in_archive(&self) -> Result<(), Status> {
-        let (checker, mut pages) = (self.checker(), self.parts.archive.pages());
+        let (checker, mut pages) = (self.checker(), self.archive.pages());
         checker.archive().await?;
         while let Some(page) = pages.next().await.map_err(to_status)? {
-            let state = self.parts.consensus.state().borrow().clone();
+            let state = self.cluster.consensus.state().borrow().clone();
             let mut damaged = Vec::new();
             for (key, found) in page {
                 if state.relies_on_archive(&key, &found)
@@ -48,7 +49,7 @@ impl Admin {
                     damaged.push((key, Damage { revision, blob }));
                 }
             }
-            let reported = report_damage(&*self.parts.consensus, damaged).await;
+            let reported = report_damage(&*self.cluster.consensus, damaged).await;
             reported.map_err(to_status)?;
         }
         Ok(())
@@ -57,15 +58,19 @@ impl Admin {
     /// Reports the damaged refs that are whole again, gone, or no longer protected. The bucket is asked
     /// only if its packs may have changed.
     async fn find_healed(&self, packs_changed: bool) -> Result<(), Status> {
-        let (state, now) = (self.parts.consensus.state().borrow().clone(), self.now());
-        let rules = RulesSource::new(self.parts.consensus.state()).rules();
+        let (state, now) = (
+            self.cluster.consensus.state().borrow().clone(),
+            self.cluster.now(),
+        );
+        let rules = RulesSource::new(self.cluster.consensus.state()).rules();
         let recorded = &state.retention.damaged.refs;
         let blobs = recorded.values().map(|damage| damage.blob).collect();
-        let on_nodes = self.parts.retention.presence(blobs).await.idle;
+        let on_nodes = self.retention.presence(blobs).await.idle;
         let (checker, mut healed, mut damaged) = (self.checker(), Vec::new(), Vec::new());
         let mut concerns_archive = false;
         for (key, damage) in recorded {
             let found = self
+                .cluster
                 .applied(key)?
                 .filter(|it| it.revision == damage.revision);
             let is_archived = found.as_ref().is_some_and(|it| state.is_archived(it));
@@ -93,12 +98,15 @@ impl Admin {
                 healed = healed.len(),
                 "the record of damaged refs has changed"
             );
-            self.propose(Command::ReportDamage { damaged, healed })
+            self.cluster
+                .propose(Command::ReportDamage { damaged, healed })
                 .await?;
         }
         if concerns_archive {
             let step = ArchiveStep::Request;
-            self.propose(Command::ChangeArchive { step }).await?;
+            self.cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
         }
         Ok(())
     }
@@ -106,22 +114,20 @@ impl Admin {
 
 impl<'a> Checker<'a> {
     pub(super) async fn archive(&self) -> Result<&Snapshot<'a>, Status> {
-        let snapshot = self
-            .archive
-            .get_or_try_init(|| self.admin.parts.archive.snapshot());
+        let snapshot = self.archive.get_or_try_init(|| self.job.archive.snapshot());
         snapshot.await.map_err(unreadable)
     }
 
     /// Has the nodes keep what a ref needs of them. Returns a blob that clients cannot get, if there
     /// is one. Fails if that cannot be determined now.
     pub(super) async fn keep(&self, found: &Ref) -> Result<Option<Digest>, Status> {
-        let (parts, state) = (
-            &self.admin.parts,
-            self.admin.parts.consensus.state().borrow().clone(),
+        let (job, state) = (
+            self.job,
+            self.job.cluster.consensus.state().borrow().clone(),
         );
         let pass = state.retention.next_pass();
         if !state.is_archived(found) {
-            return parts.retention.keep(found, pass).await.map_err(to_status);
+            return job.retention.keep(found, pass).await.map_err(to_status);
         }
         let absent = match self.absent_from_archive(found).await {
             Ok(Some(absent)) => absent,
@@ -132,7 +138,7 @@ impl<'a> Checker<'a> {
                     archive: None,
                     ..found.clone()
                 };
-                let lacks = parts.retention.keep(&unarchived, pass).await;
+                let lacks = job.retention.keep(&unarchived, pass).await;
                 return lacks.ok().filter(Option::is_none).ok_or(outage);
             }
         };
@@ -141,14 +147,13 @@ impl<'a> Checker<'a> {
         }
         // A collection writes them again, before these marks end.
         let step = ArchiveStep::Request;
-        let lost = parts
-            .retention
-            .mark(&absent, pass)
-            .await
-            .map_err(to_status)?;
+        let lost = job.retention.mark(&absent, pass).await.map_err(to_status)?;
         let can_collect = state.archive.iter().all(|it| it.progress.error.is_none());
         if lost.is_none() && can_collect {
-            self.admin.propose(Command::ChangeArchive { step }).await?;
+            self.job
+                .cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
         }
         Ok(lost)
     }
@@ -159,7 +164,7 @@ impl<'a> Checker<'a> {
         found: &Ref,
     ) -> Result<Option<Vec<Digest>>, Status> {
         let archive = self.archive().await?;
-        let closure = self.admin.parts.archive.closure(found).await;
+        let closure = self.job.archive.closure(found).await;
         let Some(closure) = closure.map_err(unreadable)? else {
             return Ok(None);
         };
@@ -176,27 +181,27 @@ pub(super) fn unreadable(error: anyhow::Error) -> Status {
 }
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
-pub(super) async fn watch_in_background(weak: Weak<Admin>, task: Task) {
+pub(super) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
     let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;
-        let Some(admin) = weak.upgrade() else { return };
-        let (consensus, begun) = (&admin.parts.consensus, Instant::now());
+        let Some(job) = weak.upgrade() else { return };
+        let (consensus, begun) = (&job.cluster.consensus, Instant::now());
         let state = consensus.state().borrow().clone();
-        if consensus.roles().leader != Some(admin.parts.me) || !state.has_deletion_proofs() {
+        if consensus.roles().leader != Some(job.cluster.me) || !state.has_deletion_proofs() {
             continue;
         }
         let archive = state.archive.as_ref();
         let failed = archive.filter(|it| it.progress.error.is_some());
         if let Some(request) = failed.map(|it| it.progress.covered)
             && searched.replace(request) != Some(request)
-            && let Err(status) = task.run(admin.find_damaged_in_archive()).await
+            && let Err(status) = task.run(job.find_damaged_in_archive()).await
         {
             tracing::debug!(%status, "cannot check the archived refs");
         }
         if !state.retention.damaged.refs.is_empty() {
             let round = archive.map(|it| (it.round, it.progress.covered));
-            match task.run(admin.find_healed(round != seen)).await {
+            match task.run(job.find_healed(round != seen)).await {
                 Ok(()) => seen = round,
                 Err(status) => {
                     tracing::debug!(%status, "cannot check the damaged refs; will retry");

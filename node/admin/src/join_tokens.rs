@@ -5,8 +5,10 @@ use std::time::Duration;
 use tonic::Status;
 use weir_state::{Command, JoinToken};
 
-use super::Admin;
-use crate::joining::{Invitation, JoinSecret, token_name};
+use crate::{
+    joining::{Invitation, JoinSecret, token_name},
+    members::Members,
+};
 
 /// Limits of a token, so that a lost one is not a door for ever.
 const MAX_USES: u32 = 1_000;
@@ -15,7 +17,7 @@ const MAX_SECONDS: u64 = 30 * 86_400;
 /// Peer addresses in a token: any of them will do.
 const ADDRESSES: usize = 3;
 
-impl Admin {
+impl Members {
     /// Creates a join token; returns it with the addresses of this node and some others.
     pub(super) async fn create_join_token(
         &self,
@@ -28,16 +30,17 @@ impl Admin {
                 MAX_SECONDS / 86_400
             )));
         }
-        let state = self.fresh_state().await?;
-        let (secret, now) = (JoinSecret::mint(), self.now());
+        let state = self.cluster.fresh_state().await?;
+        let (secret, now) = (JoinSecret::mint(), self.cluster.now());
         let token = secret.token(uses, now, Duration::from_secs(seconds));
-        self.propose(Command::CreateJoinToken {
-            name: token_name(&token.key),
-            token,
-            now,
-        })
-        .await?;
-        let me = self.parts.me;
+        self.cluster
+            .propose(Command::CreateJoinToken {
+                name: token_name(&token.key),
+                token,
+                now,
+            })
+            .await?;
+        let me = self.cluster.me;
         let own = state.members.get(&me).into_iter();
         let others = state.members.iter().filter(|(id, _)| **id != me);
         let all = own.chain(others.map(|(_, member)| member)).take(ADDRESSES);
@@ -47,14 +50,14 @@ impl Admin {
 
     /// Revokes all join tokens, the secret of `weir init` included.
     pub(super) async fn revoke_join_tokens(&self) -> Result<String, Status> {
-        self.propose(Command::RevokeJoinTokens).await?;
+        self.cluster.propose(Command::RevokeJoinTokens).await?;
         Ok("all join tokens are revoked; nodes that have joined stay, see `weir node list`".into())
     }
 
     /// Finds a join token by its name; none if there is none.
     pub(crate) async fn join_token(&self, name: u64) -> Result<Option<JoinToken>, Status> {
         let known = {
-            let state = self.parts.consensus.state();
+            let state = self.cluster.consensus.state();
             let state = state.borrow();
             state.join_tokens.get(&name).cloned()
         };
@@ -62,7 +65,7 @@ impl Admin {
             return Ok(known);
         }
         // Another node may have created it a moment ago.
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let token = state.join_tokens.get(&name);
         // The first node creates the token of `weir init` before it announces itself.
         let has_begun = state.members.values().any(|member| member.boot != 0);

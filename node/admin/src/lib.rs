@@ -19,6 +19,7 @@ mod census;
 mod change_settings;
 pub mod chunk_search;
 mod clocks;
+mod cluster_handle;
 mod copies;
 mod damage;
 mod dashboard;
@@ -31,6 +32,7 @@ mod links;
 mod member_reports;
 mod members;
 mod metrics;
+mod monitor;
 mod pages;
 mod pins;
 mod plan;
@@ -47,6 +49,7 @@ mod safe_to_stop;
 mod scrub;
 mod search;
 mod service;
+mod sources;
 pub mod status;
 mod status_document;
 mod tail;
@@ -58,10 +61,7 @@ mod upgrade;
 pub mod upstreams;
 mod verify_refs;
 
-use std::{
-    sync::{Arc, Weak},
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -69,14 +69,12 @@ use tonic::{
     Request, Status,
     service::{Routes, interceptor::InterceptedService},
 };
-use weir_core::{
-    ClusterId, Error, NodeId,
-    background::{self, Task},
-    disk::Disk,
-    report::Report,
-    task::{spawn, spawn_blocking},
+use weir_api::browse::builds::BuildLogs;
+use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
+use weir_proto::cluster::{
+    admin_server::AdminServer, build_logs_server::BuildLogsServer,
+    ca_rotation_server::CaRotationServer, pins_server::PinsServer,
 };
-use weir_proto::cluster::{admin_server::AdminServer, pins_server::PinsServer};
 use weir_replication::{
     chunking::purge::ChunkPurger,
     peer::{
@@ -88,41 +86,25 @@ use weir_replication::{
 use weir_service::grpc_status::from_error;
 use weir_state::{consensus::Consensus, placement::view::View};
 
+use self::{
+    build_logs::BuildLogsService, change_settings::Configuration, cluster_handle::ClusterHandle,
+    members::Members, monitor::Monitor, purges::Purges, refs::Refs, results::Results,
+    rotate_ca::members::CaRotationService, search::Searcher, sources::Sources,
+};
+
 pub use self::refs::filter::pin_label;
 pub use self::refs::keys as artifact_keys;
 use weir_archive::Archive;
 use weir_auth::tls::NodeCa;
-use weir_core::clock::unix_now;
 use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
 use weir_service::{read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder};
 use weir_upstream::UpstreamClients;
 
 use self::{
-    history::{History, Period},
-    links::Links,
-    member_reports::MemberReports,
-    pins::PinsService,
-    service::AdminService,
-    tracker::Tracker,
+    history::History, links::Links, member_reports::Poller, pins::PinsService,
+    service::AdminService, tracker::Tracker,
 };
 use crate::status::ClusterStatus;
-
-/// Interval of the background polls of all members. The start of a degradation is
-/// known to this precision.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The same for each member of a large cluster, so that a node's idle traffic does not grow.
-const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
-/// Attempts between two polls to reach the members that did not answer, so that this node stops
-/// reporting them as unreachable soon after they are back.
-const RETRIES_PER_POLL: u32 = 5;
-
-/// Longest wait of a status request for the first leader after the node's start, and the interval
-/// at which it checks.
-const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
-const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
-
-/// Most traffic history that a crash costs.
-const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Dependencies of the admin listener.
 pub struct AdminParts {
@@ -131,7 +113,7 @@ pub struct AdminParts {
     pub consensus: Arc<dyn Consensus>,
     pub view: watch::Receiver<Arc<View>>,
     pub peers: Arc<dyn Peers>,
-    /// Marks pinned refs, previews rules, and inspects blobs.
+    /// Marks pinned refs, previews configuration, and inspects blobs.
     pub retention: RetentionAdmin,
     pub chunks: ChunkPurger,
     pub removal_log: RemovalLog,
@@ -157,16 +139,19 @@ pub struct AdminParts {
     pub ca: Arc<NodeCa>,
 }
 
-/// The admin services of a node, with the latest reports of all members.
+/// The admin services of a node. Each job holds only what it needs.
 pub struct Admin {
-    parts: AdminParts,
-    tracker: Tracker,
-    links: Links,
-    // A blocking mutex: never held across an await.
-    history: Mutex<History>,
-    // A blocking mutex: held to take or put a pointer, never across an await.
-    last: Mutex<Option<Arc<MemberReports>>>,
-    client_turns: Semaphore,
+    cluster: ClusterHandle,
+    readiness: Arc<Readiness>,
+    ca: Arc<NodeCa>,
+    members: Arc<Members>,
+    monitor: Arc<Monitor>,
+    refs: Arc<Refs>,
+    purges: Arc<Purges>,
+    results: Arc<Results>,
+    search: Arc<Searcher>,
+    configuration: Arc<Configuration>,
+    sources: Arc<Sources>,
 }
 
 pub(crate) type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
@@ -175,35 +160,108 @@ impl Admin {
     /// Starts to poll all members, to count the bytes of refs and to check damaged ones in the background, for as long as
     /// the listener is served.
     #[must_use]
-    pub fn start(mut parts: AdminParts) -> Arc<Self> {
+    pub fn start(parts: AdminParts) -> Arc<Self> {
         let (counted, last_census) = watch::channel(None);
         let (report, archive) = (parts.report, Arc::clone(&parts.archive));
-        parts.report = Arc::new(move || {
-            let census = *last_census.borrow();
-            Report {
-                census,
-                archive_trouble: archive.reader.trouble(),
-                ..report()
-            }
+        let report = Arc::new(move || Report {
+            census: *last_census.borrow(),
+            archive_trouble: archive.reader.trouble(),
+            ..report()
         });
-        let this = Arc::new(Self {
-            history: Mutex::new(History::load(&*parts.history_folder)),
-            parts,
+        let (me, consensus) = (parts.me, parts.consensus);
+        let cluster = ClusterHandle {
+            id: parts.cluster,
+            me,
+            consensus: Arc::clone(&consensus),
+        };
+        let poller = Poller {
+            me,
+            consensus,
+            view: parts.view,
+            peers: parts.peers,
+            report,
+        };
+        let monitor = Arc::new(Monitor {
+            cluster: cluster.clone(),
+            ca: parts.ca.clone(),
+            history_folder: parts.history_folder.clone(),
+            metrics: parts.metrics.clone(),
+            poller: poller.clone(),
+            retention: parts.retention.clone(),
+            start_scrub: parts.scrub.clone(),
+            upstreams: parts.upstreams.clone(),
             tracker: Tracker::default(),
             links: Links::default(),
-            last: Mutex::new(None),
+            history: Mutex::new(History::load(&*parts.history_folder)),
+            last: Mutex::default(),
+        });
+        let refs = Arc::new(Refs {
+            cluster: cluster.clone(),
+            archive: parts.archive.clone(),
+            removal_log: parts.removal_log.clone(),
+            retention: parts.retention.clone(),
             client_turns: Semaphore::new(pins::CLIENT_TURNS),
         });
+        let results = Arc::new(Results {
+            cluster: cluster.clone(),
+            finder: parts.results.clone(),
+        });
+        let members = Arc::new(Members {
+            cluster: cluster.clone(),
+            ca: parts.ca.clone(),
+            monitor: monitor.clone(),
+            poller: poller.clone(),
+        });
+        let purges = Arc::new(Purges {
+            cluster: cluster.clone(),
+            archive: parts.archive.clone(),
+            chunks: parts.chunks.clone(),
+            finder: parts.results.clone(),
+            poller: poller.clone(),
+            retention: parts.retention.clone(),
+        });
+        let search = Arc::new(Searcher {
+            cluster: cluster.clone(),
+            finder: parts.results.clone(),
+            refs: refs.clone(),
+            results: results.clone(),
+            retention: parts.retention.clone(),
+        });
+        let configuration = Arc::new(Configuration {
+            cluster: cluster.clone(),
+            monitor: monitor.clone(),
+            retention: parts.retention.clone(),
+        });
+        let sources = Arc::new(Sources {
+            cluster: cluster.clone(),
+            archive: parts.archive.clone(),
+            retention: parts.retention.clone(),
+            transfers: parts.transfers.clone(),
+            upstreams: parts.upstreams.clone(),
+        });
+        let weak = || Arc::downgrade(&monitor);
         background::spawn("member-reports", |task| {
-            poll_in_background(Arc::downgrade(&this), task)
+            monitor::poll_in_background(weak(), task)
         });
         background::spawn("deduplication-statistics", |task| {
-            census::count_in_background(Arc::downgrade(&this), counted, task)
+            census::count_in_background(weak(), counted, task)
         });
         background::spawn("damaged-refs", |task| {
-            damage::watch_in_background(Arc::downgrade(&this), task)
+            damage::watch_in_background(Arc::downgrade(&refs), task)
         });
-        this
+        Arc::new(Self {
+            cluster,
+            readiness: parts.readiness,
+            ca: parts.ca,
+            members,
+            monitor,
+            refs,
+            purges,
+            results,
+            search,
+            configuration,
+            sources,
+        })
     }
 
     /// Routes of the gRPC service and, over HTTP, of `/healthz` (the process
@@ -212,7 +270,7 @@ impl Admin {
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = pages::routes().with_state(Arc::clone(self));
-        let http = http.merge(self.parts.readiness.routes());
+        let http = http.merge(self.readiness.routes());
         let service = AdminService::new(Arc::clone(self));
         Routes::from(http)
             .add_service(AdminServer::with_interceptor(service, service::admit))
@@ -222,130 +280,46 @@ impl Admin {
     /// The one service of operators that client ports have too.
     #[doc(hidden)]
     pub fn pins_service(self: &Arc<Self>) -> InterceptedService<PinsServer<PinsService>, Admit> {
-        PinsServer::with_interceptor(PinsService(Arc::clone(self)), pins::admit as Admit)
+        PinsServer::with_interceptor(PinsService(Arc::clone(&self.refs)), pins::admit as Admit)
     }
 
-    pub(crate) fn node(&self) -> NodeId {
-        self.parts.me
+    /// The service on the peer port that takes the steps of a CA rotation.
+    #[doc(hidden)]
+    pub fn ca_rotation_service(&self) -> CaRotationServer<CaRotationService> {
+        self.members.ca_rotation_service()
+    }
+
+    /// The service on the peer port that returns this node's build log.
+    #[doc(hidden)]
+    pub fn build_logs_service(&self) -> BuildLogsServer<BuildLogsService> {
+        self.monitor.build_logs_service()
+    }
+
+    /// The build logs of all members.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn build_logs(&self) -> Arc<dyn BuildLogs> {
+        self.monitor.clone()
     }
 
     /// This node's report for its peers: [`AdminParts::report`], and whom the node can reach.
     #[must_use]
     pub fn peer_report(self: &Arc<Self>) -> ReportSource {
-        let admin = Arc::clone(self);
-        Arc::new(move || Report {
-            leaderless: admin.parts.consensus.roles().leader.is_none(),
-            unreachable: admin.links.unreachable(),
-            ..(admin.parts.report)()
-        })
+        self.monitor.peer_report()
     }
 
     /// The cluster as this node sees it now.
     pub async fn status(&self) -> ClusterStatus {
-        self.wait_for_first_leader().await;
-        let reports = self.poll_members().await;
-        let promises = self.promises(&reports);
-        let last_hour = self.history.lock().total(Period::Hour, unix_now());
-        status_document::document(&self.parts, &reports, promises, last_hour)
+        self.monitor.status().await
     }
 
     /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
     pub async fn save_history(&self) {
-        let (history, folder) = (
-            self.history.lock().clone(),
-            Arc::clone(&self.parts.history_folder),
-        );
-        let builds = self.parts.metrics.activity.builds();
-        let save = move || {
-            history.save(&*folder)?;
-            builds.map_or(Ok(()), |builds| builds.save(&*folder))
-        };
-        if let Ok(Err(error)) = spawn_blocking(save).await {
-            tracing::debug!(%error, "the history is not saved");
-        }
-    }
-
-    /// Gives a node that has just started a moment to hear from the leader, so that it does not
-    /// call a healthy cluster unavailable.
-    async fn wait_for_first_leader(&self) {
-        let parts = &self.parts;
-        let is_early = || {
-            parts.consensus.roles().leader.is_none()
-                && member_reports::is_starting(&(parts.report)())
-        };
-        let deadline = tokio::time::Instant::now() + FIRST_LEADER_WAIT;
-        while is_early() && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(FIRST_LEADER_CHECK).await;
-        }
-    }
-
-    async fn metrics_text(&self) -> String {
-        let (parts, reports) = (&self.parts, self.last_reports().await);
-        metrics::text(parts.me, &parts.metrics, &(parts.report)(), &reports)
-            + &metrics::upstreams_text(&parts.upstreams)
-    }
-
-    /// Asks every member for its report, and keeps the answers.
-    async fn poll_members(&self) -> Arc<MemberReports> {
-        let reports = Arc::new(MemberReports::collect(&self.parts).await);
-        self.links.record(&reports);
-        let weaker = degraded::promises(&reports);
-        self.tracker.record(Instant::now(), &weaker);
-        *self.last.lock() = Some(Arc::clone(&reports));
-        reports
-    }
-
-    /// The latest reports, at most a few seconds old; asked for now if there are none.
-    async fn last_reports(&self) -> Arc<MemberReports> {
-        let last = {
-            let last = self.last.lock();
-            last.clone()
-        };
-        match last {
-            Some(reports) => reports,
-            None => self.poll_members().await,
-        }
-    }
-
-    /// Degraded promises, with how long each has been degraded.
-    fn promises(&self, reports: &MemberReports) -> Vec<crate::status::DegradedGuarantee> {
-        self.tracker
-            .since(Instant::now(), &degraded::promises(reports))
+        self.monitor.save_history().await;
     }
 }
 
 /// Converts an error of the cluster for `map_err`.
 fn to_status(error: Error) -> Status {
     from_error(&error)
-}
-
-async fn poll_in_background(weak: Weak<Admin>, task: Task) {
-    let (started, mut saved) = (Instant::now(), Instant::now());
-    while let Some(admin) = weak.upgrade() {
-        let run = task.begin();
-        let reports = admin.poll_members().await;
-        drop(run);
-        let (now, watched) = (unix_now(), started.elapsed().as_secs());
-        for (node, report) in reports.answers() {
-            admin.history.lock().record(now, watched, node, report);
-        }
-        if saved.elapsed() >= SAVE_INTERVAL {
-            saved = Instant::now();
-            // A disk that hangs must not end the polls.
-            let admin = Arc::clone(&admin);
-            spawn(async move { admin.save_history().await });
-        }
-        drop(admin);
-        let members = reports.members().len() as u32;
-        let interval = POLL_INTERVAL.max(POLL_INTERVAL_EACH * members);
-        let retries = async {
-            loop {
-                tokio::time::sleep(interval / RETRIES_PER_POLL).await;
-                let Some(admin) = weak.upgrade() else { return };
-                admin.links.retry(&admin.parts).await;
-            }
-        };
-        // The timeout is the pause until the next poll.
-        let _ = tokio::time::timeout(interval, retries).await;
-    }
 }

@@ -11,7 +11,7 @@ use weir_core::{NodeId, types::units::display::names_text};
 use weir_state::placement::degraded::Degraded;
 
 use super::{
-    AdminParts,
+    member_reports::Poller,
     member_reports::{MemberReports, fetch_report},
 };
 
@@ -40,8 +40,8 @@ impl Links {
     }
 
     /// Asks the unreachable members again, and forgets those that answer.
-    pub(super) async fn retry(&self, parts: &AdminParts) {
-        let ask = |id| async move { (id, fetch_report(parts, id).await) };
+    pub(super) async fn retry(&self, poller: &Poller) {
+        let ask = |id| async move { (id, fetch_report(poller, id).await) };
         let mut answers: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
         while let Some((id, answer)) = answers.next().await {
             if answer.is_ok() {

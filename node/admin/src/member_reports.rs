@@ -3,14 +3,17 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::time::timeout;
+use tokio::{sync::watch, time::timeout};
 use weir_core::{
     Error, NodeId,
     report::{CompressionRatio, Report, VolumeState},
 };
-use weir_state::{Member, consensus::Roles, placement::view::View};
-
-use super::AdminParts;
+use weir_replication::peer::{Peers, server::ReportSource};
+use weir_state::{
+    Member,
+    consensus::{Consensus, Roles},
+    placement::view::View,
+};
 
 /// Deadline for a member's report. A member that exceeds it counts as down.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
@@ -18,6 +21,17 @@ pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// Time after its start in which a node of a healthy cluster may know no leader, or be
 /// unreachable for peers that are still backing off.
 const STARTING_SECONDS: u64 = 5;
+
+/// The means to get a report from any member. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Poller {
+    pub(crate) me: NodeId,
+    pub(crate) consensus: Arc<dyn Consensus>,
+    pub(crate) view: watch::Receiver<Arc<View>>,
+    pub(crate) peers: Arc<dyn Peers>,
+    /// Makes this node's own report.
+    pub(crate) report: ReportSource,
+}
 
 /// The reports of all members, beside the placement view and the Raft roles.
 pub(super) struct MemberReports {
@@ -43,21 +57,21 @@ impl PendingTransfer {
 }
 
 impl MemberReports {
-    pub(super) async fn collect(parts: &AdminParts) -> Self {
+    pub(super) async fn collect(poller: &Poller) -> Self {
         // The watched view follows a change a moment later, and an operator who
         // has just made a change wants to see it.
-        let state = parts.consensus.state().borrow().clone();
-        let known = parts.view.borrow().clone();
-        let view = Arc::new(View::from_state(parts.me, &state, Some(&known)));
+        let state = poller.consensus.state().borrow().clone();
+        let known = poller.view.borrow().clone();
+        let view = Arc::new(View::from_state(poller.me, &state, Some(&known)));
         let members: Vec<_> = view.state().members.keys().copied().collect();
         let asked: FuturesUnordered<_> = members
             .into_iter()
-            .map(|id| async move { (id, fetch_report(parts, id).await) })
+            .map(|id| async move { (id, fetch_report(poller, id).await) })
             .collect();
         let mut reports = Self {
             by_node: asked.collect().await,
             // After the reports, which may have taken long enough for an election.
-            roles: parts.consensus.roles(),
+            roles: poller.consensus.roles(),
             view,
         };
         reports.estimate_lacking_bytes();
@@ -172,11 +186,11 @@ pub(super) fn is_starting(report: &Report) -> bool {
 }
 
 /// Asks one member for its report; the reason as text if there is none.
-pub(super) async fn fetch_report(parts: &AdminParts, id: NodeId) -> Result<Report, String> {
-    if id == parts.me {
-        return Ok((parts.report)());
+pub(super) async fn fetch_report(poller: &Poller, id: NodeId) -> Result<Report, String> {
+    if id == poller.me {
+        return Ok((poller.report)());
     }
-    match timeout(REPORT_DEADLINE, parts.peers.report(id)).await {
+    match timeout(REPORT_DEADLINE, poller.peers.report(id)).await {
         Ok(Ok(report)) => Ok(report),
         Ok(Err(Error::Unreachable { cause, .. })) => Err(cause),
         Ok(Err(error)) => Err(error.to_string()),

@@ -7,66 +7,39 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tonic::Status;
+use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, NodeId, report::Report, types::units::display::bytes_text};
 use weir_proto::cluster::{JoinRequest, RelabelRequest, RemoveRequest};
 use weir_state::{
-    ClusterState, ClusterVersion, Command, Member, MemberStatus, Response as Answer,
+    ClusterState, ClusterVersion, Command, Member, MemberStatus,
     membership::labels,
     placement::{failure_impact::last_copies, view::View},
 };
 
-use super::{
-    Admin,
-    member_reports::{MemberReports, fetch_report},
-    to_status,
-};
+use super::member_reports::{MemberReports, fetch_report};
+use crate::{cluster_handle::ClusterHandle, member_reports::Poller, monitor::Monitor};
 
 /// Attempts to reach a member before it counts as dead: a restart, or one lost
 /// message, must not cost a node its membership.
 const ASK_TIMES: u32 = 3;
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 
-/// Longest wait for a cluster that is being founded.
-const INIT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Limit of member names in one message.
 const NAMES_LISTED: usize = 20;
 
-impl Admin {
-    /// The cluster state after a read barrier: as new as this call.
-    pub(super) async fn fresh_state(&self) -> Result<Arc<ClusterState>, Status> {
-        let consensus = &self.parts.consensus;
-        let mut state = consensus.state();
-        // Its first node is added a moment after the cluster is made.
-        let founded = state.wait_for(|state| state.cluster.is_some() && !state.members.is_empty());
-        let founded = tokio::time::timeout(INIT_TIMEOUT, founded).await;
-        let is_founded = matches!(founded, Ok(Ok(_)));
-        drop(founded);
-        if !is_founded {
-            return Err(Status::unavailable(
-                "this node knows no cluster yet: it is being initialized, or this node has not \
-                 reached the others; try again",
-            ));
-        }
-        let barrier = consensus.barrier().await;
-        barrier.map_err(to_status)?;
-        let state = state.borrow().clone();
-        Ok(state)
-    }
+/// Changes of membership, of the cluster version and of the cluster CA.
+pub(crate) struct Members {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) ca: Arc<NodeCa>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) poller: Poller,
+}
 
-    /// Proposes a command through Raft; a refusal is FAILED_PRECONDITION.
-    pub(super) async fn propose(&self, command: Command) -> Result<(), Status> {
-        match self.parts.consensus.propose(command).await {
-            Ok(Answer::Done { .. }) => Ok(()),
-            Ok(Answer::Refused { reason }) => Err(Status::failed_precondition(reason)),
-            Err(error) => Err(to_status(error)),
-        }
-    }
-
+impl Members {
     /// Spends a join token for a node, and adds it to the node table. Under the name of a
     /// dead member it replaces that. A node that has lost the answer may ask again.
     pub(crate) async fn join(&self, request: JoinRequest) -> Result<ClusterId, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let [oldest, newest] = [request.oldest_version, request.newest_version].map(ClusterVersion);
         let supported = state.version.check_within(oldest, newest);
         supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -87,8 +60,8 @@ impl Admin {
         let command = match state.members.iter().find(named) {
             None => Command::AddMember { id, member },
             Some((known, _)) if *known == id => {
-                self.propose(spend).await?;
-                return Ok(self.parts.cluster);
+                self.cluster.propose(spend).await?;
+                return Ok(self.cluster.id);
             }
             Some((old, known)) => {
                 let (old, name) = (*old, &known.name);
@@ -113,14 +86,14 @@ impl Admin {
             }
         };
         // After the checks above, so that their refusals cost no token. One by the command does.
-        self.propose(spend).await?;
-        self.propose(command).await?;
-        Ok(self.parts.cluster)
+        self.cluster.propose(spend).await?;
+        self.cluster.propose(command).await?;
+        Ok(self.cluster.id)
     }
 
     /// Starts to drain a member, or cancels its drain.
     pub(super) async fn drain(&self, named: &str, cancel: bool) -> Result<String, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let id = find(&state, named)?;
         let Member { name, status, .. } = &state.members[&id];
         let on = !cancel;
@@ -136,7 +109,7 @@ impl Admin {
                 check_owners_left(&state, id)?;
             }
         }
-        self.propose(Command::Drain { id, on }).await?;
+        self.cluster.propose(Command::Drain { id, on }).await?;
         if !on {
             return Ok(format!(
                 "the drain of {name} is cancelled; it owns its share again as soon as it has caught up"
@@ -150,7 +123,7 @@ impl Admin {
                 state.settings.replicas
             );
         }
-        if let Err(why) = fetch_report(&self.parts, id).await {
+        if let Err(why) = fetch_report(&self.poller, id).await {
             message += &format!(
                 "; it does not respond now ({why}), so what only it holds cannot move yet"
             );
@@ -160,7 +133,7 @@ impl Admin {
 
     /// Removes a member for ever.
     pub(super) async fn remove(&self, request: &RemoveRequest) -> Result<String, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let id = find(&state, &request.node)?;
         let name = &state.members[&id].name;
         let answer = self.answer(id).await;
@@ -180,7 +153,9 @@ impl Admin {
                      lost: weir node remove --dead {name} --force-lose"
                 )));
             }
-            self.propose(Command::Remove { id, force: true }).await?;
+            self.cluster
+                .propose(Command::Remove { id, force: true })
+                .await?;
             return Ok(format!(
                 "{name} was removed; the other nodes restore its copies, see `weir status`"
             ));
@@ -199,7 +174,7 @@ impl Admin {
             check_drained(&state, id, &report)?;
         }
         let force = request.force_lose;
-        self.propose(Command::Remove { id, force }).await?;
+        self.cluster.propose(Command::Remove { id, force }).await?;
         Ok(format!(
             "{name} was removed; stop its process. Its data directory is no longer needed"
         ))
@@ -207,7 +182,7 @@ impl Admin {
 
     /// Changes zone, host or weight of a member; those that are not given stay.
     pub(super) async fn relabel(&self, request: RelabelRequest) -> Result<String, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let id = find(&state, &request.node)?;
         let old = &state.members[&id];
         let row = relabelled(old, &request)?;
@@ -224,7 +199,7 @@ impl Admin {
             host: row.host.clone(),
             weight: row.weight,
         };
-        self.propose(command).await?;
+        self.cluster.propose(command).await?;
         let after = if moves {
             "; a new epoch begins and blobs move, see `weir status`"
         } else {
@@ -239,21 +214,21 @@ impl Admin {
 
     /// A member's report, with retries; the last error as text if there is none.
     async fn answer(&self, id: NodeId) -> Result<Report, String> {
-        let mut answer = fetch_report(&self.parts, id).await;
+        let mut answer = fetch_report(&self.poller, id).await;
         for _ in 1..ASK_TIMES {
             if answer.is_ok() {
                 break;
             }
             tokio::time::sleep(ASK_PAUSE).await;
-            answer = fetch_report(&self.parts, id).await;
+            answer = fetch_report(&self.poller, id).await;
         }
         answer
     }
 
     /// Number of slots whose last copies may be on a member that does not answer.
     pub(super) async fn last_copy_slots(&self, state: &Arc<ClusterState>, id: NodeId) -> u64 {
-        let reports = MemberReports::collect(&self.parts).await;
-        let view = View::from_state(self.parts.me, state, Some(&reports.view));
+        let reports = MemberReports::collect(&self.poller).await;
+        let view = View::from_state(self.cluster.me, state, Some(&reports.view));
         last_copies(view.placements(), id, &gone(&reports, &view))
     }
 }

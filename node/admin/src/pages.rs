@@ -43,6 +43,6 @@ async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatu
 async fn metrics_page(
     State(admin): State<Arc<Admin>>,
 ) -> ([(&'static str, &'static str); 1], String) {
-    let text = admin.metrics_text().await;
+    let text = admin.monitor.metrics_text().await;
     ([("content-type", metrics::CONTENT_TYPE)], text)
 }

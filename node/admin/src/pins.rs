@@ -34,8 +34,7 @@ use weir_core::types::units::display::time_text;
 use weir_state::refs::rows::named_pin;
 
 use crate::{
-    Admin,
-    refs::{REFS_AT_ONCE, Selected, Selection},
+    refs::{REFS_AT_ONCE, Refs, Selected, Selection},
     to_status,
 };
 
@@ -57,7 +56,7 @@ enum Change {
     Remove { name: Glob, owner: Glob },
 }
 
-impl Admin {
+impl Refs {
     pub(super) async fn add_pin(
         self: &Arc<Self>,
         request: AddPinRequest,
@@ -74,8 +73,8 @@ impl Admin {
             },
             force: request.force,
         };
-        check(&new, self.now()).map_err(Status::invalid_argument)?;
-        if !new.id.is_default() && !self.fresh_state().await?.has_named_pins() {
+        check(&new, self.cluster.now()).map_err(Status::invalid_argument)?;
+        if !new.id.is_default() && !self.cluster.fresh_state().await?.has_named_pins() {
             return Err(Status::failed_precondition(
                 "named pins and pins of clients need `weir finalize` after the upgrade; until \
                  then, an operator can pin without a name",
@@ -146,7 +145,7 @@ impl Admin {
         new: &NewPin,
         selection: &Selection,
     ) -> Result<Vec<PinOutcome>, Status> {
-        let (state, actor) = (self.parts.consensus.state(), &selection.actor);
+        let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
         let pass = state.borrow().retention.next_pass();
         let lacks = self.keep(&page, actor).await?;
         let mut complete = Vec::new();
@@ -159,9 +158,9 @@ impl Admin {
             for one in chunk {
                 refs.push((one.key.clone(), self.unchanged(one)?));
             }
-            let commands = state.borrow().pinning(refs, new, self.now());
+            let commands = state.borrow().pinning(refs, new, self.cluster.now());
             for command in commands {
-                self.propose(command).await?;
+                self.cluster.propose(command).await?;
             }
         }
         if pass != state.borrow().retention.next_pass() {
@@ -218,18 +217,24 @@ impl Admin {
         }
         for (id, refs) in &by_pin {
             for refs in refs.chunks(REFS_AT_ONCE) {
-                self.propose(id.clone().removal(refs.to_vec())).await?;
+                self.cluster
+                    .propose(id.clone().removal(refs.to_vec()))
+                    .await?;
             }
         }
-        let state = self.parts.consensus.state().borrow().clone();
-        let may_request = !selection.actor.is_client() || state.allows_pass_request(self.now());
+        let state = self.cluster.consensus.state().borrow().clone();
+        let may_request =
+            !selection.actor.is_client() || state.allows_pass_request(self.cluster.now());
         if may_request && !by_pin.is_empty() {
             // Releases the blobs soon, and not at the next daily pass.
-            self.propose(Command::RequestPass).await?;
+            self.cluster.propose(Command::RequestPass).await?;
         }
         let mut outcomes = Vec::new();
         for one in page {
-            let mut after = self.applied(&one.key)?.unwrap_or_else(|| one.found.clone());
+            let mut after = self
+                .cluster
+                .applied(&one.key)?
+                .unwrap_or_else(|| one.found.clone());
             after.retain_pins(|id, _| !by_pin.contains_key(id));
             let mut outcome = PinOutcome::default();
             for (id, pin) in one.found.pins().filter(|(id, _)| by_pin.contains_key(id)) {
@@ -243,7 +248,7 @@ impl Admin {
 
     /// The ref as it is now; fails if it is not the one that was selected.
     fn unchanged(&self, one: &Selected) -> Result<Ref, Status> {
-        let now = self.applied(&one.key)?;
+        let now = self.cluster.applied(&one.key)?;
         let same = now.filter(|now| now.revision == one.found.revision);
         same.ok_or_else(|| {
             Status::aborted(format!(

@@ -11,15 +11,18 @@ use weir_state::{
     placement::preview::{Change, Preview, preview},
 };
 
-use super::{Admin, change_settings, member_reports::MemberReports, members, to_status};
-use crate::status::{Plan, PlanNode};
+use super::{change_settings, member_reports::MemberReports, members, to_status};
+use crate::{
+    members::Members,
+    status::{Plan, PlanNode},
+};
 
-impl Admin {
+impl Members {
     /// Computes the placement after a change, and compares it with the current one.
     pub(super) async fn plan(&self, request: &PlanRequest) -> Result<Plan, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let (change, words) = change(&state, request)?;
-        let reports = self.poll_members().await;
+        let reports = self.monitor.poll_members().await;
         let bytes = reports.answers().map(|(id, report)| (id, report.bytes));
         let bytes = bytes.collect();
         let (looked_at, looking_at) = (change.clone(), state.clone());

@@ -30,10 +30,11 @@ use weir_replication::chunking::purge::ChunkSurvey;
 use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey};
 
 use super::{
-    Admin, purge_chunks, purges,
+    purge_chunks, purges,
     refs::{PAGE_REFS, REFS_AT_ONCE, row},
     to_status,
 };
+use crate::purges::Purges;
 
 /// Events that wait for a slow client.
 const EVENTS_WAITING: usize = 256;
@@ -44,7 +45,7 @@ const CLEAN_REVISIONS: usize = 2_000_000;
 
 /// One run of the command.
 struct Run {
-    admin: Arc<Admin>,
+    job: Arc<Purges>,
     operator: String,
     include_pinned: bool,
     events: mpsc::Sender<Result<PurgeBlobsResponse, Status>>,
@@ -68,7 +69,7 @@ struct Cursor {
     searched: u64,
 }
 
-impl Admin {
+impl Purges {
     /// Once the blobs are purged, their refs are removed even if the stream is dropped.
     pub(super) async fn purge_blobs(
         self: &Arc<Self>,
@@ -76,8 +77,8 @@ impl Admin {
         operator: String,
     ) -> Result<ReceiverStream<Result<PurgeBlobsResponse, Status>>, Status> {
         let blobs = purges::parse(&request.blobs)?;
-        self.parts.consensus.opened().await.map_err(to_status)?;
-        let state = self.fresh_state().await?;
+        self.cluster.consensus.opened().await.map_err(to_status)?;
+        let state = self.cluster.fresh_state().await?;
         // So that a dry run fails where the purge would, and none is left half done.
         let mut trial = state.blob_purges.clone();
         for hashes in &blobs {
@@ -86,7 +87,7 @@ impl Admin {
         let sizes = request.blobs.iter().map(|blob| blob.size).collect();
         let (events, receiver) = mpsc::channel(EVENTS_WAITING);
         let mut run = Run {
-            admin: Arc::clone(self),
+            job: Arc::clone(self),
             operator,
             include_pinned: request.include_pinned,
             events,
@@ -113,7 +114,7 @@ impl Admin {
                     let space = Keyspace::of_namespace(*namespace).hashed_by(function);
                     let blob = BlobHash { hash, space };
                     // An error only means that a node which may have it is down.
-                    if let Ok(Some(size)) = self.parts.results.store.size_of(blob).await {
+                    if let Ok(Some(size)) = self.finder.store.size_of(blob).await {
                         return Some(blob.with_size(size));
                     }
                 }
@@ -125,7 +126,7 @@ impl Admin {
     /// Hashes a stored blob by each digest function.
     async fn all_hashes(&self, blob: Digest) -> Result<BTreeSet<ContentHash>, Error> {
         let mut hashers = DigestFunction::ALL.map(Hasher::new);
-        let mut chunks = self.parts.retention.read(blob).await?;
+        let mut chunks = self.retention.read(blob).await?;
         while let Some(chunk) = chunks.try_next().await? {
             hashers.iter_mut().for_each(|hasher| hasher.update(&chunk));
             tokio::task::yield_now().await;
@@ -147,9 +148,9 @@ impl Run {
         let mut are_all_small = true;
         for (hashes, given_size) in blobs.iter_mut().zip(sizes) {
             *hashes = state.blob_purges.with_aliases(hashes);
-            let stored = self.admin.find_by_hash(hashes, &namespaces).await;
+            let stored = self.job.find_by_hash(hashes, &namespaces).await;
             if let Some(blob) = stored.filter(|_| hashes.len() < DigestFunction::ALL.len()) {
-                match self.admin.all_hashes(blob).await {
+                match self.job.all_hashes(blob).await {
                     Ok(all) => hashes.extend(all),
                     Err(error) => {
                         tracing::warn!(%blob, %error, "cannot compute the other hashes of a blob")
@@ -171,7 +172,7 @@ impl Run {
         self.hashes
             .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
         self.add_archived_wholes(state).await;
-        let search = self.admin.chunk_search();
+        let search = self.job.chunk_search();
         if !confirmed {
             search.spare_files(&mut survey, &self.hashes).await?;
             self.send_chunks(&survey).await;
@@ -187,12 +188,13 @@ impl Run {
             }
         }
         if has_chunking && !are_all_small {
-            survey = search.purge(&blobs, self.admin.now()).await?;
+            survey = search.purge(&blobs, self.job.cluster.now()).await?;
             blobs.iter().for_each(|hashes| self.log_purge(hashes));
         } else {
             for blob in &blobs {
-                let (hashes, at) = (blob.clone(), self.admin.now());
-                self.admin
+                let (hashes, at) = (blob.clone(), self.job.cluster.now());
+                self.job
+                    .cluster
                     .propose(Command::PurgeBlob { hashes, at })
                     .await?;
                 self.log_purge(blob);
@@ -211,7 +213,7 @@ impl Run {
     /// Surveys the chunks. Small blobs have none, so their purge proceeds if that fails: it only
     /// overlooks the refs of the chunked blobs that it makes incomplete.
     async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
-        match self.admin.chunk_search().survey(&self.hashes).await {
+        match self.job.chunk_search().survey(&self.hashes).await {
             Err(error) if are_all_small => {
                 tracing::warn!(%error, "cannot check whether a purged blob is a chunk");
                 Ok(ChunkSurvey::default())
@@ -230,7 +232,7 @@ impl Run {
         if state.archive.is_none() {
             return;
         }
-        let archive = &self.admin.parts.archive;
+        let archive = &self.job.archive;
         let search = async {
             archive
                 .snapshot()
@@ -251,14 +253,14 @@ impl Run {
     /// `true` if an archived ref, whose manifest the nodes lack, contains a blob. None if that cannot
     /// be determined now.
     async fn archived_contains(&self, found: &Ref) -> Option<bool> {
-        let parts = &self.admin.parts;
-        parts
+        let job = &self.job;
+        job.cluster
             .consensus
             .state()
             .borrow()
             .is_archived(found)
             .then_some(())?;
-        let closure = parts.archive.closure(found).await.ok()?.unwrap_or_default();
+        let closure = job.archive.closure(found).await.ok()?.unwrap_or_default();
         Some(
             closure
                 .iter()
@@ -305,17 +307,17 @@ impl Run {
         let (mut cursor, mut had_pins) = (Cursor::default(), false);
         while let Some(page) = self.next_page(&mut cursor).await? {
             for refs in page.containing.chunks(REFS_AT_ONCE) {
-                let consensus = &self.admin.parts.consensus;
+                let consensus = &self.job.cluster.consensus;
                 let revisions = refs
                     .iter()
                     .map(|(key, found)| (key.clone(), found.revision));
-                let spare_pins = (!self.include_pinned).then(|| self.admin.now());
+                let spare_pins = (!self.include_pinned).then(|| self.job.cluster.now());
                 let removal =
                     consensus
                         .state()
                         .borrow()
                         .removal(revisions.collect(), &why, spare_pins);
-                self.admin.propose(removal).await?;
+                self.job.cluster.propose(removal).await?;
                 for (key, found) in refs.iter().cloned() {
                     had_pins |= found.has_pins();
                     let left = consensus.applied_ref(&key).map_err(to_status)?;
@@ -333,15 +335,16 @@ impl Run {
         }
         if had_pins {
             // Releases the other blobs that the pins kept.
-            self.admin.propose(Command::RequestPass).await?;
+            self.job.cluster.propose(Command::RequestPass).await?;
         }
         Ok(())
     }
 
     /// Searches the next page of refs; none at the end.
     async fn next_page(&mut self, cursor: &mut Cursor) -> Result<Option<Page>, Status> {
-        let parts = &self.admin.parts;
-        let refs = parts
+        let job = &self.job;
+        let refs = job
+            .cluster
             .consensus
             .applied_refs(cursor.after.as_ref(), PAGE_REFS);
         let mut refs = refs.await.map_err(to_status)?;
@@ -352,8 +355,8 @@ impl Run {
         cursor.searched += refs.len() as u64;
         refs.retain(|(_, found)| !self.clean.contains(&found.revision));
         let rows: Vec<_> = refs.iter().map(|(_, found)| found).collect();
-        let answers = parts.retention.containing(&rows, &self.hashes).await;
-        let (mut page, now) = (Page::default(), self.admin.now());
+        let answers = job.retention.containing(&rows, &self.hashes).await;
+        let (mut page, now) = (Page::default(), self.job.cluster.now());
         for ((key, mut found), contains) in refs.into_iter().zip(answers) {
             found.retain_pins(|_, pin| pin.holds_at(now));
             let contains = match contains {

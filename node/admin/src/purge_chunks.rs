@@ -7,18 +7,21 @@ use weir_core::Digest;
 use weir_proto::cluster::{PurgedChunks, purged_chunks::Blob};
 use weir_replication::chunking::purge::ChunkSurvey;
 
-use super::{Admin, to_status};
-use crate::chunk_search::{ChunkSearch, SearchError};
+use super::to_status;
+use crate::{
+    chunk_search::{ChunkSearch, SearchError},
+    purges::Purges,
+};
 
 /// Most blobs that a report names in each of its lists.
 const NAMED_BLOBS: usize = 5;
 
-impl Admin {
+impl Purges {
     pub(super) fn chunk_search(&self) -> ChunkSearch {
         ChunkSearch {
-            consensus: Arc::clone(&self.parts.consensus),
-            chunks: self.parts.chunks.clone(),
-            retention: self.parts.retention.clone(),
+            consensus: Arc::clone(&self.cluster.consensus),
+            chunks: self.chunks.clone(),
+            retention: self.retention.clone(),
         }
     }
 }

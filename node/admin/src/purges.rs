@@ -1,25 +1,39 @@
 //! The purges in force: lists them with the progress of each node, and lifts them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
+use weir_archive::Archive;
 use weir_core::{BlobHash, NodeId};
 use weir_proto::cluster::{
     BlobHashes, ListPurgesResponse,
     list_purges_response::{Node, Purge},
 };
+use weir_replication::{chunking::purge::ChunkPurger, retention::RetentionAdmin};
+use weir_service::result_finder::ResultFinder;
 use weir_state::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
 
-use super::{Admin, member_reports::fetch_report};
+use super::member_reports::fetch_report;
+use crate::{cluster_handle::ClusterHandle, member_reports::Poller};
 
 /// Longest wait for a majority before the list is read from this node's own state.
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
 
-impl Admin {
+/// Purges of blobs.
+pub(crate) struct Purges {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) chunks: ChunkPurger,
+    pub(crate) finder: ResultFinder,
+    pub(crate) poller: Poller,
+    pub(crate) retention: RetentionAdmin,
+}
+
+impl Purges {
     pub(super) async fn list_purges(&self) -> ListPurgesResponse {
-        let consensus = &self.parts.consensus;
+        let consensus = &self.cluster.consensus;
         let confirmed = timeout(BARRIER_WAIT, consensus.barrier()).await;
         let state = consensus.state().borrow().clone();
         let list = state.blob_purges.list();
@@ -71,7 +85,7 @@ impl Admin {
     /// Lifts purges. A blob counts as purged if any of its hashes is.
     pub(super) async fn lift_purges(&self, blobs: &[BlobHashes]) -> Result<String, Status> {
         let blobs = parse(blobs)?;
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let purges = &state.blob_purges;
         let purged_hash = |hashes: &BTreeSet<ContentHash>| {
             let purged = hashes.iter().find(|hash| purges.contains(&hash.0));
@@ -81,7 +95,7 @@ impl Admin {
         let hashes: BTreeSet<_> = blobs.iter().filter_map(purged_hash).collect();
         let mut lifted = purges.list();
         lifted.retain(|_, purged| !purged.is_disjoint(&hashes));
-        self.propose(Command::LiftPurges { hashes }).await?;
+        self.cluster.propose(Command::LiftPurges { hashes }).await?;
         let mut message = format!(
             "lifted {} purges: clients can upload these blobs again",
             lifted.len()
@@ -102,7 +116,7 @@ impl Admin {
 
     /// The reason why a node cannot erase blobs now; empty if none is known.
     async fn obstacle(&self, node: NodeId) -> String {
-        match fetch_report(&self.parts, node).await {
+        match fetch_report(&self.poller, node).await {
             Err(error) => format!("it is unreachable, and erases when it returns ({error})"),
             Ok(report) if !report.volume.is_working() => {
                 format!("its volume is {}: {}", report.volume.name(), report.why)

@@ -13,9 +13,9 @@ use weir_proto::cluster::ReadBlobsResponse;
 use weir_service::sources::{BlobSource, SourceError};
 use weir_state::refs::rows::digest;
 
-use crate::{Admin, to_status};
+use crate::{refs::Refs, to_status};
 
-impl Admin {
+impl Refs {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
     pub(super) fn read_blobs(
         self: &Arc<Self>,
@@ -24,11 +24,11 @@ impl Admin {
         let blobs = blobs.iter().map(|key| digest(key));
         let blobs: Result<Vec<Digest>, String> = blobs.collect();
         let blobs = blobs.map_err(Status::invalid_argument)?;
-        let admin = Arc::clone(self);
+        let job = Arc::clone(self);
         let read = stream::iter(blobs).then(move |blob| {
-            let admin = Arc::clone(&admin);
+            let job = Arc::clone(&job);
             async move {
-                let bytes = admin.read_blob(blob).await?;
+                let bytes = job.read_blob(blob).await?;
                 let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
                 let end = ReadBlobsResponse {
                     ends: true,
@@ -45,15 +45,15 @@ impl Admin {
         &self,
         blob: Digest,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         let may_be_archived = state.archive.is_some() && !state.blob_purges.contains(&blob.hash);
         let to_status_of_source = |error| match error {
             SourceError::NotFound(blob) => to_status(Error::NotFound(blob)),
             SourceError::Failed(cause) => Status::unavailable(format!("the archive: {cause}")),
         };
-        match self.parts.retention.read(blob).await {
+        match self.retention.read(blob).await {
             Err(Error::NotFound(_)) if may_be_archived => {
-                let bytes = self.parts.archive.reader.read(blob).await;
+                let bytes = self.archive.reader.read(blob).await;
                 Ok(bytes
                     .map_err(to_status_of_source)?
                     .map_err(to_status_of_source)

@@ -6,17 +6,20 @@ pub mod keys;
 use std::{collections::HashMap, pin::pin, sync::Arc};
 
 use futures::{Stream, TryStreamExt, stream};
+use tokio::sync::Semaphore;
 use tonic::Status;
+use weir_archive::Archive;
 use weir_core::task::spawn_blocking;
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
-use weir_replication::retention::RulesSource;
+use weir_replication::retention::{RetentionAdmin, RulesSource};
+use weir_service::removals::RemovalLog;
 use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
 
-use weir_state::consensus::cluster_now;
+use crate::cluster_handle::ClusterHandle;
 pub(super) use weir_state::refs::rows::row;
 
 use self::filter::Filter;
-use super::{Admin, pins::Actor, to_status};
+use super::{pins::Actor, to_status};
 
 /// Refs that are read at once.
 pub(super) const PAGE_REFS: usize = 2_000;
@@ -73,12 +76,16 @@ impl Selection {
     }
 }
 
-impl Admin {
-    /// The time by which refs expire and pins end.
-    pub(crate) fn now(&self) -> u64 {
-        cluster_now(&*self.parts.consensus)
-    }
+/// Refs and their pins.
+pub(crate) struct Refs {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) removal_log: RemovalLog,
+    pub(crate) retention: RetentionAdmin,
+    pub(crate) client_turns: Semaphore,
+}
 
+impl Refs {
     /// The refs that match a filter, in the order of their keys, after something was done with
     /// them. Those that are pushed again meanwhile are left alone.
     ///
@@ -92,20 +99,20 @@ impl Admin {
         filter.stale &= !is_change;
         let judged = filter.judged;
         let selection = self.selection(filter, Actor::Operator).await?;
-        let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let (job, selected) = (Arc::clone(self), Arc::clone(&selection));
         let checked = async move {
             if is_change {
-                admin.check_selection(&selected, None).await?;
+                job.check_selection(&selected, None).await?;
             }
-            Ok::<_, Status>(admin.pages(&selected, judged))
+            Ok::<_, Status>(job.pages(&selected, judged))
         };
-        let admin = Arc::clone(self);
+        let job = Arc::clone(self);
         let pages = stream::once(checked).try_flatten();
         let pages = pages.and_then(move |mut page| {
-            let (admin, action) = (Arc::clone(&admin), action.clone());
+            let (job, action) = (Arc::clone(&job), action.clone());
             async move {
                 if let Action::Remove { why } = action {
-                    admin.remove_unpinned(&mut page, &why).await?;
+                    job.remove_unpinned(&mut page, &why).await?;
                 }
                 let rows: Vec<Result<_, Status>> =
                     page.into_iter().map(|one| Ok(one.into_row())).collect();
@@ -122,12 +129,12 @@ impl Admin {
         filter: RefFilter,
         actor: Actor,
     ) -> Result<Arc<Selection>, Status> {
-        let opened = self.parts.consensus.opened().await;
+        let opened = self.cluster.consensus.opened().await;
         opened.map_err(to_status)?;
         if !filter.stale {
-            self.fresh_state().await?;
+            self.cluster.fresh_state().await?;
         }
-        let filter = Filter::new(filter, self.now())?;
+        let filter = Filter::new(filter, self.cluster.now())?;
         Ok(Arc::new(Selection { filter, actor }))
     }
 
@@ -138,12 +145,12 @@ impl Admin {
         selection: &Arc<Selection>,
         judged: bool,
     ) -> impl Stream<Item = Result<Vec<Selected>, Status>> + Send + use<> {
-        let (admin, selection) = (Arc::clone(self), Arc::clone(selection));
+        let (job, selection) = (Arc::clone(self), Arc::clone(selection));
         stream::try_unfold(None, move |after: Option<RefKey>| {
-            let (admin, selection) = (Arc::clone(&admin), Arc::clone(&selection));
+            let (job, selection) = (Arc::clone(&job), Arc::clone(&selection));
             async move {
-                let _turn = admin.client_turn(&selection.actor).await;
-                let consensus = &admin.parts.consensus;
+                let _turn = job.client_turn(&selection.actor).await;
+                let consensus = &job.cluster.consensus;
                 let page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await;
                 let mut page = page.map_err(to_status)?;
                 let mut selected = Vec::new();
@@ -151,7 +158,7 @@ impl Admin {
                     selected.extend(selection.select(key, found));
                 }
                 if judged && !selected.is_empty() {
-                    let mut kept_by = admin.kept_by(&page).await?;
+                    let mut kept_by = job.kept_by(&page).await?;
                     for one in &mut selected {
                         one.kept_by = kept_by.remove(&one.key).unwrap_or_default();
                     }
@@ -200,7 +207,7 @@ impl Admin {
     /// The refs that were removed, as far as this node remembers, and are not there again. Only
     /// what the filter says of names counts.
     pub(super) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
-        let filter = Filter::new(filter, self.now())?;
+        let filter = Filter::new(filter, self.cluster.now())?;
         self.removed_where(move |key| filter.matches_key(key)).await
     }
 
@@ -209,14 +216,14 @@ impl Admin {
         &self,
         fits: impl Fn(&RefKey) -> bool + Send + 'static,
     ) -> Result<Vec<RemovedRef>, Status> {
-        let log = self.parts.removal_log.clone();
+        let log = self.removal_log.clone();
         let reading = move || log.find(fits);
         let read = spawn_blocking(reading).await;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let mut removed = Vec::new();
         for one in read {
-            let there = self.parts.consensus.applied_ref(&one.key);
+            let there = self.cluster.consensus.applied_ref(&one.key);
             let there = there.map_err(to_status)?;
             if there.is_none() {
                 removed.push(RemovedRef {
@@ -232,9 +239,9 @@ impl Admin {
 
     /// Removes the refs on which no pin holds. Afterwards, those with pins are the ones that stay.
     async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         for chunk in page.chunks_mut(REFS_AT_ONCE) {
-            let (now, mut refs) = (self.now(), Vec::new());
+            let (now, mut refs) = (self.cluster.now(), Vec::new());
             for Selected { key, found, .. } in chunk {
                 found.retain_pins(|_, pin| pin.holds_at(now));
                 if !found.has_pins() {
@@ -242,7 +249,9 @@ impl Admin {
                 }
             }
             if !refs.is_empty() {
-                self.propose(state.removal(refs, why, Some(now))).await?;
+                self.cluster
+                    .propose(state.removal(refs, why, Some(now)))
+                    .await?;
             }
         }
         Ok(())
@@ -253,12 +262,11 @@ impl Admin {
         &self,
         page: &[(RefKey, Ref)],
     ) -> Result<HashMap<RefKey, Vec<String>>, Status> {
-        let consensus = &*self.parts.consensus;
+        let consensus = &*self.cluster.consensus;
         let rules = RulesSource::new(consensus.state()).rules();
         let judged = self
-            .parts
             .retention
-            .evaluate(consensus, &rules, page, self.now());
+            .evaluate(consensus, &rules, page, self.cluster.now());
         let judged = judged.await.map_err(to_status)?;
         let names = judged.into_iter().map(|kept| {
             let names = kept.by.iter().map(|index| rules.name(index).to_owned());
@@ -266,11 +274,5 @@ impl Admin {
         });
         let keys = page.iter().map(|(key, _)| key.clone());
         Ok(keys.zip(names).collect())
-    }
-
-    /// A ref as this node has applied it.
-    pub(super) fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {
-        let found = self.parts.consensus.applied_ref(key);
-        found.map_err(to_status)
     }
 }

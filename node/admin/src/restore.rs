@@ -11,7 +11,7 @@ use weir_state::{
     ClusterState, Command, NewPin, PinId, Ref, RefKey, archive::ArchiveStep, refs::rows::ref_of_row,
 };
 
-use crate::{Admin, damage::Checker, to_status};
+use crate::{damage::Checker, refs::Refs, to_status};
 
 /// Proposals that wait for Raft at once. They share its syncs.
 const PROPOSALS: usize = 256;
@@ -32,16 +32,16 @@ struct Outcome {
     archived_pin: Option<RefKey>,
 }
 
-impl Admin {
+impl Refs {
     /// Sets refs. Those that exist are newer than any backup, and stay unless it has a pin for
     /// them: that would have kept a later push out.
     pub(super) async fn restore_refs(
         &self,
         rows: impl Stream<Item = Result<RefRow, Status>>,
     ) -> Result<RestoreRefsResponse, Status> {
-        let opened = self.parts.consensus.opened().await;
+        let opened = self.cluster.consensus.opened().await;
         opened.map_err(to_status)?;
-        self.fresh_state().await?;
+        self.cluster.fresh_state().await?;
         let (checker, checks) = (&self.checker(), &Semaphore::new(CHECKS));
         let restore = async |row: Result<_, Status>| self.restore_ref(row?, checker, checks).await;
         let mut outcomes = pin!(rows.map(restore).buffer_unordered(PROPOSALS));
@@ -56,19 +56,21 @@ impl Admin {
             archived.extend(outcome.archived_pin);
             has_pins |= outcome.has_pin;
         }
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         if has_pins || (sum.restored > 0 && !state.retention.rules.text.is_empty()) {
             // Their blobs stay marked only if a pass has seen them. It also reports damage.
-            self.propose(Command::RequestPass).await?;
+            self.cluster.propose(Command::RequestPass).await?;
         }
         if state.archive.is_some() {
             // A collection that has not seen the refs ends here, but may have doomed their packs.
             for step in [ArchiveStep::Begin, ArchiveStep::Request] {
-                self.propose(Command::ChangeArchive { step }).await?;
+                self.cluster
+                    .propose(Command::ChangeArchive { step })
+                    .await?;
             }
             let checker = self.checker();
             for key in archived {
-                if let Some(found) = self.applied(&key)? {
+                if let Some(found) = self.cluster.applied(&key)? {
                     let why = gap_text(checker.keep(&found).await);
                     sum.lost_pins.extend(why.map(|why| lost_pin(key, why)));
                 }
@@ -84,15 +86,15 @@ impl Admin {
         checks: &Semaphore,
     ) -> Result<Outcome, Status> {
         let (key, mut saved) = ref_of_row(row, 0).map_err(Status::invalid_argument)?;
-        let now = self.now();
+        let now = self.cluster.now();
         let is_pinned = saved.is_pinned_at(now);
-        let has_names = self.parts.consensus.state().borrow().has_named_pins();
+        let has_names = self.cluster.consensus.state().borrow().has_named_pins();
         let loses_names = !has_names && !saved.named_pins.is_empty();
         if loses_names {
             saved.pin = saved.longest_pin().cloned();
             saved.named_pins.clear();
         }
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         let was_archived = state.is_archived(&saved);
         saved.archive = None;
         let (mut trouble, mut archive) = (None, None);
@@ -127,7 +129,7 @@ impl Admin {
                 });
             }
         }
-        let present = self.applied(&key)?;
+        let present = self.cluster.applied(&key)?;
         let is_restored = present.as_ref().is_none_or(|present| {
             let differs = present.value.digest != saved.value.digest;
             differs && is_pinned && trouble.is_none() && !present.is_pinned_at(now)
@@ -138,29 +140,32 @@ impl Admin {
                 let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
                 for id in ended {
                     let refs = vec![(key.clone(), present.revision)];
-                    self.propose(id.removal(refs)).await?;
+                    self.cluster.propose(id.removal(refs)).await?;
                 }
             }
             let (keys, value) = (vec![key.clone()], saved.value.clone());
-            self.propose(Command::SetRefs { keys, value }).await?;
+            self.cluster
+                .propose(Command::SetRefs { keys, value })
+                .await?;
         }
         let has_closure = |set: &Ref| {
             (set.value.digest, set.value.manifest) == (saved.value.digest, saved.value.manifest)
         };
         // Also for one that was there: an earlier restore may have been interrupted at this point.
-        if let Some(set) = self.applied(&key)? {
+        if let Some(set) = self.cluster.applied(&key)? {
             if let Some(archive) = archive.filter(|_| has_closure(&set) && set.archive != archive) {
                 let (refs, round) = (vec![(key.clone(), set.revision)], None);
-                self.propose(Command::ArchiveRefs {
-                    refs,
-                    archive,
-                    round,
-                })
-                .await?;
+                self.cluster
+                    .propose(Command::ArchiveRefs {
+                        refs,
+                        archive,
+                        round,
+                    })
+                    .await?;
             }
             self.trim_and_pin(&key, &set, &saved, now).await?;
         }
-        let why = match self.applied(&key)? {
+        let why = match self.cluster.applied(&key)? {
             _ if !is_pinned => None,
             _ if trouble.is_some() => trouble,
             Some(set) if set.value.digest != saved.value.digest && set.is_pinned_at(now) => Some(
@@ -181,6 +186,7 @@ impl Admin {
             _ => Some("it was changed during the restore; restore again".into()),
         };
         let is_archived = self
+            .cluster
             .applied(&key)?
             .is_some_and(|set| state.is_archived(&set));
         Ok(Outcome {
@@ -195,10 +201,8 @@ impl Admin {
         if state.blob_purges.is_empty() {
             return false;
         }
-        let closure = match self.parts.retention.closure(saved).await {
-            Err(_) if state.archive.is_some() => {
-                self.parts.archive.closure(saved).await.ok().flatten()
-            }
+        let closure = match self.retention.closure(saved).await {
+            Err(_) if state.archive.is_some() => self.archive.closure(saved).await.ok().flatten(),
             closure => closure.ok(),
         };
         let mut blobs = closure.into_iter().flatten().chain(saved.value.anchors());
@@ -217,15 +221,16 @@ impl Admin {
         let refs = vec![(key.clone(), set.revision)];
         let is_unfinished = set.value == saved.value && !set.has_pins();
         if is_unfinished && set.without != saved.without {
-            self.propose(Command::TrimRefs {
-                refs,
-                parts: saved.without,
-                unless_pinned_at: None,
-            })
-            .await?;
+            self.cluster
+                .propose(Command::TrimRefs {
+                    refs,
+                    parts: saved.without,
+                    unless_pinned_at: None,
+                })
+                .await?;
         }
         let is_same = set.value.digest == saved.value.digest;
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         let mut commands = Vec::new();
         for (id, pin) in saved.pins() {
             if !set.covers(id, pin) && (is_unfinished || (is_same && pin.holds_at(now))) {
@@ -235,7 +240,7 @@ impl Admin {
             }
         }
         for command in commands {
-            self.propose(command).await?;
+            self.cluster.propose(command).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use weir_core::{BlobHash, DigestFunction, Error, NodeId, types::key::ActionKey};
 use weir_proto::cluster::{
     ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
 };
-use weir_service::result_finder::Finding;
+use weir_service::result_finder::{Finding, ResultFinder};
 use weir_state::{
     Command,
     action_records::{
@@ -19,16 +19,23 @@ use weir_state::{
     },
 };
 
-use super::{Admin, to_status};
+use super::to_status;
+use crate::cluster_handle::ClusterHandle;
 
-impl Admin {
+/// Results of the action cache.
+pub(crate) struct Results {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) finder: ResultFinder,
+}
+
+impl Results {
     /// The results that fit a filter. Members that do not answer are named among them.
     pub(super) async fn results(
         self: &Arc<Self>,
         filter: ResultFilter,
     ) -> Result<impl Stream<Item = Result<ResultRow, Status>> + use<>, Status> {
         let filter = filter_of(filter).map_err(to_status)?;
-        self.fresh_state().await?;
+        self.cluster.fresh_state().await?;
         let (admin, filter) = (Arc::clone(self), Arc::new(filter));
         let begin = Some((None, BTreeSet::new()));
         let pages = stream::try_unfold(begin, move |at: Option<(_, BTreeSet<NodeId>)>| {
@@ -37,7 +44,7 @@ impl Admin {
                 let Some((after, mut silent)) = at else {
                     return Ok(None);
                 };
-                let results = &admin.parts.results;
+                let results = &admin.finder;
                 let found = results.cache.find(&filter, after).await;
                 let records = found.page.found.into_values().map(|found| found.record);
                 let records = records.filter(|record| !results.is_removed(record));
@@ -59,14 +66,14 @@ impl Admin {
     /// Removes the results that fit a filter and were written by now.
     pub(super) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
         let results = filter_of(filter).map_err(to_status)?;
-        let purge = match self.fresh_state().await?.has_deletion_proofs() {
+        let purge = match self.cluster.fresh_state().await?.has_deletion_proofs() {
             true => Command::PurgeResultsAt {
                 results,
-                at: self.now(),
+                at: self.cluster.now(),
             },
             false => Command::PurgeResults { results },
         };
-        self.propose(purge).await?;
+        self.cluster.propose(purge).await?;
         Ok("the results are removed: clients run these actions again".into())
     }
 
@@ -75,7 +82,7 @@ impl Admin {
         &self,
         request: ExplainResultRequest,
     ) -> Result<ExplainResultResponse, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let access = Access::parse(&state.access.text);
         let access = access.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let ExplainResultRequest { instance, action } = request;
@@ -136,13 +143,13 @@ impl Admin {
         instance: &str,
         action: BlobHash,
     ) -> (Vec<ResultEvent>, Result<Finding, Error>) {
-        let results = &self.parts.results;
+        let results = &self.finder;
         let events = results.cache.events(ActionKey::of(instance, action)).await;
         (events, results.find(instance, action).await)
     }
 
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let state = self.parts.consensus.state().borrow().clone();
+        let state = self.cluster.consensus.state().borrow().clone();
         let member = state.members.get(&node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     }

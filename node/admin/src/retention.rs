@@ -11,26 +11,31 @@ use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
 use weir_state::ClusterVersion;
 
-use super::{Admin, to_status};
-use crate::status::{RetentionPlan, StoredEstimate};
+use super::to_status;
+use crate::{
+    change_settings::Configuration,
+    status::{RetentionPlan, StoredEstimate},
+};
 
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;
 
-impl Admin {
+impl Configuration {
     /// Fails if a node of the previous release could not read the rules: it would keep everything.
     pub(super) async fn check_rule_syntax(&self, text: &str) -> Result<(), Status> {
         let rules = Rules::parse(text);
         let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
         if rules.has_archive_key()
-            && self.fresh_state().await?.version < ClusterVersion::OUTSIDE_SOURCES
+            && self.cluster.fresh_state().await?.version < ClusterVersion::OUTSIDE_SOURCES
         {
             return Err(Status::failed_precondition(
                 "the key `archive` needs `weir finalize` after the upgrade",
             ));
         }
         match rules.new_syntax() {
-            Some(value) if self.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX => {
+            Some(value)
+                if self.cluster.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX =>
+            {
                 Err(Status::failed_precondition(format!(
                     "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
                      write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
@@ -47,27 +52,25 @@ impl Admin {
     ) -> Result<ReceiverStream<Result<PlanRetentionResponse, Status>>, Status> {
         let parsed = Rules::parse(rules);
         let parsed = parsed.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.fresh_state().await?;
+        self.cluster.fresh_state().await?;
         let (sender, receiver) = mpsc::channel(MESSAGES);
-        let admin = Arc::clone(self);
+        let job = Arc::clone(self);
         spawn(async move {
             let progress = |refs| {
                 let json = String::new();
                 let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
                 std::future::ready(())
             };
-            let consensus = &*admin.parts.consensus;
+            let consensus = &*job.cluster.consensus;
             let surveyed =
-                admin
-                    .parts
-                    .retention
-                    .survey(consensus, parsed.clone(), admin.now(), progress);
+                job.retention
+                    .survey(consensus, parsed.clone(), job.cluster.now(), progress);
             let surveyed = tokio::select! {
                 surveyed = surveyed => surveyed,
                 () = sender.closed() => return,
             };
             let planned = match surveyed {
-                Ok(survey) => admin.retention_plan(&survey, &parsed).await,
+                Ok(survey) => job.retention_plan(&survey, &parsed).await,
                 Err(error) => Err(to_status(error)),
             };
             // The caller may have gone.
@@ -81,13 +84,13 @@ impl Admin {
         survey: &Survey,
         rules: &Rules,
     ) -> Result<PlanRetentionResponse, Status> {
-        let reports = self.last_reports().await;
-        let state = self.parts.consensus.state().borrow().clone();
+        let reports = self.monitor.last_reports().await;
+        let state = self.cluster.consensus.state().borrow().clone();
         let copies = u64::from(state.settings.replicas).min(state.members.len() as u64);
         let capacity = reports.high_water_bytes() / copies.max(1);
         let compression = reports.compression();
         let plan = RetentionPlan {
-            usage: survey.usage(rules, self.now()),
+            usage: survey.usage(rules, self.cluster.now()),
             kept_bytes: survey.kept_bytes(),
             capacity_bytes: capacity,
             full_in_days: survey.days_until_full(compression.expand(capacity)),

@@ -7,7 +7,7 @@
 //! Invariant: a call succeeds only with a CA that it created itself, and only if no node has left
 //! the cluster since. So the key is on the volumes of the current members and on no other.
 
-mod members;
+pub(crate) mod members;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ use weir_state::{
     authority::{CaId, Phase, Rotation, RotationStep},
 };
 
-use super::Admin;
+use crate::members::Members;
 
 /// Time for which a failed phase is retried. An election or a quick restart takes less.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub(super) type Progress = BoxStream<'static, Result<RotateCaResponse, Status>>;
 
 /// One call of an operator.
 struct Run {
-    admin: Arc<Admin>,
+    job: Arc<Members>,
     /// Longest wait for the connections of the old CA to close.
     drain_limit: Duration,
     progress: mpsc::Sender<Result<RotateCaResponse, Status>>,
@@ -66,12 +66,12 @@ enum Attempt {
     Draining(u32),
 }
 
-impl Admin {
+impl Members {
     pub(super) async fn rotate_ca(
         self: &Arc<Self>,
         request: RotateCaRequest,
     ) -> Result<Progress, Status> {
-        let version = self.fresh_state().await?.version;
+        let version = self.cluster.fresh_state().await?.version;
         if version < ClusterVersion::CA_ROTATION {
             return Err(Status::failed_precondition(format!(
                 "this needs cluster version {}, and the cluster has {version}: upgrade all nodes, \
@@ -81,7 +81,7 @@ impl Admin {
         }
         let (progress, messages) = mpsc::channel(MESSAGES_AHEAD);
         let run = Run {
-            admin: Arc::clone(self),
+            job: Arc::clone(self),
             drain_limit: Duration::from_secs(request.drain_seconds.into()),
             progress,
         };
@@ -106,7 +106,7 @@ impl Admin {
 
 impl Run {
     async fn rotate(&self) -> Result<(), Status> {
-        let unfinished = self.admin.fresh_state().await?.authority.rotation;
+        let unfinished = self.job.cluster.fresh_state().await?.authority.rotation;
         // Some nodes may use its CA, so it cannot be replaced. Who has received its key is not known.
         if let Some(rotation) = unfinished.filter(|rotation| rotation.phase != Phase::Trust) {
             self.say("Finishing an interrupted rotation first.").await;
@@ -119,7 +119,7 @@ impl Run {
             let new = ClusterCa::create().map_err(internal)?;
             let ca = new.id().map_err(internal)?;
             // Every volume has the keys of the tokens, and a node that joins receives the new CA.
-            self.admin.propose(Command::RevokeJoinTokens).await?;
+            self.job.cluster.propose(Command::RevokeJoinTokens).await?;
             self.propose(RotationStep::Begin {
                 ca,
                 keeps_client_ca,
@@ -127,7 +127,7 @@ impl Run {
             .await?;
             self.say(format!("Rotating to the new CA {ca}.")).await;
             self.complete(ca, Some(&new)).await?;
-            let after = self.admin.fresh_state().await?;
+            let after = self.job.cluster.fresh_state().await?;
             if after.removed == before.removed {
                 self.say(summary(&after, &usages)).await;
                 return Ok(());
@@ -143,7 +143,7 @@ impl Run {
     /// Makes the current CA sign the certificates for clients, which trust these certificates (PEM).
     async fn switch_clients(&self, trusted: &str) -> Result<(), Status> {
         let (state, _) = self.inspect().await?;
-        let current = self.admin.parts.ca.peer_tls().ca();
+        let current = self.job.ca.peer_tls().ca();
         if state.authority.rotation.is_none() && !current.has_former_client_ca() {
             self.say("Nothing changes: no former CA signs certificates for clients.")
                 .await;
@@ -169,8 +169,8 @@ impl Run {
 
     /// Checks that every member can take part, before anything changes.
     async fn inspect(&self) -> Result<(Arc<ClusterState>, BTreeMap<NodeId, CaUsage>), Status> {
-        let state = self.admin.fresh_state().await?;
-        let usages = self.admin.call_members(&state, None).await?;
+        let state = self.job.cluster.fresh_state().await?;
+        let usages = self.job.call_members(&state, None).await?;
         Ok((state, usages))
     }
 
@@ -219,7 +219,7 @@ impl Run {
         new: Option<&ClusterCa>,
         may_wait: bool,
     ) -> Result<Attempt, Status> {
-        let state = self.admin.fresh_state().await?;
+        let state = self.job.cluster.fresh_state().await?;
         let rotation = state.authority.rotation;
         let Some(Rotation { phase, .. }) = rotation.filter(|rotation| rotation.ca == ca) else {
             return Ok(match state.authority.rotated_to == Some(ca) {
@@ -232,10 +232,10 @@ impl Run {
             ca: ca.0.to_vec().into(),
             pem: new.map(ClusterCa::pem).unwrap_or_default(),
         };
-        let mut usages = self.admin.call_members(&state, Some(&step)).await?;
+        let mut usages = self.job.call_members(&state, Some(&step)).await?;
         if phase == Phase::Use {
             // Count again: until the last member switched, it could open connections of the old CA.
-            usages = self.admin.call_members(&state, None).await?;
+            usages = self.job.call_members(&state, None).await?;
         }
         let old: u32 = usages.values().map(|usage| usage.old_connections).sum();
         match phase {
@@ -245,7 +245,7 @@ impl Run {
                 self.say(text).await;
             }
             // Until now, a holder of the old CA could read new tokens from the agreed state.
-            Phase::Drop => self.admin.propose(Command::RevokeJoinTokens).await?,
+            Phase::Drop => self.job.cluster.propose(Command::RevokeJoinTokens).await?,
             Phase::Trust | Phase::Use | Phase::Clients => {}
         }
         let nodes = usages.into_keys().collect();
@@ -255,7 +255,7 @@ impl Run {
     }
 
     async fn propose(&self, step: RotationStep) -> Result<(), Status> {
-        self.admin.propose(Command::RotateCa { step }).await
+        self.job.cluster.propose(Command::RotateCa { step }).await
     }
 
     async fn say(&self, message: impl Into<String>) {

@@ -5,12 +5,13 @@ use tokio::time::timeout;
 use tonic::Status;
 use weir_core::NodeId;
 
-use super::{Admin, member_reports::REPORT_DEADLINE, members};
+use super::{member_reports::REPORT_DEADLINE, members};
+use crate::monitor::Monitor;
 
-impl Admin {
+impl Monitor {
     /// Starts a scrub on one node, or on all if `named` is empty.
     pub(super) async fn scrub(&self, named: &str) -> Result<String, Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let nodes: Vec<NodeId> = if named.is_empty() {
             state.members.keys().copied().collect()
         } else {
@@ -43,11 +44,11 @@ impl Admin {
     }
 
     async fn begin_scrub(&self, id: NodeId) -> Result<(), String> {
-        if id == self.parts.me {
-            (self.parts.scrub)();
+        if id == self.cluster.me {
+            (self.start_scrub)();
             return Ok(());
         }
-        match timeout(REPORT_DEADLINE, self.parts.peers.scrub(id)).await {
+        match timeout(REPORT_DEADLINE, self.poller.peers.scrub(id)).await {
             Ok(begun) => begun.map_err(|error| error.to_string()),
             Err(_) => Err("it does not respond".into()),
         }

@@ -2,16 +2,21 @@
 //!
 //! Refs are read from this node's applied state, so that a search works without a majority.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tonic::Status;
 use weir_core::{BlobHash, Digest, DigestFunction, Error, blob::CopyStatus};
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
-use weir_replication::retention::ChunkStatus;
+use weir_replication::retention::{ChunkStatus, RetentionAdmin};
 use weir_server::listen::caller::Connection;
+use weir_service::result_finder::ResultFinder;
 use weir_state::{Ref, RefKey, refs::artifact_name::normal_element};
 
-use super::{Admin, refs, to_status};
+use super::{refs, to_status};
+use crate::{cluster_handle::ClusterHandle, refs::Refs, results::Results};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MOST_REFS: usize = 50;
@@ -51,6 +56,15 @@ pub(super) struct Findings {
     pub(super) failures: Vec<Status>,
 }
 
+/// The dashboard's search.
+pub(crate) struct Searcher {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) finder: ResultFinder,
+    pub(crate) refs: Arc<Refs>,
+    pub(crate) results: Arc<Results>,
+    pub(crate) retention: RetentionAdmin,
+}
+
 impl Search {
     /// The hash in a text of the form `HASH` or `HASH/SIZE`.
     pub(super) fn hash(&self) -> Option<BlobHash> {
@@ -70,7 +84,7 @@ impl Search {
     }
 }
 
-impl Admin {
+impl Searcher {
     /// Finds what this operator may see. Counts as no use of a ref or a blob.
     pub(super) async fn search(&self, search: &Search, operator: &Connection) -> Findings {
         let mut found = Findings::default();
@@ -79,11 +93,12 @@ impl Admin {
             let blob = self.find_blob(hash, &search.instance, operator).await;
             outcomes.push(blob.map(|blob| found.blob = blob).map_err(to_status));
             if let Some((blob, _)) = found.blob {
-                let chunks = self.parts.retention.chunk_status(blob).await;
+                let chunks = self.retention.chunk_status(blob).await;
                 outcomes.push(chunks.map(|it| found.chunks = it).map_err(to_status));
             }
             let (instance, action) = (search.instance.clone(), hash.to_string());
             let explained = self
+                .results
                 .explain_result(ExplainResultRequest { instance, action })
                 .await;
             let is_known =
@@ -101,7 +116,7 @@ impl Admin {
         found: &mut Findings,
     ) -> Result<(), Status> {
         let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
-        let (now, text) = (self.now(), search.text.trim());
+        let (now, text) = (self.cluster.now(), search.text.trim());
         let fits = |(key, row): &&(RefKey, Ref)| {
             let mut pins = row.pins();
             (names(key)
@@ -114,14 +129,14 @@ impl Admin {
         let (mut after, mut to_skip) = (None, search.skip);
         while !found.is_partial && found.next.is_none() {
             let page = self
-                .parts
+                .cluster
                 .consensus
                 .applied_refs(after.as_ref(), refs::PAGE_REFS);
             let mut page = page.await.map_err(to_status)?;
             let mut fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
             to_skip -= fitting.drain(..to_skip.min(fitting.len())).count();
             if !fitting.is_empty() {
-                let mut kept_by = self.kept_by(&page).await?;
+                let mut kept_by = self.refs.kept_by(&page).await?;
                 found
                     .refs
                     .extend(fitting.into_iter().map(|(key, row)| RefRow {
@@ -136,7 +151,7 @@ impl Admin {
         }
         found.refs.truncate(MOST_REFS);
         if !search.pinned && search.skip == 0 {
-            found.removed = self.removed_where(search.names()).await?;
+            found.removed = self.refs.removed_where(search.names()).await?;
             found.removed.retain(|row| operator.may_see(&row.instance));
             found.is_partial |= found.removed.len() > MOST_REFS;
             found.removed.truncate(MOST_REFS);
@@ -156,10 +171,12 @@ impl Admin {
             .keyspace();
         for function in DigestFunction::ALL {
             let hash = hash.within(space.hashed_by(function));
-            if let Some(size) = self.parts.results.store.size_of(hash).await? {
+            if let Some(size) = self.finder.store.size_of(hash).await? {
                 let blob = hash.with_size(size);
-                let holdings = self.parts.retention.locate(blob).await.into_iter();
-                let mut named: Vec<_> = holdings.map(|it| (self.name_of(it.node), it)).collect();
+                let holdings = self.retention.locate(blob).await.into_iter();
+                let mut named: Vec<_> = holdings
+                    .map(|it| (self.results.name_of(it.node), it))
+                    .collect();
                 named.sort_by(|(one, _), (other, _)| one.cmp(other));
                 return Ok(Some((blob, named)));
             }

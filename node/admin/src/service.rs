@@ -91,10 +91,10 @@ impl AdminApi for AdminService {
         let json = json(&self.admin.status().await)?;
         let mut response = StatusResponse {
             json,
-            cluster_time: self.admin.now(),
+            cluster_time: self.admin.cluster.now(),
             ..StatusResponse::default()
         };
-        let ca = &self.admin.parts.ca;
+        let ca = &self.admin.ca;
         let bundle = ca.client_bundle().unwrap_or_default();
         match ca.issued_names() {
             IssuedNames::All => response.client_ca = bundle,
@@ -110,9 +110,9 @@ impl AdminApi for AdminService {
         request: Request<DiagnosticsRequest>,
     ) -> Result<Response<DiagnosticsResponse>, Status> {
         operator(&request, Permission::Admin)?;
-        let state = self.admin.parts.consensus.state().borrow().clone();
+        let state = self.admin.cluster.consensus.state().borrow().clone();
         Ok(Response::new(DiagnosticsResponse {
-            metrics: self.admin.metrics_text().await,
+            metrics: self.admin.monitor.metrics_text().await,
             access_rules: state.access.text.clone(),
             retention_rules: state.retention.rules.text.clone(),
         }))
@@ -123,7 +123,7 @@ impl AdminApi for AdminService {
         request: Request<AddUpstreamRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let added = self.admin.add_upstream(request.into_inner()).await;
+        let added = self.admin.sources.add_upstream(request.into_inner()).await;
         added.map(done(operator))
     }
 
@@ -132,7 +132,11 @@ impl AdminApi for AdminService {
         request: Request<RemoveUpstreamRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let removed = self.admin.remove_upstream(request.into_inner().name).await;
+        let removed = self
+            .admin
+            .sources
+            .remove_upstream(request.into_inner().name)
+            .await;
         removed.map(done(operator))
     }
 
@@ -142,7 +146,9 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ListUpstreamsResponse>, Status> {
         operator(&request, Permission::Admin)?;
         let check = request.into_inner().check;
-        Ok(Response::new(self.admin.list_upstreams(check).await))
+        Ok(Response::new(
+            self.admin.sources.list_upstreams(check).await,
+        ))
     }
 
     async fn get_archive(
@@ -150,7 +156,7 @@ impl AdminApi for AdminService {
         request: Request<GetArchiveRequest>,
     ) -> Result<Response<GetArchiveResponse>, Status> {
         operator(&request, Permission::Admin)?;
-        let state = self.admin.parts.consensus.state().borrow().clone();
+        let state = self.admin.cluster.consensus.state().borrow().clone();
         let config = state
             .archive
             .as_ref()
@@ -163,7 +169,7 @@ impl AdminApi for AdminService {
         request: Request<SetArchiveRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let set = self.admin.set_archive(request.into_inner()).await;
+        let set = self.admin.sources.set_archive(request.into_inner()).await;
         set.map(done(operator))
     }
 
@@ -176,7 +182,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let force = request.into_inner().force;
         tracing::info!(%operator, force, "an operator is removing the archive");
-        Ok(Response::new(self.admin.remove_archive(force)))
+        Ok(Response::new(self.admin.sources.remove_archive(force)))
     }
 
     type SyncArchiveStream = Updates<ArchiveUpdate>;
@@ -186,7 +192,7 @@ impl AdminApi for AdminService {
         request: Request<SyncArchiveRequest>,
     ) -> Result<Response<Self::SyncArchiveStream>, Status> {
         operator(&request, Permission::Admin)?;
-        Ok(Response::new(self.admin.sync_archive()))
+        Ok(Response::new(self.admin.sources.sync_archive()))
     }
 
     type VerifyArchiveStream = Updates<VerifyArchiveResponse>;
@@ -197,7 +203,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<Self::VerifyArchiveStream>, Status> {
         operator(&request, Permission::Admin)?;
         Ok(Response::new(
-            self.admin.verify_archive(request.into_inner()),
+            self.admin.sources.verify_archive(request.into_inner()),
         ))
     }
 
@@ -209,7 +215,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<Self::TailStream>, Status> {
         operator(&request, Permission::Admin)?;
         Ok(Response::new(Box::pin(
-            self.admin.tail(request.into_inner()).map(Ok),
+            self.admin.monitor.tail(request.into_inner()).map(Ok),
         )))
     }
 
@@ -219,7 +225,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let CreateJoinTokenRequest { uses, seconds } = request.into_inner();
-        let token = self.admin.create_join_token(uses, seconds).await?;
+        let token = self.admin.members.create_join_token(uses, seconds).await?;
         tracing::info!(%operator, uses, seconds, "an operator created a join token");
         Ok(Response::new(CreateJoinTokenResponse { token }))
     }
@@ -229,7 +235,11 @@ impl AdminApi for AdminService {
         request: Request<RevokeJoinTokensRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        self.admin.revoke_join_tokens().await.map(done(operator))
+        self.admin
+            .members
+            .revoke_join_tokens()
+            .await
+            .map(done(operator))
     }
 
     type RotateCaStream = super::rotate_ca::Progress;
@@ -240,7 +250,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<Self::RotateCaStream>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         tracing::info!(%operator, "an operator rotates the cluster CA");
-        let progress = self.admin.rotate_ca(request.into_inner()).await?;
+        let progress = self.admin.members.rotate_ca(request.into_inner()).await?;
         Ok(Response::new(progress))
     }
 
@@ -250,7 +260,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let DrainRequest { node, cancel } = request.into_inner();
-        let drained = self.admin.drain(&node, cancel).await;
+        let drained = self.admin.members.drain(&node, cancel).await;
         drained.map(done(operator))
     }
 
@@ -259,7 +269,7 @@ impl AdminApi for AdminService {
         request: Request<RemoveRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let removed = self.admin.remove(request.get_ref()).await;
+        let removed = self.admin.members.remove(request.get_ref()).await;
         removed.map(done(operator))
     }
 
@@ -268,7 +278,7 @@ impl AdminApi for AdminService {
         request: Request<RelabelRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let relabelled = self.admin.relabel(request.into_inner()).await;
+        let relabelled = self.admin.members.relabel(request.into_inner()).await;
         relabelled.map(done(operator))
     }
 
@@ -278,7 +288,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let settings = &request.get_ref().settings;
-        let changed = self.admin.change_settings(settings).await;
+        let changed = self.admin.configuration.change_settings(settings).await;
         changed.map(done(operator))
     }
 
@@ -286,7 +296,11 @@ impl AdminApi for AdminService {
 
     async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
         let operator = operator(&request, Permission::Pull)?;
-        let rows = self.admin.refs(request.into_inner(), Action::List).await?;
+        let rows = self
+            .admin
+            .refs
+            .refs(request.into_inner(), Action::List)
+            .await?;
         let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
     }
@@ -301,6 +315,7 @@ impl AdminApi for AdminService {
         let may_see = move |instance: &str| operator.may_see(instance);
         let results = self
             .admin
+            .refs
             .verify_refs(request.into_inner(), may_see)
             .await?;
         Ok(Response::new(results))
@@ -313,7 +328,7 @@ impl AdminApi for AdminService {
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes refs");
         let why = format!("an operator removed it: {operator}");
-        let rows = self.admin.refs(filter, Action::Remove { why }).await?;
+        let rows = self.admin.refs.refs(filter, Action::Remove { why }).await?;
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -324,7 +339,7 @@ impl AdminApi for AdminService {
         request: Request<RefFilter>,
     ) -> Result<Response<Self::ListRemovedStream>, Status> {
         let operator = operator(&request, Permission::Pull)?;
-        let mut removed = self.admin.removed_refs(request.into_inner()).await?;
+        let mut removed = self.admin.refs.removed_refs(request.into_inner()).await?;
         removed.retain(|row| operator.may_see(&row.instance));
         let removed = stream::iter(removed.into_iter().map(Ok));
         Ok(Response::new(Box::pin(removed)))
@@ -337,7 +352,7 @@ impl AdminApi for AdminService {
         request: Request<ResultFilter>,
     ) -> Result<Response<Self::ListResultsStream>, Status> {
         let operator = operator(&request, Permission::Pull)?;
-        let rows = self.admin.results(request.into_inner()).await?;
+        let rows = self.admin.results.results(request.into_inner()).await?;
         let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
         Ok(Response::new(Box::pin(rows)))
     }
@@ -349,7 +364,11 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes action results");
-        self.admin.purge_results(filter).await.map(done(operator))
+        self.admin
+            .results
+            .purge_results(filter)
+            .await
+            .map(done(operator))
     }
 
     async fn explain_result(
@@ -361,7 +380,11 @@ impl AdminApi for AdminService {
                 "this needs permission to pull in that instance",
             ));
         }
-        let explained = self.admin.explain_result(request.into_inner()).await?;
+        let explained = self
+            .admin
+            .results
+            .explain_result(request.into_inner())
+            .await?;
         Ok(Response::new(explained))
     }
 
@@ -372,7 +395,7 @@ impl AdminApi for AdminService {
         request: Request<ReadBlobsRequest>,
     ) -> Result<Response<Self::ReadBlobsStream>, Status> {
         operator(&request, Permission::Admin)?;
-        let read = self.admin.read_blobs(request.into_inner().blobs)?;
+        let read = self.admin.refs.read_blobs(request.into_inner().blobs)?;
         Ok(Response::new(Box::pin(read)))
     }
 
@@ -385,6 +408,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let events = self
             .admin
+            .purges
             .purge_blobs(request.into_inner(), operator.to_string());
         events.await.map(Response::new)
     }
@@ -395,7 +419,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ListPurgesResponse>, Status> {
         // The hash of a short secret is enough to guess it.
         operator(&request, Permission::Admin)?;
-        Ok(Response::new(self.admin.list_purges().await))
+        Ok(Response::new(self.admin.purges.list_purges().await))
     }
 
     async fn lift_purges(
@@ -403,7 +427,11 @@ impl AdminApi for AdminService {
         request: Request<LiftPurgesRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let lifted = self.admin.lift_purges(&request.get_ref().blobs).await;
+        let lifted = self
+            .admin
+            .purges
+            .lift_purges(&request.get_ref().blobs)
+            .await;
         lifted.map(done(operator))
     }
 
@@ -423,7 +451,10 @@ impl AdminApi for AdminService {
                     filter,
                     ..RemovePinsRequest::default()
                 };
-                self.admin.remove_pins(request, Actor::Operator).await?
+                self.admin
+                    .refs
+                    .remove_pins(request, Actor::Operator)
+                    .await?
             }
             Some(pin) => {
                 let request = AddPinRequest {
@@ -432,7 +463,7 @@ impl AdminApi for AdminService {
                     note: pin.note,
                     ..AddPinRequest::default()
                 };
-                self.admin.add_pin(request, Actor::Operator).await?
+                self.admin.refs.add_pin(request, Actor::Operator).await?
             }
         };
         let rows = outcomes.map_ok(move |mut outcome| {
@@ -452,7 +483,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<RestoreRefsResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         tracing::info!(%operator, "an operator restores refs");
-        let restored = self.admin.restore_refs(request.into_inner()).await;
+        let restored = self.admin.refs.restore_refs(request.into_inner()).await;
         restored.map(Response::new)
     }
 
@@ -461,7 +492,7 @@ impl AdminApi for AdminService {
         request: Request<GetAccessRequest>,
     ) -> Result<Response<Rules>, Status> {
         operator(&request, Permission::Admin)?;
-        let state = self.admin.fresh_state().await?;
+        let state = self.admin.cluster.fresh_state().await?;
         Ok(Response::new(Rules {
             text: state.access.text.clone(),
             revision: state.access.revision,
@@ -473,7 +504,11 @@ impl AdminApi for AdminService {
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let changed = self.admin.set_access(request.into_inner()).await;
+        let changed = self
+            .admin
+            .configuration
+            .set_access(request.into_inner())
+            .await;
         changed.map(done(operator))
     }
 
@@ -482,7 +517,7 @@ impl AdminApi for AdminService {
         request: Request<GetRetentionRequest>,
     ) -> Result<Response<Rules>, Status> {
         operator(&request, Permission::Pull)?;
-        let state = self.admin.fresh_state().await?;
+        let state = self.admin.cluster.fresh_state().await?;
         let rules = &state.retention.rules;
         Ok(Response::new(Rules {
             text: rules.text.clone(),
@@ -496,8 +531,11 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
-        self.admin.check_rule_syntax(&rules.text).await?;
-        let changed = self.admin.set_retention(rules).await;
+        self.admin
+            .configuration
+            .check_rule_syntax(&rules.text)
+            .await?;
+        let changed = self.admin.configuration.set_retention(rules).await;
         changed.map(done(operator))
     }
 
@@ -509,13 +547,17 @@ impl AdminApi for AdminService {
     ) -> Result<Response<Self::PlanRetentionStream>, Status> {
         // What rules of one's choice match tells the names of refs in every instance.
         operator(&request, Permission::Admin)?;
-        let planned = self.admin.plan_retention(&request.get_ref().rules).await?;
+        let planned = self
+            .admin
+            .configuration
+            .plan_retention(&request.get_ref().rules)
+            .await?;
         Ok(Response::new(planned))
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanResponse>, Status> {
         operator(&request, Permission::Pull)?;
-        let json = json(&self.admin.plan(request.get_ref()).await?)?;
+        let json = json(&self.admin.members.plan(request.get_ref()).await?)?;
         Ok(Response::new(PlanResponse { json }))
     }
 
@@ -524,7 +566,7 @@ impl AdminApi for AdminService {
         request: Request<FinalizeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        self.admin.finalize().await.map(done(operator))
+        self.admin.members.finalize().await.map(done(operator))
     }
 
     async fn scrub(
@@ -532,7 +574,7 @@ impl AdminApi for AdminService {
         request: Request<ScrubNodesRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let begun = self.admin.scrub(&request.get_ref().node).await;
+        let begun = self.admin.monitor.scrub(&request.get_ref().node).await;
         begun.map(done(operator))
     }
 }

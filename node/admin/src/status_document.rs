@@ -15,8 +15,8 @@ use weir_state::{
 };
 
 use super::{
-    AdminParts, MemberReports, capacities::OwnerCapacities, clocks, copies, data_sizes, degraded,
-    safe_to_stop,
+    capacities::OwnerCapacities, clocks, cluster_handle::ClusterHandle, copies, data_sizes,
+    degraded, member_reports::MemberReports, safe_to_stop,
 };
 use crate::status::{
     ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus, NodeLoss, NodeStatus,
@@ -24,7 +24,7 @@ use crate::status::{
 };
 
 pub(super) fn document(
-    parts: &AdminParts,
+    cluster: &ClusterHandle,
     reports: &MemberReports,
     promises: Vec<DegradedGuarantee>,
     last_hour: Traffic,
@@ -66,8 +66,8 @@ pub(super) fn document(
     });
     ClusterStatus {
         tasks: background::list(),
-        cluster: parts.cluster.to_string(),
-        seen_by: reports.name(parts.me),
+        cluster: cluster.id.to_string(),
+        seen_by: reports.name(cluster.me),
         leader: leader.and_then(|id| Some(members.get(&id)?.name.clone())),
         term: reports.roles.term,
         epoch: view.epoch().0,

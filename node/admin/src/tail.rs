@@ -6,16 +6,16 @@ use weir_proto::cluster::{RequestFilter, RequestRow};
 use weir_server::telemetry::request_names::is_success;
 use weir_state::refs::is_within;
 
-use super::Admin;
+use crate::monitor::Monitor;
 
-impl Admin {
+impl Monitor {
     /// The requests that this node answers from now on, as far as they fit a filter. They end
     /// when the access rules change: a token that was removed must not listen on for ever.
     pub(super) fn tail(&self, filter: RequestFilter) -> impl Stream<Item = RequestRow> + use<> {
-        let mut states = self.parts.consensus.state();
+        let mut states = self.cluster.consensus.state();
         let access = states.borrow().access.clone();
         let changed = async move { drop(states.wait_for(|state| state.access != access).await) };
-        let requests = BroadcastStream::new(self.parts.metrics.activity.tail());
+        let requests = BroadcastStream::new(self.metrics.activity.tail());
         requests.take_until(changed).filter_map(move |request| {
             ready(match request {
                 Ok(row) => fits(&filter, &row).then_some(row),

@@ -177,7 +177,7 @@ impl Cluster {
             dead,
             force_lose,
         };
-        self.admin.remove(&request).await
+        self.admin.members.remove(&request).await
     }
 
     /// Has a node join with a token of its own.
@@ -193,7 +193,7 @@ impl Cluster {
             token: name,
             ..request
         };
-        self.admin.join(request).await.map(drop)
+        self.admin.members.join(request).await.map(drop)
     }
 
     async fn weaker(&self) -> Vec<String> {
@@ -227,7 +227,7 @@ const NOT_NOW: Code = Code::FailedPrecondition;
 #[tokio::test]
 async fn a_removed_node_is_named_while_it_counts_as_a_voter() {
     let cluster = Cluster::of(3, 3, 2);
-    let mut reports = MemberReports::collect(&cluster.admin.parts).await;
+    let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
     let is_named = |reports: &MemberReports| {
         let weaker = degraded::promises(reports);
         weaker.iter().any(|entry| entry.key == "voters")
@@ -243,8 +243,8 @@ async fn a_member_leaves_only_when_nothing_can_be_lost_with_it() {
     let cluster = Cluster::of(4, 3, 2);
     let drain = "weir node drain n1 --wait";
     refused(cluster.remove("n1", false, false).await, NOT_NOW, drain);
-    cluster.admin.drain("n1", false).await.unwrap();
-    let again = cluster.admin.drain("n1", false).await.unwrap();
+    cluster.admin.members.drain("n1", false).await.unwrap();
+    let again = cluster.admin.members.drain("n1", false).await.unwrap();
     assert!(again.contains("already"), "{again}");
     let unmoved = "still serves epoch 1";
     refused(cluster.remove("n1", false, false).await, NOT_NOW, unmoved);
@@ -352,7 +352,7 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_is_not_founded_is_waited_for() {
     let cluster = Cluster::on(MemoryConsensus::empty(NodeId(1)), 1);
-    let create = cluster.admin.create_join_token(1, 60).await;
+    let create = cluster.admin.members.create_join_token(1, 60).await;
     refused(create, Code::Unavailable, "being initialized");
     let founding = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -364,7 +364,7 @@ async fn a_cluster_that_is_not_founded_is_waited_for() {
         let add = Command::AddMember { id, member };
         cluster.consensus.propose(add).await.unwrap();
     };
-    let (created, ()) = tokio::join!(cluster.admin.create_join_token(1, 60), founding);
+    let (created, ()) = tokio::join!(cluster.admin.members.create_join_token(1, 60), founding);
     // Without an address, nobody could join with it.
     assert!(created.unwrap().ends_with("@127.0.0.1:1"));
 }
@@ -372,14 +372,14 @@ async fn a_cluster_that_is_not_founded_is_waited_for() {
 #[tokio::test]
 async fn too_few_owners_are_not_drained_further() {
     let cluster = Cluster::of(3, 3, 2);
-    let said = cluster.admin.drain("n3", false).await.unwrap();
+    let said = cluster.admin.members.drain("n3", false).await.unwrap();
     assert!(
         said.contains("2 are left to hold copies, and each blob needs 3"),
         "{said}"
     );
-    let refusal = cluster.admin.drain("n2", false).await;
+    let refusal = cluster.admin.members.drain("n2", false).await;
     refused(refusal, NOT_NOW, "weir settings set write_quorum");
-    cluster.admin.drain("n3", true).await.unwrap();
+    cluster.admin.members.drain("n3", true).await.unwrap();
     let state = cluster.state();
     assert_eq!(state.members[&NodeId(3)].status, MemberStatus::Joining);
 }
@@ -394,12 +394,17 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         (pairs(&["write_quorum=4"]), "expected 1 to replicas (3)"),
         (pairs(&[]), "name what to change"),
     ] {
-        let outcome = cluster.admin.change_settings(&wrong).await;
+        let outcome = cluster.admin.configuration.change_settings(&wrong).await;
         refused(outcome, Code::InvalidArgument, advice);
     }
     assert_eq!(cluster.state().settings.lease_seconds, 10_800);
     let both = pairs(&["lease=1h", "replicas=2"]);
-    let said = cluster.admin.change_settings(&both).await.unwrap();
+    let said = cluster
+        .admin
+        .configuration
+        .change_settings(&both)
+        .await
+        .unwrap();
     assert!(
         said.starts_with("replicas: 3 -> 2, lease: 3h -> 1h"),
         "{said}"
@@ -411,13 +416,18 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         weight,
         ..RelabelRequest::default()
     };
-    let nothing = cluster.admin.relabel(labels(None)).await;
+    let nothing = cluster.admin.members.relabel(labels(None)).await;
     refused(nothing, Code::InvalidArgument, "--zone, --host or --weight");
     for weight in [0, 65] {
-        let absurd = cluster.admin.relabel(labels(Some(weight))).await;
+        let absurd = cluster.admin.members.relabel(labels(Some(weight))).await;
         refused(absurd, Code::InvalidArgument, "from 1 to 64");
     }
-    cluster.admin.relabel(labels(Some(2))).await.unwrap();
+    cluster
+        .admin
+        .members
+        .relabel(labels(Some(2)))
+        .await
+        .unwrap();
     let row = &cluster.state().members[&NodeId(2)];
     assert_eq!((row.weight, &*row.zone), (2, "zone-2"));
 }
@@ -436,7 +446,7 @@ async fn a_label_with_which_the_node_would_not_start_is_refused() {
             host: host.map(String::from),
             weight: None,
         };
-        let outcome = cluster.admin.relabel(request).await;
+        let outcome = cluster.admin.members.relabel(request).await;
         refused(outcome, Code::InvalidArgument, advice);
     }
     assert_eq!(cluster.state(), before);
@@ -446,7 +456,7 @@ async fn a_label_with_which_the_node_would_not_start_is_refused() {
 async fn without_a_quorum_changes_wait_and_looking_goes_on() {
     let cluster = Cluster::of(3, 3, 2);
     cluster.consensus.set_quorum(false);
-    let drain = cluster.admin.drain("n2", false).await;
+    let drain = cluster.admin.members.drain("n2", false).await;
     refused(drain, Code::Unavailable, "try again");
     for (up_seconds, said) in [(0, "has just started"), (60, "no leader is known")] {
         cluster.report.lock().unwrap().up_seconds = up_seconds;
@@ -464,7 +474,7 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
         add_zone: "zone-4".into(),
         ..PlanRequest::default()
     };
-    let plan = cluster.admin.plan(&join).await.unwrap();
+    let plan = cluster.admin.members.plan(&join).await.unwrap();
     assert!(plan.moved > 10_000 && plan.moved * 10 < plan.ideal * 12);
     assert_eq!((plan.nodes.len(), plan.zones.len()), (4, 4));
     // n1 is full: the estimate is from its account, and it says no capacity.
@@ -474,15 +484,20 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
         add_weight: 65,
         ..join.clone()
     };
-    let outcome = cluster.admin.plan(&heavy).await;
+    let outcome = cluster.admin.members.plan(&heavy).await;
     refused(outcome, Code::InvalidArgument, "from 1 to 64");
     let both = PlanRequest {
         drain: "n1".into(),
         ..join
     };
-    let outcome = cluster.admin.plan(&both).await;
+    let outcome = cluster.admin.members.plan(&both).await;
     refused(outcome, Code::InvalidArgument, "one change at a time");
-    let now = cluster.admin.plan(&PlanRequest::default()).await.unwrap();
+    let now = cluster
+        .admin
+        .members
+        .plan(&PlanRequest::default())
+        .await
+        .unwrap();
     assert_eq!((now.moved, now.from_epoch), (0, 1));
     assert_eq!(cluster.state(), before);
 }
@@ -524,7 +539,7 @@ async fn what_is_left_to_move_says_how_long_it_takes() {
         repair.lacking_bytes = 3 << 30;
         repair.bytes_per_second = 100 << 20;
     }
-    cluster.admin.drain("n4", false).await.unwrap();
+    cluster.admin.members.drain("n4", false).await.unwrap();
     let status = cluster.admin.status().await;
     assert_eq!(status.eta_seconds, Some(31));
     assert_eq!(status.epochs[0].waiting, ["n1", "n2", "n3"]);
@@ -576,7 +591,7 @@ async fn a_node_that_has_not_started_yet_makes_nothing_weaker() {
     let (id, member) = (NodeId(9), member(9));
     let joins = cluster.consensus.propose(Command::AddMember { id, member });
     joins.await.unwrap();
-    let reports = MemberReports::collect(&cluster.admin.parts).await;
+    let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
     assert!(!reports.is_up(id));
     assert_eq!(degraded::promises(&reports), []);
 }

@@ -21,7 +21,7 @@ use weir_state::{
     refs::{artifact_name::PREFIX, manifest::ArtifactParts},
 };
 
-use super::Admin;
+use crate::refs::Refs;
 
 /// The push has applied the configured limits.
 const LIMITS: ClosureLimits = ClosureLimits {
@@ -30,7 +30,7 @@ const LIMITS: ClosureLimits = ClosureLimits {
     depth: !0,
 };
 
-impl Admin {
+impl Refs {
     /// The blobs outside the closure of a BuildStream artifact that a pull needs, and that no node
     /// has. Nothing is known below a directory that is not on the nodes.
     pub(super) async fn unpushed(
@@ -38,7 +38,7 @@ impl Admin {
         key: &RefKey,
         found: &Ref,
     ) -> Result<BTreeSet<Digest>, Error> {
-        let (retention, target) = (&self.parts.retention, found.value.digest);
+        let (retention, target) = (&self.retention, found.value.digest);
         if !key.uri.starts_with(PREFIX) || found.value.index_only || target.size > SMALL_BLOB_BYTES
         {
             return Ok(BTreeSet::new());

@@ -3,14 +3,15 @@
 use tonic::Status;
 use weir_state::{ClusterVersion, Command};
 
-use super::{Admin, member_reports::MemberReports};
+use super::member_reports::MemberReports;
+use crate::members::Members;
 
-impl Admin {
+impl Members {
     /// Raises the cluster version. Refused while a node is down: it may run an older weir, and
     /// could not come back.
     pub(super) async fn finalize(&self) -> Result<String, Status> {
-        self.fresh_state().await?;
-        let reports = MemberReports::collect(&self.parts).await;
+        self.cluster.fresh_state().await?;
+        let reports = MemberReports::collect(&self.poller).await;
         let version = reports.view.state().version;
         let silent = reports.members().keys().filter(|id| !reports.is_up(**id));
         let silent: Vec<_> = silent.map(|id| reports.name(*id)).collect();
@@ -25,7 +26,8 @@ impl Admin {
         let Some(common) = newest.min().filter(|common| *common > version) else {
             return unchanged(&reports, version);
         };
-        self.propose(Command::RaiseVersion { version: common })
+        self.cluster
+            .propose(Command::RaiseVersion { version: common })
             .await?;
         Ok(format!(
             "the cluster has version {common} now; no node can go back to a weir that does not \

@@ -14,7 +14,7 @@ use weir_state::{
 };
 use weir_upstream::{Address, CheckError, Client};
 
-use super::Admin;
+use crate::sources::Sources;
 
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
@@ -22,13 +22,13 @@ const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
 /// Below it, a single batch would wait for more than a minute.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
-impl Admin {
+impl Sources {
     pub(super) async fn add_upstream(&self, request: AddUpstreamRequest) -> Result<String, Status> {
         let (name, config) = from_message(request.upstream.unwrap_or_default());
         upstreams::check_name(&name).map_err(Status::invalid_argument)?;
         let servers =
             validate(&config).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         if state.version < ClusterVersion::OUTSIDE_SOURCES {
             return Err(Status::failed_precondition(
                 "upstreams need `weir finalize` after the upgrade",
@@ -49,7 +49,7 @@ impl Admin {
             }
         };
         if !request.skip_check {
-            let checked = weir_upstream::check(&name, &config, self.parts.cluster).await;
+            let checked = weir_upstream::check(&name, &config, self.cluster.id).await;
             checked.map_err(|error| {
                 Status::failed_precondition(match error {
                     CheckError::Loop(_) => error.to_string(),
@@ -66,27 +66,35 @@ impl Admin {
             );
         }
         let upstream = Some(Box::new(config));
-        self.propose(Command::SetUpstream { name, upstream })
+        self.cluster
+            .propose(Command::SetUpstream { name, upstream })
             .await?;
         Ok(message)
     }
 
     pub(super) async fn remove_upstream(&self, name: String) -> Result<String, Status> {
         upstreams::check_name(&name).map_err(Status::invalid_argument)?;
-        if !self.fresh_state().await?.upstreams.contains_key(&name) {
+        if !self
+            .cluster
+            .fresh_state()
+            .await?
+            .upstreams
+            .contains_key(&name)
+        {
             return Err(Status::not_found(format!(
                 "there is no upstream named {name}; see `weir upstream list`"
             )));
         }
         let message = format!("removed the upstream {name}; what was copied from it stays");
         let upstream = None;
-        self.propose(Command::SetUpstream { name, upstream })
+        self.cluster
+            .propose(Command::SetUpstream { name, upstream })
             .await?;
         Ok(message)
     }
 
     pub(super) async fn list_upstreams(&self, check: bool) -> ListUpstreamsResponse {
-        let clients = self.parts.upstreams.current();
+        let clients = self.upstreams.current();
         let rows = clients
             .iter()
             .map(|client| self.upstream_row(client, check));
@@ -103,7 +111,7 @@ impl Admin {
             ..
         } = client;
         let error = match check {
-            true => match weir_upstream::check(name, config, self.parts.cluster).await {
+            true => match weir_upstream::check(name, config, self.cluster.id).await {
                 // An upstream that sends wrong bytes passes the check.
                 Ok(()) => client.rejection(),
                 Err(error) => Some(error.to_string()),

@@ -22,13 +22,13 @@ use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
 use super::{
-    Admin,
     archive::{Updates, with_progress},
     damage::{Checker, unreadable},
     pins::Actor,
     refs::row,
     to_status,
 };
+use crate::refs::Refs;
 
 /// Blobs that are looked for at once, and that are read at once.
 const LOOKUPS: usize = 32;
@@ -51,14 +51,14 @@ struct Copies {
 
 /// One run of the command.
 struct Run<'a> {
-    admin: &'a Admin,
+    job: &'a Refs,
     checker: Checker<'a>,
     reads: bool,
     known: LruCache<Digest, Copies>,
     checked_blobs: &'a AtomicU64,
 }
 
-impl Admin {
+impl Refs {
     /// `may_see` selects the instances that the operator may know of.
     pub(super) async fn verify_refs(
         self: &Arc<Self>,
@@ -67,7 +67,7 @@ impl Admin {
     ) -> Result<Updates<VerifyRefsResponse>, Status> {
         let filter = request.filter.unwrap_or_default();
         let selection = self.selection(filter, Actor::Operator).await?;
-        let (admin, counter) = (Arc::clone(self), Arc::<AtomicU64>::default());
+        let (job, counter) = (Arc::clone(self), Arc::<AtomicU64>::default());
         let checked_blobs = Arc::clone(&counter);
         let message = move |verified| VerifyRefsResponse {
             checked_blobs: counter.load(Relaxed),
@@ -78,13 +78,13 @@ impl Admin {
             move || progress(None),
             |sender| async move {
                 let mut run = Run {
-                    admin: &admin,
-                    checker: admin.checker(),
+                    job: &job,
+                    checker: job.checker(),
                     reads: request.read,
                     known: LruCache::sparse(REMEMBERED_BLOBS),
                     checked_blobs: &checked_blobs,
                 };
-                let mut pages = pin!(admin.pages(&selection, false));
+                let mut pages = pin!(job.pages(&selection, false));
                 while let Some(page) = pages.try_next().await? {
                     for one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
                         let verified = run.verify(one.key, one.found).await?;
@@ -100,7 +100,6 @@ impl Admin {
     async fn copies_of(&self, state: &ClusterState, blob: Digest, reads: bool) -> Copies {
         let mut copies = self.locate(state, blob).await;
         match self
-            .parts
             .retention
             .stored_as(&[blob])
             .await
@@ -118,7 +117,7 @@ impl Admin {
         }
         if copies.nodes == 0 || blob.size > SMALL_BLOB_BYTES {
             // Lookups can miss a copy that is moving, or find the record of chunks that are gone.
-            let presence = self.parts.retention.presence([blob].into()).await;
+            let presence = self.retention.presence([blob].into()).await;
             if presence.lost.contains(&blob) {
                 return Copies::none(false);
             }
@@ -134,7 +133,7 @@ impl Admin {
     }
 
     async fn locate(&self, state: &ClusterState, blob: Digest) -> Copies {
-        let answers = self.parts.retention.locate(blob).await;
+        let answers = self.retention.locate(blob).await;
         let holders = answers
             .iter()
             .filter(|it| matches!(it.idle_seconds, Ok(Some(_))));
@@ -150,7 +149,7 @@ impl Admin {
     }
 
     async fn read_through(&self, blob: Digest) -> Result<(), Error> {
-        let (mut bytes, mut stage) = (self.parts.retention.read(blob).await?, Stage::new(blob));
+        let (mut bytes, mut stage) = (self.retention.read(blob).await?, Stage::new(blob));
         while let Some(buffer) = bytes.try_next().await? {
             stage.update(&buffer)?;
             tokio::task::yield_now().await;
@@ -179,11 +178,11 @@ impl Copies {
 
 impl Run<'_> {
     async fn verify(&mut self, key: RefKey, found: Ref) -> Result<VerifiedRef, Status> {
-        let consensus = &*self.admin.parts.consensus;
+        let consensus = &*self.job.cluster.consensus;
         let state = consensus.state().borrow().clone();
         let (is_archived, is_pinned) = (
             state.is_archived(&found),
-            found.is_pinned_at(self.admin.now()),
+            found.is_pinned_at(self.job.cluster.now()),
         );
         let is_wanted = is_pinned
             || RulesSource::new(consensus.state())
@@ -206,7 +205,7 @@ impl Run<'_> {
                 Vec::new()
             }
         };
-        let unpushed = self.admin.unpushed(&key, &found).await.map_err(to_status)?;
+        let unpushed = self.job.unpushed(&key, &found).await.map_err(to_status)?;
         result.missing = (lost.len() + unpushed.len()) as u64;
         result.missing_blobs = (lost.iter().chain(&unpushed))
             .take(NAMED_BLOBS)
@@ -229,12 +228,12 @@ impl Run<'_> {
 
     /// None if the manifest is lost.
     async fn closure(&self, found: &Ref, is_archived: bool) -> Result<Option<Vec<Digest>>, Status> {
-        let parts = &self.admin.parts;
+        let job = &self.job;
         if found.value.index_only {
             return Ok(Some(Vec::new()));
         }
-        match parts.retention.closure(found).await {
-            Err(_) if is_archived => parts.archive.closure(found).await.map_err(unreadable),
+        match job.retention.closure(found).await {
+            Err(_) if is_archived => job.archive.closure(found).await.map_err(unreadable),
             Err(Error::NotFound(_)) => Ok(None),
             closure => closure.map(Some).map_err(to_status),
         }
@@ -271,7 +270,7 @@ impl Run<'_> {
             }
             unarchived = absent.ok().map(HashSet::from_iter);
         }
-        let (admin, reads) = (self.admin, self.reads);
+        let (job, reads) = (self.job, self.reads);
         let cached: Vec<_> = closure
             .iter()
             .map(|it| (*it, self.known.get(it).copied()))
@@ -279,7 +278,7 @@ impl Run<'_> {
         let look_up = move |(blob, known): (Digest, Option<Copies>)| async move {
             match known {
                 Some(copies) => (blob, copies),
-                None => (blob, admin.copies_of(state, blob, reads).await),
+                None => (blob, job.copies_of(state, blob, reads).await),
             }
         };
         let at_once = if reads { READS } else { LOOKUPS };

@@ -123,7 +123,7 @@ impl Services {
                 archive: archive.reader.clone(),
                 results: client.results,
                 removals: cluster.removal_log.clone(),
-                builds: admin.clone(),
+                builds: admin.build_logs(),
             }),
             me: cluster.me,
             ca: Arc::clone(&cluster.ca),

@@ -15,17 +15,17 @@ use weir_state::{
 };
 
 use super::{failure, from_message};
-use crate::{Admin, to_status};
+use crate::{sources::Sources, to_status};
 
 const YEAR_SECONDS: u32 = 366 * 86_400;
 const GRACE_SECONDS: RangeInclusive<u32> = 1..=YEAR_SECONDS;
 const BACKUP_SECONDS: RangeInclusive<u32> = 60..=YEAR_SECONDS;
 
-impl Admin {
+impl Sources {
     pub(crate) async fn set_archive(&self, request: SetArchiveRequest) -> Result<String, Status> {
         let mut config = from_message(request.config.clone().unwrap_or_default());
         check(&config).map_err(Status::invalid_argument)?;
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         if state.version < ClusterVersion::OUTSIDE_SOURCES {
             return Err(Status::failed_precondition(
                 "an archive needs `weir finalize` after the upgrade",
@@ -67,7 +67,7 @@ impl Admin {
                 current.bucket.url
             )));
         }
-        let (cluster, url) = (self.parts.cluster, config.bucket.url.clone());
+        let (cluster, url) = (self.cluster.id, config.bucket.url.clone());
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
         let mut discarded = None;
@@ -103,7 +103,9 @@ impl Admin {
         let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
         let request = discarded.map(|_| ArchiveStep::Request);
         for step in [configure].into_iter().chain(settle).chain(request) {
-            self.propose(Command::ChangeArchive { step }).await?;
+            self.cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
         }
         Ok(message)
     }
@@ -115,7 +117,7 @@ impl Admin {
         config: &ArchiveConfig,
         has_packs: bool,
     ) -> Result<(), Status> {
-        let history = self.parts.archive.check_history(bucket, config).await;
+        let history = self.archive.check_history(bucket, config).await;
         if history.map_err(failure)?.0.is_empty()
             && has_packs
             && !self.has_refs_in(config.id).await?
@@ -129,7 +131,7 @@ impl Admin {
     }
 
     async fn has_refs_in(&self, archive: ArchiveId) -> Result<bool, Status> {
-        let mut pages = self.parts.archive.pages();
+        let mut pages = self.archive.pages();
         while let Some(page) = pages.next().await.map_err(to_status)? {
             if page.iter().any(|(_, found)| found.archive == Some(archive)) {
                 return Ok(true);

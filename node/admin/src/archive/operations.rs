@@ -17,7 +17,7 @@ use weir_state::{
 };
 
 use super::{Updates, failure, with_progress};
-use crate::{Admin, to_status};
+use crate::{sources::Sources, to_status};
 
 /// Most findings in one message: with the longest keys 2 MiB.
 const FINDINGS: usize = 128;
@@ -59,15 +59,15 @@ fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
     found.damaged.len() + found.incomplete.len() >= FINDINGS
 }
 
-impl Admin {
+impl Sources {
     pub(crate) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
-        let (admin, state) = (Arc::clone(self), self.parts.consensus.state());
+        let (admin, state) = (Arc::clone(self), self.cluster.consensus.state());
         let progress = move || {
             let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
             update(format!("{waiting} refs are waiting"))
         };
         with_progress(progress, |_| async move {
-            let purge = admin.fresh_state().await?.blob_purges.latest();
+            let purge = admin.cluster.fresh_state().await?.blob_purges.latest();
             let done = admin.full_round().await?;
             let problem = match (done.waiting_refs, done.damaged_refs) {
                 (0, 0) if done.erased_purge < purge => {
@@ -98,9 +98,11 @@ impl Admin {
     /// Requests a full round, and waits for its end.
     async fn full_round(&self) -> Result<ArchiveProgress, Status> {
         let step = ArchiveStep::Request;
-        progress_of(&*self.fresh_state().await?)?;
-        self.propose(Command::ChangeArchive { step }).await?;
-        let mut states = self.parts.consensus.state();
+        progress_of(&*self.cluster.fresh_state().await?)?;
+        self.cluster
+            .propose(Command::ChangeArchive { step })
+            .await?;
+        let mut states = self.cluster.consensus.state();
         let asked = states
             .borrow()
             .archive
@@ -133,7 +135,7 @@ impl Admin {
         with_progress(
             move || take_findings(&so_far),
             |sender| async move {
-                progress_of(&*admin.fresh_state().await?)?;
+                progress_of(&*admin.cluster.fresh_state().await?)?;
                 let report = |finding| {
                     let is_full = add_finding(&mut found.lock(), finding);
                     let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
@@ -143,7 +145,7 @@ impl Admin {
                         }
                     }
                 };
-                let damaged = admin.parts.archive.verify(!request.quick, report).await;
+                let damaged = admin.archive.verify(!request.quick, report).await;
                 let repairs = damaged.map_err(failure)?;
                 if request.repair {
                     let findings = take_findings(&found);
@@ -157,7 +159,7 @@ impl Admin {
     }
 
     async fn retire_damaged(&self, repairs: Repairs) -> Result<(), Status> {
-        let state = self.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         // Nobody can tell whether a pack without a table has a purged blob.
         let is_purging = progress_of(&state)?.erased_purge < state.blob_purges.latest();
         let unreadable = if is_purging {
@@ -165,14 +167,16 @@ impl Admin {
         } else {
             Vec::new()
         };
-        for (packs, at) in [(repairs.damaged, self.now()), (unreadable, 0)] {
+        for (packs, at) in [(repairs.damaged, self.cluster.now()), (unreadable, 0)] {
             if !packs.is_empty() {
                 let step = ArchiveStep::Retire {
                     round: None,
                     packs,
                     at,
                 };
-                self.propose(Command::ChangeArchive { step }).await?;
+                self.cluster
+                    .propose(Command::ChangeArchive { step })
+                    .await?;
             }
         }
         Ok(())
@@ -186,14 +190,14 @@ impl Admin {
             let mut pass = None;
             // Marks last only until the next retention pass has ended.
             loop {
-                let state = admin.fresh_state().await?;
+                let state = admin.cluster.fresh_state().await?;
                 progress_of(&state)?;
                 let next = state.retention.next_pass();
                 if force || pass.replace(next) == Some(next) {
                     break;
                 }
                 *copied.lock() = 0;
-                let mut pages = admin.parts.archive.pages();
+                let mut pages = admin.archive.pages();
                 while let Some(page) = pages.next().await.map_err(to_status)? {
                     for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
                         admin.bring_back(key, found, next).await?;
@@ -202,7 +206,10 @@ impl Admin {
                 }
             }
             let step = ArchiveStep::Remove { pass };
-            admin.propose(Command::ChangeArchive { step }).await?;
+            admin
+                .cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
             Ok(update(
                 "the archive is turned off; the bucket was not changed".into(),
             ))
@@ -211,14 +218,14 @@ impl Admin {
 
     /// Copies the closure of an archived ref to the nodes, and marks it for a retention pass.
     async fn bring_back(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
-        let archive = &self.parts.archive;
+        let archive = &self.archive;
         let copy = async {
             let closure = archive.closure(found).await?;
             let mut closure = closure.ok_or_else(|| anyhow::anyhow!("its manifest is lost"))?;
             let source: Arc<dyn BlobSource> = archive.reader.clone();
             source.sort(&mut closure).await;
-            self.parts.transfers.copy(&source, &closure).await?;
-            match self.parts.retention.mark(&closure, pass).await? {
+            self.transfers.copy(&source, &closure).await?;
+            match self.retention.mark(&closure, pass).await? {
                 Some(blob) => anyhow::bail!("no node has its blob {blob}"),
                 None => Ok(()),
             }

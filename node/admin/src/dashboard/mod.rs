@@ -54,8 +54,8 @@ async fn overview_page(
     Query(query): Query<OverviewQuery>,
 ) -> Response {
     let status = admin.status().await;
-    let charts = chart::charts(&admin.history.lock(), query.last, unix_now());
-    let state = admin.parts.consensus.state().borrow().clone();
+    let charts = chart::charts(&admin.monitor.history.lock(), query.last, unix_now());
+    let state = admin.cluster.consensus.state().borrow().clone();
     let content = overview::overview(&status, &charts, &state.retention.rules.text);
     let mut page = Page::new(status.health().name(), content);
     page.refresh_seconds = Some(REFRESH_SECONDS);
@@ -68,7 +68,7 @@ async fn search_page(
     Query(search): Query<Search>,
 ) -> Response {
     let found = match search.pinned || !search.text.trim().is_empty() {
-        true => Some(admin.search(&search, &operator).await),
+        true => Some(admin.search.search(&search, &operator).await),
         false => None,
     };
     let content = findings::findings(&search, found.as_ref());

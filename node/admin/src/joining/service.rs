@@ -30,13 +30,13 @@ impl Joining for JoiningService {
         &self,
         _: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
-        let node_id = self.admin.node().0;
+        let node_id = self.admin.cluster.me.0;
         Ok(Response::new(IdentifyResponse { node_id }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
-        let token = self.admin.join_token(request.token).await?;
+        let token = self.admin.members.join_token(request.token).await?;
         let proven = token
             .as_ref()
             .and_then(|token| verify(&token.key, &self.tls, &request.proof));
@@ -46,7 +46,7 @@ impl Joining for JoiningService {
                  weir token create",
             ));
         };
-        if token.expires_at <= self.admin.now() {
+        if token.expires_at <= self.admin.cluster.now() {
             return Err(Status::unauthenticated(
                 "this join token has expired; create another one: weir token create",
             ));
@@ -55,7 +55,7 @@ impl Joining for JoiningService {
         if request.identifies {
             reachability::check_identity(&request.peer_address, request.node_id).await?;
         }
-        let cluster = self.admin.join(request).await?;
+        let cluster = self.admin.members.join(request).await?;
         let proof = mac(&token.key, Prover::Cluster, &certificate).finalize();
         Ok(Response::new(JoinResponse {
             proof: proof.into_bytes().to_vec().into(),

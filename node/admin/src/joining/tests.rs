@@ -136,7 +136,12 @@ async fn a_node_whose_clock_is_ahead_neither_deletes_nor_rejects_valid_tokens() 
     scene.cluster.consensus.set_now(unix_now() - 86_400);
     let mut secrets = Vec::new();
     for _ in 0..2 {
-        let created = scene.cluster.admin.create_join_token(1, 3_600).await;
+        let created = scene
+            .cluster
+            .admin
+            .members
+            .create_join_token(1, 3_600)
+            .await;
         secrets.push(Invitation::parse(&created.unwrap()).unwrap().secret);
     }
     let mut tokens = scene.cluster.state().join_tokens.clone().into_values();

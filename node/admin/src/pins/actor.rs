@@ -6,7 +6,7 @@ use weir_auth::access::{Identity, Permission, Permit};
 use weir_server::listen::{Port, caller::Connection};
 use weir_state::Ref;
 
-use crate::Admin;
+use crate::refs::Refs;
 
 /// Pages of refs, or lists of blobs, that are read for clients at once. Each of their calls goes
 /// through all refs, and must not crowd out builds.
@@ -87,7 +87,7 @@ impl Actor {
     }
 }
 
-impl Admin {
+impl Refs {
     /// Waits for one of the [`CLIENT_TURNS`] if the actor is a client. It is not to be held while
     /// waiting for the client.
     pub(crate) async fn client_turn(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {

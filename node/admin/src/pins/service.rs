@@ -10,9 +10,9 @@ use weir_proto::cluster::{
 };
 
 use super::{Actor, Outcomes};
-use crate::{Admin, service::reject_web_pages};
+use crate::{refs::Refs, service::reject_web_pages};
 
-pub struct PinsService(pub(crate) Arc<Admin>);
+pub struct PinsService(pub(crate) Arc<Refs>);
 
 /// Rejects callers that may call no method, before their message takes memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {

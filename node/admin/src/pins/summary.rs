@@ -10,10 +10,7 @@ use weir_replication::retention::DistinctBytes;
 use weir_state::{Pin, PinId, Ref, refs::rows::named_pin};
 
 use super::{Actor, CLOSURES_AT_ONCE};
-use crate::{
-    Admin,
-    refs::{Selection, filter::pin_label},
-};
+use crate::refs::{Refs, Selection, filter::pin_label};
 
 /// Most rows of one list. Counting the bytes of one takes up to 70 KB.
 const MAX_ROWS: usize = 2_000;
@@ -26,7 +23,7 @@ struct Total {
     bytes: DistinctBytes,
 }
 
-impl Admin {
+impl Refs {
     /// The pins of the selected refs, by name. Those without a name are told apart by their notes.
     pub(crate) async fn list_pins(
         self: &Arc<Self>,
@@ -91,7 +88,7 @@ impl Admin {
         let _turn = self.client_turn(actor).await;
         let closure = match found.value.index_only {
             true => Some(Vec::new()),
-            false => self.parts.retention.closure(&found).await.ok(),
+            false => self.retention.closure(&found).await.ok(),
         };
         (found, closure)
     }

@@ -16,7 +16,7 @@ use weir_proto::cluster::{
 use weir_replication::peer::identity::{self, stamp};
 use weir_state::{ClusterState, authority::CaId};
 
-use crate::Admin;
+use crate::members::Members;
 
 /// Deadline of a call to one member: a handshake, a read barrier and a synced write.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
@@ -25,9 +25,9 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 const CONCURRENT_CALLS: usize = 32;
 
 /// The service on the peer port.
-pub struct CaRotationService(Arc<Admin>);
+pub struct CaRotationService(Arc<Members>);
 
-impl Admin {
+impl Members {
     /// The service with which other nodes take this one through a rotation.
     #[doc(hidden)]
     pub fn ca_rotation_service(self: &Arc<Self>) -> CaRotationServer<CaRotationService> {
@@ -72,14 +72,14 @@ impl Admin {
         address: &str,
         step: Option<CaStepRequest>,
     ) -> anyhow::Result<CaUsage> {
-        if id == self.parts.me {
+        if id == self.cluster.me {
             return self.take_step(step).await;
         }
-        let dial = self.parts.ca.peer_tls().dial_only(id);
+        let dial = self.ca.peer_tls().dial_only(id);
         let channel = dial(address.to_owned()).await.map_err(anyhow::Error::msg)?;
         let mut client = CaRotationClient::new(channel);
         let mut request = Request::new(());
-        stamp(&mut request, self.parts.cluster, self.parts.me, id);
+        stamp(&mut request, self.cluster.id, self.cluster.me, id);
         let response = match step {
             Some(step) => client.step(request.map(|()| step)).await,
             None => client.inspect(request.map(|()| InspectCaRequest {})).await,
@@ -90,7 +90,7 @@ impl Admin {
 
     /// Takes a step on this node, if there is one, and reports how the node uses the CA.
     async fn take_step(&self, step: Option<CaStepRequest>) -> anyhow::Result<CaUsage> {
-        let ca = &self.parts.ca;
+        let ca = &self.ca;
         if let Some(CaStepRequest { ca: id, pem }) = step {
             let id = CaId(id[..].try_into().context("expected a SHA-256")?);
             let new = (!pem.is_empty()).then(|| ClusterCa::from_pem(pem));
@@ -109,9 +109,9 @@ impl CaRotationService {
         &self,
         request: Request<Option<CaStepRequest>>,
     ) -> Result<Response<CaUsage>, Status> {
-        let parts = &self.0.parts;
-        identity::check(request.metadata(), parts.cluster, parts.me)?;
-        let state = parts.consensus.state().borrow().clone();
+        let job = &self.0;
+        identity::check(request.metadata(), job.cluster.id, job.cluster.me)?;
+        let state = job.cluster.consensus.state().borrow().clone();
         identity::check_sender(request.metadata(), &state.removed)?;
         let usage = self.0.take_step(request.into_inner()).await;
         let usage = usage.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;

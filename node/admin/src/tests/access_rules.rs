@@ -24,7 +24,10 @@ async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
     let cluster = Cluster::on(consensus, 1);
     let set = |text: &str| {
         let (text, revision) = (text.into(), cluster.state().access.revision);
-        cluster.admin.set_access(Rules { text, revision })
+        cluster
+            .admin
+            .configuration
+            .set_access(Rules { text, revision })
     };
     let write = "rule = [{ who = 'anyone', may = 'write' }]";
     for newer in [

@@ -58,21 +58,21 @@ struct Reply {
 impl Site {
     fn new(rules: &str) -> Self {
         let cluster = Cluster::of(1, 1, 1);
-        let (parts, directory) = (&cluster.admin.parts, tempfile::tempdir().unwrap());
+        let (admin, directory) = (&cluster.admin, tempfile::tempdir().unwrap());
         let (removals, removed) = RemovalLog::open(directory.path().into());
         let browser = Browser::new(BrowserParts {
-            consensus: parts.consensus.clone(),
+            consensus: admin.cluster.consensus.clone(),
             blobs: cluster.blobs.clone(),
-            retention: parts.retention.clone(),
-            archive: parts.archive.reader.clone(),
-            results: parts.results.clone(),
+            retention: admin.refs.retention.clone(),
+            archive: admin.refs.archive.reader.clone(),
+            results: admin.results.finder.clone(),
             removals,
-            builds: cluster.admin.clone(),
+            builds: admin.build_logs(),
         });
         let parts = UiParts {
             browser,
             me: NodeId(1),
-            ca: parts.ca.clone(),
+            ca: admin.ca.clone(),
             usage: Arc::new(Default::default),
             client_port: 8980,
             has_client_tls: false,
@@ -150,7 +150,14 @@ impl Site {
             name: name.into(),
             ..BuildEntry::default()
         };
-        let log = self.cluster.admin.parts.metrics.activity.builds().unwrap();
+        let log = self
+            .cluster
+            .admin
+            .monitor
+            .metrics
+            .activity
+            .builds()
+            .unwrap();
         log.record(Call {
             client: BuildClient {
                 identity: "anonymous".into(),
@@ -321,7 +328,7 @@ async fn a_miss_is_explained_by_what_happened_before_it() {
         (u64::from(u32::MAX), None, "never pushed"),
     ] {
         let action = Digest::of(&at.to_le_bytes());
-        let cache = &site.cluster.admin.parts.results.cache;
+        let cache = &site.cluster.admin.results.finder.cache;
         cache.note(
             ActionKey::of("", action.into()),
             ResultEvent { at, refused },
@@ -463,6 +470,7 @@ async fn artifacts_are_listed_by_date_and_only_the_newest_are_kept_as_last() {
     let text = "[[rule]]\nname = 'recent'\nkeep_last = 3\n".to_owned();
     site.cluster
         .admin
+        .configuration
         .set_retention(Rules { text, revision: 0 })
         .await
         .unwrap();

@@ -18,9 +18,9 @@ use super::*;
 use crate::{metrics, safe_to_stop, status::SlotCopies};
 
 pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
-    let reports = MemberReports::collect(&cluster.admin.parts).await;
-    metrics::text(NodeId(1), &cluster.admin.parts.metrics, own, &reports)
-        + &metrics::upstreams_text(&cluster.admin.parts.upstreams)
+    let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
+    metrics::text(NodeId(1), &cluster.admin.monitor.metrics, own, &reports)
+        + &metrics::upstreams_text(&cluster.admin.monitor.upstreams)
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn metrics_are_numbers_with_bounded_labels() {
     };
     cluster
         .admin
-        .parts
+        .monitor
         .metrics
         .lookups
         .count(Cache::Refs, Lookup::Hit);
@@ -103,10 +103,10 @@ async fn with_sources() -> Cluster {
         Command::SetUpstream { name, upstream },
         Command::ChangeArchive { step },
     ] {
-        cluster.admin.propose(command).await.unwrap();
+        cluster.admin.cluster.propose(command).await.unwrap();
     }
     // The reports take the state from the view, which a task updates.
-    let mut view = cluster.admin.parts.view.clone();
+    let mut view = cluster.admin.monitor.poller.view.clone();
     view.wait_for(|view| view.state().archive.is_some())
         .await
         .unwrap();
@@ -154,7 +154,7 @@ async fn a_page_of_metrics_leaves_room_for_the_codes_of_a_busy_node() {
 #[tokio::test]
 async fn no_requests_make_a_page_of_a_thousand_lines() {
     let cluster = Cluster::of(3, 3, 2);
-    let layer = RequestLayer::new(&cluster.admin.parts.metrics, Callers::Clients);
+    let layer = RequestLayer::new(&cluster.admin.monitor.metrics, Callers::Clients);
     for path in ["/", "/cas/0", "/ac/0", "/kv/a/b"] {
         for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
             for status in [200, 304, 400, 404, 503] {
@@ -199,7 +199,7 @@ async fn copies_are_those_on_nodes_that_answer() {
     assert_eq!(copies().await, SlotCopies { none: all, ..none });
     // While blobs move, those count that have not moved yet.
     let growing = Cluster::of(4, 1, 1);
-    growing.admin.drain("n4", false).await.unwrap();
+    growing.admin.members.drain("n4", false).await.unwrap();
     growing.down(4);
     let copies = growing.admin.status().await.copies;
     assert!(
@@ -211,7 +211,7 @@ async fn copies_are_those_on_nodes_that_answer() {
 #[tokio::test(start_paused = true)]
 async fn a_node_is_safe_to_stop_if_nobody_notices() {
     let safe = async |cluster: &Cluster| {
-        let mut reports = MemberReports::collect(&cluster.admin.parts).await;
+        let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
         reports.roles.voters = reports.members().keys().copied().collect();
         safe_to_stop::names(&reports)
     };

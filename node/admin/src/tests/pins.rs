@@ -74,17 +74,22 @@ impl Cluster {
     }
 
     pub(super) async fn pin(&self, request: AddPinRequest) -> Result<Vec<PinOutcome>, Status> {
-        let outcomes = self.admin.add_pin(request, Actor::Operator).await?;
+        let outcomes = self.admin.refs.add_pin(request, Actor::Operator).await?;
         outcomes.try_collect().await
     }
 
     pub(super) async fn unpin(&self, request: RemovePinsRequest) -> Vec<PinOutcome> {
-        let outcomes = self.admin.remove_pins(request, Actor::Operator).await;
+        let outcomes = self.admin.refs.remove_pins(request, Actor::Operator).await;
         outcomes.unwrap().try_collect().await.unwrap()
     }
 
     async fn rows(&self, filter: RefFilter, action: Action) -> Result<Vec<RefRow>, Status> {
-        self.admin.refs(filter, action).await?.try_collect().await
+        self.admin
+            .refs
+            .refs(filter, action)
+            .await?
+            .try_collect()
+            .await
     }
 
     async fn list(&self) -> Vec<RefRow> {
@@ -158,7 +163,7 @@ async fn pins_are_listed_and_selected_by_name_or_else_by_note() {
         };
         let rows = cluster.rows(filter.clone(), Action::List).await.unwrap();
         assert_eq!(rows.len(), refs, "{name}");
-        let listed = cluster.admin.list_pins(filter, Actor::Operator).await;
+        let listed = cluster.admin.refs.list_pins(filter, Actor::Operator).await;
         let listed: Vec<_> = listed.unwrap().try_collect().await.unwrap();
         let listed = listed.iter().map(|row| {
             let pin = row.pin.as_ref().unwrap();
@@ -198,10 +203,22 @@ async fn what_older_nodes_cannot_read_waits_for_finalize() {
     let (old, new) = (Cluster::before_finalize().await, Cluster::of(1, 1, 1));
     refused(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
     let rules = |keep| format!("[[rule]]\nname = 'a'\nkeep = '{keep}'");
-    let checked = old.admin.check_rule_syntax(&rules("1y")).await;
+    let checked = old
+        .admin
+        .configuration
+        .check_rule_syntax(&rules("1y"))
+        .await;
     refused(checked, NOT_NOW, "weir finalize");
-    old.admin.check_rule_syntax(&rules("365d")).await.unwrap();
-    new.admin.check_rule_syntax(&rules("1y")).await.unwrap();
+    old.admin
+        .configuration
+        .check_rule_syntax(&rules("365d"))
+        .await
+        .unwrap();
+    new.admin
+        .configuration
+        .check_rule_syntax(&rules("1y"))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -243,9 +260,18 @@ async fn only_whole_refs_are_pinned() {
 #[tokio::test]
 async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
     let cluster = Cluster::of(3, 3, 2).with_refs(&[("", "urn:a")]).await;
-    let selection = cluster.admin.selection(by_uri(""), Actor::Operator).await;
+    let selection = cluster
+        .admin
+        .refs
+        .selection(by_uri(""), Actor::Operator)
+        .await;
     let selection = selection.unwrap();
-    let pages = cluster.admin.pages(&selection, false).try_concat().await;
+    let pages = cluster
+        .admin
+        .refs
+        .pages(&selection, false)
+        .try_concat()
+        .await;
     push(&cluster, "token:ci", 200, "", "urn:a").await;
     let (until, note) = (None, String::new());
     let new = weir_state::NewPin {
@@ -253,7 +279,10 @@ async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
         pin: Pin { until, note },
         force: false,
     };
-    let pinned = cluster.admin.pin_page(pages.unwrap(), &new, &selection);
+    let pinned = cluster
+        .admin
+        .refs
+        .pin_page(pages.unwrap(), &new, &selection);
     refused(pinned.await, Code::Aborted, "pushed again");
 }
 
@@ -317,7 +346,7 @@ async fn a_restore_keeps_all_pins_or_at_least_the_longest() {
     ] {
         let cluster = cluster.with_refs(&[]).await;
         let rows = stream::iter(rows.clone()).map(Ok);
-        let done = cluster.admin.restore_refs(rows).await.unwrap();
+        let done = cluster.admin.refs.restore_refs(rows).await.unwrap();
         assert_eq!(cluster.pins().await, expected);
         assert_eq!(done.lost_pins.len(), lost, "{done:?}");
         assert_eq!(cluster.list().await[1].pin, Some(Default::default()));
@@ -340,7 +369,7 @@ async fn the_name_of_a_rule_reaches_the_metrics_escaped() {
         usage,
     };
     cluster.consensus.propose(end).await.unwrap();
-    let mut view = cluster.admin.parts.view.clone();
+    let mut view = cluster.admin.monitor.poller.view.clone();
     let has_ended = view.wait_for(|view| view.state().retention.pass == 1);
     drop(has_ended.await.unwrap());
     let page = super::figures::page(&cluster, &Default::default()).await;

@@ -75,7 +75,11 @@ async fn purge(
         confirmed,
         include_pinned,
     };
-    let mut events = cluster.admin.purge_blobs(request, "a test".into()).await?;
+    let mut events = cluster
+        .admin
+        .purges
+        .purge_blobs(request, "a test".into())
+        .await?;
     let mut said = Vec::new();
     while let Some(event) = events.next().await {
         said.push(match event?.event.unwrap() {
@@ -134,10 +138,15 @@ async fn refs_that_contain_the_blob_are_removed_and_pinned_ones_need_a_flag() {
     let blake3 = ContentHash(DigestFunction::Blake3.hash(SECRET));
     assert!(cluster.state().blob_purges.contains(&blake3.0));
 
-    cluster.admin.lift_purges(&named(SECRET)).await.unwrap();
+    cluster
+        .admin
+        .purges
+        .lift_purges(&named(SECRET))
+        .await
+        .unwrap();
     assert!(cluster.state().blob_purges.is_empty());
     refused(
-        cluster.admin.lift_purges(&named(SECRET)).await,
+        cluster.admin.purges.lift_purges(&named(SECRET)).await,
         NOT_NOW,
         "is not purged",
     );
@@ -164,7 +173,7 @@ async fn a_node_that_is_down_leaves_refs_unchecked_and_its_erasure_pending() {
     };
     cluster.consensus.propose(erased).await.unwrap();
     cluster.consensus.set_quorum(false);
-    let list = cluster.admin.list_purges().await;
+    let list = cluster.admin.purges.list_purges().await;
     assert!(list.unconfirmed);
     assert_eq!((list.nodes[0].erased, list.nodes[1].erased), (1, 0));
     assert!(list.nodes[1].obstacle.contains("unreachable"), "{list:?}");
@@ -181,7 +190,11 @@ async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_
         confirmed: true,
         include_pinned: true,
     };
-    let events = cluster.admin.purge_blobs(request, String::new()).await;
+    let events = cluster
+        .admin
+        .purges
+        .purge_blobs(request, String::new())
+        .await;
     let mut events: Vec<_> = events.unwrap().collect().await;
     refused(
         events.pop().unwrap(),
@@ -191,7 +204,7 @@ async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_
 
     // The node may also fail between the two searches.
     let hashes = [ContentHash(Digest::of(SECRET).hash)].into();
-    let search = cluster.admin.chunk_search();
+    let search = cluster.admin.purges.chunk_search();
     assert!(search.purge(&[hashes], 1).await.is_err());
     let state = cluster.state();
     assert!(state.blob_purges.is_empty() && !state.blob_purges.suspends_chunking());
@@ -216,7 +229,11 @@ async fn requests_without_a_valid_blob_are_rejected() {
             include_pinned: true,
         };
         refused(
-            cluster.admin.purge_blobs(request, String::new()).await,
+            cluster
+                .admin
+                .purges
+                .purge_blobs(request, String::new())
+                .await,
             code,
             "",
         );

@@ -37,7 +37,7 @@ async fn uris(cluster: &Cluster, filter: RefFilter, remove: bool) -> Vec<String>
     } else {
         Action::List
     };
-    let rows = cluster.admin.refs(filter, action).await.unwrap();
+    let rows = cluster.admin.refs.refs(filter, action).await.unwrap();
     rows.map_ok(|row| row.uri).try_collect().await.unwrap()
 }
 
@@ -96,7 +96,11 @@ async fn refs_are_selected_by_who_pushed_them_where_and_when() {
 async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
     let cluster = Cluster::of(1, 1, 1);
     let list = async || -> Vec<_> {
-        let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+        let rows = cluster
+            .admin
+            .refs
+            .refs(RefFilter::default(), Action::List)
+            .await;
         rows.unwrap().try_collect().await.unwrap()
     };
     // The first one has set these, and neither trimmed nor pinned them.
@@ -113,7 +117,7 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
     expected[1].pin.clone_from(&backup[1].pin);
 
     let rows = stream::iter(backup.into_iter().map(Ok));
-    cluster.admin.restore_refs(rows).await.unwrap();
+    cluster.admin.refs.restore_refs(rows).await.unwrap();
     assert_eq!(list().await, expected);
 }
 
@@ -121,12 +125,16 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
 async fn a_retention_pass_is_due_when_pins_are_restored() {
     let cluster = Cluster::of(1, 1, 1);
     push(&cluster, "token:ci", 100, "", "urn:a").await;
-    let rows = cluster.admin.refs(RefFilter::default(), Action::List).await;
+    let rows = cluster
+        .admin
+        .refs
+        .refs(RefFilter::default(), Action::List)
+        .await;
     let mut backup: Vec<_> = rows.unwrap().try_collect().await.unwrap();
     for is_pinned in [false, true] {
         backup[0].pin = is_pinned.then(Default::default);
         let rows = stream::iter(backup.clone()).map(Ok);
-        cluster.admin.restore_refs(rows).await.unwrap();
+        cluster.admin.refs.restore_refs(rows).await.unwrap();
         let retention = &cluster.state().retention;
         assert_eq!(retention.changed != retention.covered, is_pinned);
     }

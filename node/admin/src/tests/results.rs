@@ -28,7 +28,7 @@ async fn write_of(
     at: u64,
     output: Digest,
 ) {
-    let results = &cluster.admin.parts.results;
+    let results = &cluster.admin.results.finder;
     let file = OutputFile {
         path: "out".into(),
         digest: Some(reapi::Digest {
@@ -56,7 +56,7 @@ async fn write_of(
 }
 
 async fn found(cluster: &Cluster, filter: ResultFilter) -> Vec<String> {
-    let rows = cluster.admin.results(filter).await.unwrap();
+    let rows = cluster.admin.results.results(filter).await.unwrap();
     let mut found: Vec<_> = rows
         .map_ok(|row| row.written_by + &row.silent)
         .try_collect()
@@ -71,7 +71,7 @@ async fn explained(cluster: &Cluster, name: &str, instance: &str) -> (bool, Stri
         instance: instance.into(),
         action: action(name).to_string(),
     };
-    let explained = cluster.admin.explain_result(request).await.unwrap();
+    let explained = cluster.admin.results.explain_result(request).await.unwrap();
     (explained.found, explained.why)
 }
 
@@ -139,7 +139,12 @@ async fn removed_results_stay_away_though_a_node_still_has_them() {
         since: Some(150),
         ..all()
     };
-    cluster.admin.purge_results(wrong.clone()).await.unwrap();
+    cluster
+        .admin
+        .results
+        .purge_results(wrong.clone())
+        .await
+        .unwrap();
     cluster.peers.heal();
     assert_eq!(found(&cluster, all()).await, ["token:ci", "token:me"]);
     assert!(explained(&cluster, "a", "team/a").await.0);
@@ -160,7 +165,7 @@ async fn removed_results_stay_away_though_a_node_still_has_them() {
 #[tokio::test]
 async fn values_of_keys_are_listed_with_their_size() {
     let cluster = Cluster::of(3, 3, 2);
-    let results = &cluster.admin.parts.results;
+    let results = &cluster.admin.results.finder;
     for (name, removed) in [("a", false), ("b", true)] {
         let action = action(name);
         let record = ActionRecord {
@@ -179,7 +184,7 @@ async fn values_of_keys_are_listed_with_their_size() {
             .put(action.space, key, record.encode_to_vec().into());
         written.await.unwrap();
     }
-    let rows = cluster.admin.results(ResultFilter::default()).await;
+    let rows = cluster.admin.results.results(ResultFilter::default()).await;
     let rows: Vec<_> = rows.unwrap().try_collect().await.unwrap();
     let sizes: Vec<_> = rows.iter().map(|row| row.value_bytes).collect();
     assert_eq!(sizes, [Some(70)]);
@@ -199,7 +204,7 @@ async fn a_miss_has_a_reason() {
             .await
             .contains("no node has a result of this action")
     );
-    let cache = &cluster.admin.parts.results.cache;
+    let cache = &cluster.admin.results.finder.cache;
     let event = |refused: Option<&str>| ResultEvent {
         at: 1,
         refused: refused.map(str::to_owned),

@@ -260,7 +260,7 @@ async fn a_rule_that_would_miss_its_instances_is_refused() {
             format!("rule = [{{ who = 'anyone', instance = '{instance}', may = 'nothing' }}]");
         let rules = weir_proto::cluster::Rules { text, revision: 0 };
         assert_eq!(
-            cluster.admin.set_access(rules).await.is_ok(),
+            cluster.admin.configuration.set_access(rules).await.is_ok(),
             is_set,
             "{instance}"
         );

@@ -24,7 +24,7 @@ const CENSUS: Census = Census {
 
 /// Each node stores 100 bytes. n1 and n2 compress; n3 reports as the previous release does.
 async fn mixed_reports(cluster: &Cluster) -> MemberReports {
-    let mut reports = MemberReports::collect(&cluster.admin.parts).await;
+    let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
     for id in 1..=3 {
         let old = Report {
             bytes: 100,
@@ -47,7 +47,7 @@ fn node(reports: &mut MemberReports, id: u64) -> &mut Report {
 #[tokio::test]
 async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     let cluster = Cluster::of(3, 3, 2);
-    let (parts, mut reports) = (&cluster.admin.parts, mixed_reports(&cluster).await);
+    let (parts, mut reports) = (&cluster.admin.cluster, mixed_reports(&cluster).await);
     let leader = node(&mut reports, 1);
     leader.census = Some(CENSUS);
     (leader.chunked_upload_bytes, leader.chunked_upload_new_bytes) = (50, 5);
@@ -73,7 +73,12 @@ async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     assert_eq!(Vec::from_iter(sizes), [(100, 250), (100, 250), (100, 100)]);
     let text = status.to_text();
     assert!(text.contains("\n2.6 KiB stored in 300 B · "), "{text}");
-    let page = metrics::text(NodeId(1), &parts.metrics, &Report::default(), &reports);
+    let page = metrics::text(
+        NodeId(1),
+        &cluster.admin.monitor.metrics,
+        &Report::default(),
+        &reports,
+    );
     for line in [
         "weir_data_bytes{kind=\"logical\"} 2700",
         "weir_data_bytes{kind=\"deduplication_saved\"} 2100",
@@ -135,7 +140,7 @@ async fn the_leader_counts_refs_without_any_rule() {
     let cluster = Cluster::of(1, 1, 1);
     super::refs::push(&cluster, "token:ci", 100, "", "urn:a").await;
     tokio::time::sleep(Duration::from_secs(310)).await;
-    let census = (cluster.admin.parts.report)().census.unwrap();
+    let census = (cluster.admin.monitor.poller.report)().census.unwrap();
     assert_eq!(census.logical_bytes, Digest::of(b"built").size);
     assert_eq!(census.kept_deduplicated_bytes, 0);
 }
@@ -156,7 +161,7 @@ async fn a_plan_warns_that_an_owner_first_writes_uncompressed_bytes() {
             ..Report::default()
         };
         *cluster.report.lock().unwrap() = own.with_compression(3 * GIB, 0);
-        let plan = cluster.admin.plan(&request).await.unwrap();
+        let plan = cluster.admin.members.plan(&request).await.unwrap();
         assert_eq!(plan.moved_uncompressed_bytes, 4 * plan.moved_bytes);
         let text = plan.to_text();
         assert!(text.contains(" GiB uncompressed) to move"), "{text}");

@@ -27,7 +27,7 @@ impl Scene {
     /// Every member that answers has run for a day and is settled.
     async fn on(cluster: Cluster) -> Self {
         cluster.consensus.promote_all();
-        let mut reports = MemberReports::collect(&cluster.admin.parts).await;
+        let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
         for report in reports.by_node.values_mut().flatten() {
             *report = Report {
                 blobs: 1_000,
@@ -65,8 +65,8 @@ impl Scene {
 
     fn status(&self) -> ClusterStatus {
         let (admin, reports) = (&self.cluster.admin, &self.reports);
-        let promises = admin.promises(reports);
-        crate::status_document::document(&admin.parts, reports, promises, Traffic::default())
+        let promises = admin.monitor.promises(reports);
+        crate::status_document::document(&admin.cluster, reports, promises, Traffic::default())
     }
 
     /// Checks the health, the nodes that are safe to stop, and a part of the text.
@@ -82,7 +82,7 @@ impl Scene {
     /// Checks a line of the metrics of n1.
     #[track_caller]
     fn exports(&self, line: &str) {
-        let (me, counters) = (NodeId(1), &self.cluster.admin.parts.metrics);
+        let (me, counters) = (NodeId(1), &self.cluster.admin.monitor.metrics);
         let own = self.reports.report(me).unwrap();
         let page = metrics::text(me, counters, own, &self.reports);
         assert!(page.lines().any(|known| known == line), "{line} in\n{page}");
@@ -112,7 +112,7 @@ async fn slots_of_a_removed_node_are_under_replicated_until_their_handoff_is_don
 #[tokio::test]
 async fn a_drain_leaves_no_slot_under_replicated() {
     let cluster = Cluster::of(4, 3, 2);
-    cluster.admin.drain("n4", false).await.unwrap();
+    cluster.admin.members.drain("n4", false).await.unwrap();
     assert_eq!(Scene::on(cluster).await.status().under_replicated, 0);
 }
 

@@ -10,10 +10,10 @@ use super::{Cluster, refused};
 #[tokio::test(start_paused = true)]
 async fn an_upgrade_is_finalized_only_while_all_nodes_answer() {
     let cluster = Cluster::of(3, 3, 2);
-    let said = cluster.admin.finalize().await.unwrap();
+    let said = cluster.admin.members.finalize().await.unwrap();
     assert!(said.contains("nothing changes"), "{said}");
     cluster.down(2);
-    let finalized = cluster.admin.finalize().await;
+    let finalized = cluster.admin.members.finalize().await;
     refused(finalized, Code::FailedPrecondition, "n2");
 }
 
@@ -29,7 +29,7 @@ async fn a_node_joins_only_with_a_version_that_the_cluster_has() {
             newest_version,
             ..JoinRequest::default()
         };
-        let joined = cluster.admin.join(request).await;
+        let joined = cluster.admin.members.join(request).await;
         refused(joined, Code::FailedPrecondition, "the cluster has version");
     }
     assert_eq!(cluster.state().members.len(), 1);

@@ -18,7 +18,7 @@ async fn add(cluster: &Cluster, edit: Edit, replace: bool) -> Result<String, Sta
         replace,
         skip_check: true,
     };
-    cluster.admin.add_upstream(request).await
+    cluster.admin.sources.add_upstream(request).await
 }
 
 #[tokio::test]
@@ -57,8 +57,11 @@ async fn an_upstream_is_replaced_only_on_request() {
     );
     let message = add(&cluster, with_token, true).await.unwrap();
     assert!(message.contains("without encryption"), "{message}");
-    assert_eq!(cluster.admin.list_upstreams(false).await.rows.len(), 1);
-    let remove = || cluster.admin.remove_upstream("a".into());
+    assert_eq!(
+        cluster.admin.sources.list_upstreams(false).await.rows.len(),
+        1
+    );
+    let remove = || cluster.admin.sources.remove_upstream("a".into());
     remove().await.unwrap();
     refused(remove().await, Code::NotFound, "no upstream named a");
 }
