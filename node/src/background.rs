@@ -7,7 +7,7 @@ mod purges;
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::{mpsc, watch};
-use weir_admin::{chunk_search::ChunkSearch, status::kept_text};
+use weir_admin::{purges::chunk_search::ChunkSearch, status::kept_text};
 use weir_auth::access::Access;
 use weir_core::{
     Digest, NodeId,

@@ -22,7 +22,7 @@ use weir_proto::cluster::{
 use weir_reapi::inspect::{self, BATCH_BLOBS, BATCH_BYTES, Source, Target};
 use weir_server::listen::admission::Limits;
 
-use super::{Admit, service::reject_web_pages, to_status};
+use crate::{Admit, service::reject_web_pages, to_status};
 
 const MAX_ARTIFACTS: usize = 1_000;
 

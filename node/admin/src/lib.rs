@@ -11,55 +11,22 @@
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
 
-pub mod archive;
 pub mod browse_service;
-mod build_logs;
-mod capacities;
-mod census;
-mod change_settings;
-pub mod chunk_search;
-mod clocks;
 mod cluster_handle;
-mod copies;
-mod damage;
+mod configuration;
 mod dashboard;
-mod data_sizes;
-mod degraded;
-mod history;
-mod join_tokens;
 pub mod joining;
-mod links;
-mod member_reports;
 mod members;
-mod metrics;
 mod monitor;
 mod pages;
-mod pins;
-mod plan;
-mod purge_blobs;
-mod purge_chunks;
-mod purges;
-mod read_blobs;
+pub mod purges;
 mod refs;
-mod restore;
 mod results;
-mod retention;
-mod rotate_ca;
-mod safe_to_stop;
-mod scrub;
-mod search;
 mod service;
-mod sources;
+pub mod sources;
 pub mod status;
-mod status_document;
-mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
-mod tracker;
-mod unpushed;
-mod upgrade;
-pub mod upstreams;
-mod verify_refs;
 
 use std::sync::Arc;
 
@@ -86,25 +53,32 @@ use weir_replication::{
 use weir_service::grpc_status::from_error;
 use weir_state::{consensus::Consensus, placement::view::View};
 
-use self::{
-    build_logs::BuildLogsService, change_settings::Configuration, cluster_handle::ClusterHandle,
-    members::Members, monitor::Monitor, purges::Purges, refs::Refs, results::Results,
-    rotate_ca::members::CaRotationService, search::Searcher, sources::Sources,
+use crate::{
+    cluster_handle::ClusterHandle,
+    configuration::Configuration,
+    dashboard::search::Searcher,
+    members::{Members, rotate_ca::members::CaRotationService},
+    monitor::{Monitor, build_logs::BuildLogsService},
+    purges::Purges,
+    refs::Refs,
+    results::Results,
+    sources::Sources,
 };
 
-pub use self::refs::filter::pin_label;
-pub use self::refs::keys as artifact_keys;
+pub use crate::refs::filter::pin_label;
+pub use crate::refs::keys as artifact_keys;
 use weir_archive::Archive;
 use weir_auth::tls::NodeCa;
 use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
 use weir_service::{read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder};
 use weir_upstream::UpstreamClients;
 
-use self::{
-    history::History, links::Links, member_reports::Poller, pins::PinsService,
-    service::AdminService, tracker::Tracker,
+use crate::{
+    monitor::{history::History, links::Links, member_reports::Poller, tracker::Tracker},
+    refs::pins::PinsService,
+    service::AdminService,
+    status::ClusterStatus,
 };
-use crate::status::ClusterStatus;
 
 /// Dependencies of the admin listener.
 pub struct AdminParts {
@@ -200,7 +174,7 @@ impl Admin {
             archive: parts.archive.clone(),
             removal_log: parts.removal_log.clone(),
             retention: parts.retention.clone(),
-            client_turns: Semaphore::new(pins::CLIENT_TURNS),
+            client_turns: Semaphore::new(refs::pins::CLIENT_TURNS),
         });
         let results = Arc::new(Results {
             cluster: cluster.clone(),
@@ -244,10 +218,10 @@ impl Admin {
             monitor::poll_in_background(weak(), task)
         });
         background::spawn("deduplication-statistics", |task| {
-            census::count_in_background(weak(), counted, task)
+            monitor::deduplication_stats::count_in_background(weak(), counted, task)
         });
         background::spawn("damaged-refs", |task| {
-            damage::watch_in_background(Arc::downgrade(&refs), task)
+            refs::damage::watch_in_background(Arc::downgrade(&refs), task)
         });
         Arc::new(Self {
             cluster,
@@ -280,7 +254,10 @@ impl Admin {
     /// The one service of operators that client ports have too.
     #[doc(hidden)]
     pub fn pins_service(self: &Arc<Self>) -> InterceptedService<PinsServer<PinsService>, Admit> {
-        PinsServer::with_interceptor(PinsService(Arc::clone(&self.refs)), pins::admit as Admit)
+        PinsServer::with_interceptor(
+            PinsService(Arc::clone(&self.refs)),
+            refs::pins::admit as Admit,
+        )
     }
 
     /// The service on the peer port that takes the steps of a CA rotation.

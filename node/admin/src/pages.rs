@@ -14,10 +14,9 @@ use weir_api::http::error_status::Rejection;
 use weir_auth::access::Permission;
 use weir_server::listen::caller::Connection;
 
-use super::{Admin, dashboard, metrics};
-use crate::status::ClusterStatus;
+use crate::{Admin, dashboard, monitor::metrics, status::ClusterStatus};
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
         .route("/status", get(status_page))
         .route("/metrics", get(metrics_page))
@@ -27,7 +26,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 }
 
 /// Lets those pass who may look at the cluster. A browser asks others for a token.
-pub(super) async fn check_pull(request: Request, next: Next) -> AxumResponse {
+pub(crate) async fn check_pull(request: Request, next: Next) -> AxumResponse {
     let connection = request.extensions().get::<Connection>();
     match connection.map(|connection| connection.check_operator(Permission::Pull)) {
         Some(Ok(())) => next.run(request).await,

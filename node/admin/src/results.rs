@@ -19,8 +19,8 @@ use weir_state::{
     },
 };
 
-use super::to_status;
 use crate::cluster_handle::ClusterHandle;
+use crate::to_status;
 
 /// Results of the action cache.
 pub(crate) struct Results {
@@ -30,7 +30,7 @@ pub(crate) struct Results {
 
 impl Results {
     /// The results that fit a filter. Members that do not answer are named among them.
-    pub(super) async fn results(
+    pub(crate) async fn results(
         self: &Arc<Self>,
         filter: ResultFilter,
     ) -> Result<impl Stream<Item = Result<ResultRow, Status>> + use<>, Status> {
@@ -64,7 +64,7 @@ impl Results {
     }
 
     /// Removes the results that fit a filter and were written by now.
-    pub(super) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
+    pub(crate) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
         let results = filter_of(filter).map_err(to_status)?;
         let purge = match self.cluster.fresh_state().await?.has_deletion_proofs() {
             true => Command::PurgeResultsAt {
@@ -78,7 +78,7 @@ impl Results {
     }
 
     /// Says what clients get that ask for the result of an action, and why.
-    pub(super) async fn explain_result(
+    pub(crate) async fn explain_result(
         &self,
         request: ExplainResultRequest,
     ) -> Result<ExplainResultResponse, Status> {
@@ -148,7 +148,7 @@ impl Results {
         (events, results.find(instance, action).await)
     }
 
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         let state = self.cluster.consensus.state().borrow().clone();
         let member = state.members.get(&node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())

@@ -25,19 +25,18 @@ use weir_proto::cluster::{
 };
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
-use super::{
+use crate::{
     Admin,
-    archive::{self, Updates},
-    pins::Actor,
-    refs::Action,
+    refs::{Action, pins::Actor},
+    sources::archive::{self, Updates},
 };
 
-pub(super) struct AdminService {
+pub(crate) struct AdminService {
     admin: Arc<Admin>,
 }
 
 impl AdminService {
-    pub(super) fn new(admin: Arc<Admin>) -> Self {
+    pub(crate) fn new(admin: Arc<Admin>) -> Self {
         Self { admin }
     }
 }
@@ -45,14 +44,14 @@ impl AdminService {
 type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 
 /// Refuses callers that may call no method, before their message takes memory.
-pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
+pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     operator(&request, Permission::Pull)?;
     Ok(request)
 }
 
 /// A browser posts any bytes for any page, also to this machine, which needs no credentials.
-pub(super) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
+pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     let headers = request.metadata().as_ref();
     if !is_grpc(headers) || headers.contains_key(ORIGIN) {
         return Err(Status::permission_denied(
@@ -242,7 +241,7 @@ impl AdminApi for AdminService {
             .map(done(operator))
     }
 
-    type RotateCaStream = super::rotate_ca::Progress;
+    type RotateCaStream = crate::members::rotate_ca::Progress;
 
     async fn rotate_ca(
         &self,

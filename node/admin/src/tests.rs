@@ -41,8 +41,11 @@ use weir_state::{
     testing::{MemoryConsensus, init_cluster},
 };
 
-use super::{Admin, AdminParts, degraded, member_reports::MemberReports, tracker::Tracker};
-use crate::joining::{JoinSecret, token_name};
+use crate::{
+    Admin, AdminParts,
+    joining::{JoinSecret, token_name},
+    monitor::{degraded, member_reports::MemberReports, tracker::Tracker},
+};
 
 mod access_rules;
 mod browsing;

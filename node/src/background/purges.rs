@@ -19,7 +19,7 @@ use weir_replication::chunking::Chunked;
 use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 
 pub(super) use self::chunk_lists::ChunkLists;
-use weir_admin::chunk_search::{ChunkSearch, SearchError};
+use weir_admin::purges::chunk_search::{ChunkSearch, SearchError};
 
 use self::chunk_lists::ErasedChunks;
 use crate::store::LocalStore;

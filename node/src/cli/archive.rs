@@ -19,7 +19,7 @@ use weir_state::archive::{ArchiveConfig, ArchiveId};
 
 pub(super) use self::bucket_args::BucketArgs;
 use weir_admin::{
-    archive::{from_message, to_message},
+    sources::archive::{from_message, to_message},
     status::ArchiveStatus,
 };
 use weir_archive::bucket::Location;

@@ -31,6 +31,10 @@ const MOVED: &[(&str, &str)] = &[
     ("weir_node::archive", "weir_archive"),
     ("weir_node::http", "weir_api::http"),
     ("weir_node::admin", "weir_admin"),
+    ("weir_node::admin::census", "weir_admin::monitor::deduplication_stats"),
+    ("weir_node::admin::pins", "weir_admin::refs::pins"),
+    ("weir_node::admin::damage", "weir_admin::refs::damage"),
+    ("weir_node::admin::purge_blobs", "weir_admin::purges::blobs"),
 ];
 
 /// The filter, plus directives that give moved modules the level that they had before.

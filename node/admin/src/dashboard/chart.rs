@@ -7,7 +7,7 @@ use weir_core::{
 };
 
 use super::figure;
-use crate::history::{History, Period};
+use crate::monitor::history::{History, Period};
 
 /// One figure of the traffic.
 struct Chart {

@@ -11,7 +11,7 @@ use weir_proto::cluster::{ExplainResultResponse, RefRow};
 use weir_replication::retention::ChunkStatus;
 use weir_state::refs::{artifact_name::ArtifactName, rows::pins_of_row};
 
-use crate::search::{Findings, Search};
+use crate::dashboard::search::{Findings, Search};
 
 pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
     html! {

@@ -4,6 +4,7 @@
 mod chart;
 mod findings;
 mod overview;
+pub(crate) mod search;
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use weir_api::ui::{
 use weir_core::clock::unix_now;
 use weir_server::listen::caller::Connection;
 
-use super::{Admin, history::Period, pages::check_pull, search::Search};
+use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull};
 
 /// Seconds after which the overview loads again.
 const REFRESH_SECONDS: u32 = 30;
@@ -32,7 +33,7 @@ struct OverviewQuery {
     last: Period,
 }
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
         .route("/", get(overview_page))
         .route("/search", get(search_page))

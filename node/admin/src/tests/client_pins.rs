@@ -20,7 +20,7 @@ use super::{
     pins::{by_uri, pin, unpin},
     refused,
 };
-use crate::pins::MAX_CLIENT_REFS;
+use crate::refs::pins::MAX_CLIENT_REFS;
 
 const RULES: &str = "rule = [
     { who = 'token:admin', may = 'admin' },

@@ -15,7 +15,10 @@ use weir_state::{
 };
 
 use super::*;
-use crate::{metrics, safe_to_stop, status::SlotCopies};
+use crate::{
+    monitor::{metrics, safe_to_stop},
+    status::SlotCopies,
+};
 
 pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
     let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;

@@ -11,7 +11,7 @@ use weir_state::{
 };
 
 use super::{Cluster, NOT_NOW, member, refs::push, refused};
-use crate::{pins::Actor, refs::Action};
+use crate::refs::{Action, pins::Actor};
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:";
 

@@ -9,7 +9,7 @@ use weir_state::retention::{Usage, UsageRow};
 
 use super::*;
 use crate::{
-    data_sizes, metrics,
+    monitor::{data_sizes, metrics},
     status::{ClusterStatus, DataSizes},
 };
 
@@ -52,7 +52,8 @@ async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     leader.census = Some(CENSUS);
     (leader.chunked_upload_bytes, leader.chunked_upload_new_bytes) = (50, 5);
 
-    let status = crate::status_document::document(parts, &reports, Vec::new(), Traffic::default());
+    let status =
+        crate::monitor::status_document::document(parts, &reports, Vec::new(), Traffic::default());
     let mut json = serde_json::to_value(&status).unwrap();
     let expected = serde_json::json!({
         "logical_bytes": 2_700,

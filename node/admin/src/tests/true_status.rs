@@ -5,7 +5,7 @@ use weir_core::report::{CertificateReport, RepairReport, StoreUsage, Traffic};
 
 use super::*;
 use crate::{
-    metrics,
+    monitor::metrics,
     status::{ClusterStatus, Health},
 };
 
@@ -66,7 +66,12 @@ impl Scene {
     fn status(&self) -> ClusterStatus {
         let (admin, reports) = (&self.cluster.admin, &self.reports);
         let promises = admin.monitor.promises(reports);
-        crate::status_document::document(&admin.cluster, reports, promises, Traffic::default())
+        crate::monitor::status_document::document(
+            &admin.cluster,
+            reports,
+            promises,
+            Traffic::default(),
+        )
     }
 
     /// Checks the health, the nodes that are safe to stop, and a part of the text.

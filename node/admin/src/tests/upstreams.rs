@@ -5,7 +5,7 @@ use weir_proto::cluster::AddUpstreamRequest;
 use weir_state::upstreams::Upstream;
 
 use super::{Cluster, refused};
-use crate::upstreams::to_message;
+use crate::sources::upstreams::to_message;
 
 type Edit = fn(&mut Upstream);
 

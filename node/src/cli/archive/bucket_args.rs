@@ -4,7 +4,7 @@ use std::path::{self, Path};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use weir_admin::archive::{ENVIRONMENT, INSTANCE_METADATA};
+use weir_admin::sources::archive::{ENVIRONMENT, INSTANCE_METADATA};
 use weir_archive::bucket::Location;
 use weir_net::pem;
 use weir_state::archive::{BucketConfig, CredentialSource};

@@ -24,13 +24,14 @@ use weir_proto::cluster::{
 use weir_state::{refs::RefCounts, upstreams::Upstreams};
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
+use weir_admin::sources::upstreams;
+
 use super::{
     NodeArgs, admin_client,
     archive::current_config,
     block_on, say,
     terminal::{ProgressLine, note, say_json},
 };
-use weir_admin::upstreams;
 pub(super) use weir_archive::backup_format::BackupRef;
 use weir_archive::backup_format::{BackupNode, BackupPurge, Head, VERSION, Writer};
 use weir_core::{

@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures::stream;
-use weir_admin::{archive, upstreams};
+use weir_admin::sources::{archive, upstreams};
 use weir_archive::backup_format::{BackupNode, Head, Verified};
 use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{

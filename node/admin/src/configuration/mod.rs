@@ -1,0 +1,163 @@
+//! Changes of cluster settings and access rules.
+
+pub(crate) mod retention;
+
+use std::sync::Arc;
+
+use tonic::Status;
+use weir_auth::access::Access;
+use weir_core::types::units::display::duration_text;
+use weir_proto::cluster::Rules;
+use weir_replication::retention::{RetentionAdmin, rules};
+use weir_state::{
+    ClusterState, ClusterVersion, Command, Document, Settings, settings::SettingError,
+};
+
+use crate::{cluster_handle::ClusterHandle, monitor::Monitor};
+
+const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
+
+/// Changes of settings, access rules and retention rules.
+pub(crate) struct Configuration {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) retention: RetentionAdmin,
+}
+
+impl Configuration {
+    /// Changes the settings given as `name=value`, all in one step; the others stay.
+    pub(crate) async fn change_settings(&self, pairs: &[String]) -> Result<String, Status> {
+        let state = self.cluster.fresh_state().await?;
+        let settings = changed(&state, pairs)?;
+        if settings == state.settings {
+            return Ok("nothing changes: the settings have these values already".into());
+        }
+        let mut said = differences(&state.settings, &settings);
+        if settings.lease_seconds < state.settings.lease_seconds {
+            // Stores grant a quarter more than the setting, so that they renew less often.
+            let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
+            said += &format!(
+                "; leases already granted keep their length, so a full store may need up to {} \
+                 to gain space",
+                duration_text(longest)
+            );
+        }
+        let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
+        let replaces = state.precondition(Box::new(state.settings.clone()));
+        self.cluster
+            .propose(Command::ChangeSettings { settings, replaces })
+            .await?;
+        Ok(if moves {
+            format!("{said}; a new epoch begins and blobs move, see `weir status`")
+        } else {
+            said
+        })
+    }
+
+    /// Replaces the access rules, if they can be read and nobody else has changed them.
+    pub(crate) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
+        let access = Access::parse(&rules.text).and_then(Access::check_instances);
+        let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let state = self.cluster.fresh_state().await?;
+        // A node of the version before could not read them, and would allow nothing.
+        if access.has_limits() && !state.has_retention() {
+            return Err(Status::failed_precondition(
+                "limits of instances need `weir finalize` after the upgrade",
+            ));
+        }
+        if let Some(syntax) = &access.newer_syntax
+            && state.version < ClusterVersion::RULE_SYNTAX
+        {
+            return Err(Status::failed_precondition(format!(
+                "{syntax} needs `weir finalize` after the upgrade: nodes of the previous version \
+                 cannot read it"
+            )));
+        }
+        if is_applied(&rules, &state.access, "access")? {
+            return Ok(UNCHANGED.into());
+        }
+        let (text, replaces) = (rules.text, rules.revision);
+        self.cluster
+            .propose(Command::SetAccess { text, replaces })
+            .await?;
+        let mut message = "the access rules are changed, on all nodes that respond".to_owned();
+        let previous = Access::parse(&state.access.text).unwrap_or_default();
+        for failure in access.try_new_key_urls(&previous).await {
+            message += &format!("\nwarning: {failure}; the nodes keep trying");
+        }
+        Ok(message)
+    }
+
+    /// Replaces the retention rules, as [`Self::set_access`].
+    pub(crate) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
+        rules::Rules::parse(&rules.text)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let state = self.cluster.fresh_state().await?;
+        if is_applied(&rules, &state.retention.rules, "retention")? {
+            return Ok(UNCHANGED.into());
+        }
+        let (text, replaces) = (rules.text, rules.revision);
+        self.cluster
+            .propose(Command::SetRetention { text, replaces })
+            .await?;
+        Ok(
+            "the retention rules are changed; refs that no rule keeps any more can be evicted \
+             after the next retention pass"
+                .into(),
+        )
+    }
+}
+
+/// Refuses rules that were made from another revision than the current one, unless they are the
+/// current ones: then it returns `true`. `command` prints the current rules.
+fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, Status> {
+    let (old, now) = (new.revision, current.revision);
+    if old == now {
+        return Ok(false);
+    }
+    if new.text.trim() == current.text.trim() {
+        return Ok(true);
+    }
+    Err(Status::failed_precondition(format!(
+        "the rules were changed meanwhile, by somebody else or by your own last change: they are at \
+         revision {now}, and this document has the line `# revision {old}`. Print them again with \
+         `weir {command}` and repeat your edit; or, to overwrite them, change that line to \
+         `# revision {now}`"
+    )))
+}
+
+/// The settings after `name=value` changes, validated.
+pub(crate) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings, Status> {
+    let mut settings = state.settings.clone();
+    if pairs.is_empty() {
+        return Err(Status::invalid_argument(
+            "name what to change, e.g. repair.rate=100MiB",
+        ));
+    }
+    for pair in pairs {
+        let (name, value) = pair
+            .split_once('=')
+            .ok_or_else(|| Status::invalid_argument(format!("{pair}: expected name=value")))?;
+        settings
+            .set(name.trim(), value.trim())
+            .map_err(|error| match error {
+                // A URL in the value may have a password.
+                SettingError::AllowList(_) => Status::invalid_argument(format!("{name}: {error}")),
+                _ => Status::invalid_argument(format!("{pair}: {error}")),
+            })?;
+    }
+    settings.check().map_err(Status::invalid_argument)?;
+    Ok(settings)
+}
+
+/// The changes as text, e.g. `lease: 3h -> 1h`.
+pub(crate) fn differences(old: &Settings, new: &Settings) -> String {
+    let changes: Vec<_> = old
+        .list()
+        .into_iter()
+        .zip(new.list())
+        .filter(|(old, new)| old != new)
+        .map(|((name, old), (_, new))| format!("{name}: {old} -> {new}"))
+        .collect();
+    changes.join(", ")
+}

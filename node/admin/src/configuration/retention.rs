@@ -1,0 +1,123 @@
+//! Checks of retention rules: whether all nodes can read them, what they would keep, and for how
+//! long the disks suffice.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use weir_core::{report::CompressionRatio, task::spawn};
+use weir_proto::cluster::PlanRetentionResponse;
+use weir_replication::retention::{rules::Rules, survey::Survey};
+use weir_state::ClusterVersion;
+
+use crate::{
+    configuration::Configuration,
+    status::{RetentionPlan, StoredEstimate},
+    to_status,
+};
+
+/// Messages that wait for the caller: with one more, progress is left out.
+const MESSAGES: usize = 4;
+
+impl Configuration {
+    /// Fails if a node of the previous release could not read the rules: it would keep everything.
+    pub(crate) async fn check_rule_syntax(&self, text: &str) -> Result<(), Status> {
+        let rules = Rules::parse(text);
+        let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if rules.has_archive_key()
+            && self.cluster.fresh_state().await?.version < ClusterVersion::OUTSIDE_SOURCES
+        {
+            return Err(Status::failed_precondition(
+                "the key `archive` needs `weir finalize` after the upgrade",
+            ));
+        }
+        match rules.new_syntax() {
+            Some(value)
+                if self.cluster.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX =>
+            {
+                Err(Status::failed_precondition(format!(
+                    "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
+                     write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Counts what rules would keep. Ends when the stream is dropped.
+    pub(crate) async fn plan_retention(
+        self: &Arc<Self>,
+        rules: &str,
+    ) -> Result<ReceiverStream<Result<PlanRetentionResponse, Status>>, Status> {
+        let parsed = Rules::parse(rules);
+        let parsed = parsed.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        self.cluster.fresh_state().await?;
+        let (sender, receiver) = mpsc::channel(MESSAGES);
+        let job = Arc::clone(self);
+        spawn(async move {
+            let progress = |refs| {
+                let json = String::new();
+                let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
+                std::future::ready(())
+            };
+            let consensus = &*job.cluster.consensus;
+            let surveyed =
+                job.retention
+                    .survey(consensus, parsed.clone(), job.cluster.now(), progress);
+            let surveyed = tokio::select! {
+                surveyed = surveyed => surveyed,
+                () = sender.closed() => return,
+            };
+            let planned = match surveyed {
+                Ok(survey) => job.retention_plan(&survey, &parsed).await,
+                Err(error) => Err(to_status(error)),
+            };
+            // The caller may have gone.
+            let _ = sender.send(planned).await;
+        });
+        Ok(ReceiverStream::new(receiver))
+    }
+
+    async fn retention_plan(
+        &self,
+        survey: &Survey,
+        rules: &Rules,
+    ) -> Result<PlanRetentionResponse, Status> {
+        let reports = self.monitor.last_reports().await;
+        let state = self.cluster.consensus.state().borrow().clone();
+        let copies = u64::from(state.settings.replicas).min(state.members.len() as u64);
+        let capacity = reports.high_water_bytes() / copies.max(1);
+        let compression = reports.compression();
+        let plan = RetentionPlan {
+            usage: survey.usage(rules, self.cluster.now()),
+            kept_bytes: survey.kept_bytes(),
+            capacity_bytes: capacity,
+            full_in_days: survey.days_until_full(compression.expand(capacity)),
+            stored: Some(stored_estimate(survey, rules, compression)),
+        };
+        let json = serde_json::to_string_pretty(&plan);
+        let json = json.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(PlanRetentionResponse { refs: 0, json })
+    }
+}
+
+fn stored_estimate(
+    survey: &Survey,
+    rules: &Rules,
+    compression: CompressionRatio,
+) -> StoredEstimate {
+    let logical = survey.kept_bytes();
+    // The two come from different samples.
+    let deduplicated = survey.census().kept_deduplicated_bytes.min(logical);
+    let stored = compression.shrink(deduplicated);
+    let rows = survey.deduplicated_rules(rules).into_iter();
+    StoredEstimate {
+        kept_bytes: stored,
+        compression_saved_bytes: deduplicated - stored,
+        deduplication_saved_bytes: logical - deduplicated,
+        rules: rows
+            .map(|row| (row.name, compression.shrink(row.bytes)))
+            .collect(),
+    }
+}

@@ -1,0 +1,186 @@
+//! Search for operators: the refs, the blob and the action result that a text names.
+//!
+//! Refs are read from this node's applied state, so that a search works without a majority.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tonic::Status;
+use weir_core::{BlobHash, Digest, DigestFunction, Error, blob::CopyStatus};
+use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
+use weir_replication::retention::{ChunkStatus, RetentionAdmin};
+use weir_server::listen::caller::Connection;
+use weir_service::result_finder::ResultFinder;
+use weir_state::{Ref, RefKey, refs::artifact_name::normal_element};
+
+use crate::{cluster_handle::ClusterHandle, refs::Refs, results::Results};
+use crate::{refs, to_status};
+
+/// Most refs of an answer, and the longest time for which they are looked for.
+const MOST_REFS: usize = 50;
+const SCAN_LIMIT: Duration = Duration::from_secs(15);
+
+/// A question.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(crate) struct Search {
+    /// Part of a ref's name or of a pin's name or note, an identity, or the hash of a blob or an
+    /// action.
+    #[serde(rename = "q")]
+    pub(crate) text: String,
+    /// Instance of that blob or action.
+    pub(crate) instance: String,
+    /// Only pinned refs.
+    pub(crate) pinned: bool,
+    /// Matching refs that earlier pages have shown.
+    pub(crate) skip: usize,
+}
+
+/// The answer to a [`Search`].
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) refs: Vec<RefRow>,
+    /// Where the next page starts, if there is one.
+    pub(crate) next: Option<usize>,
+    /// `true` if more refs may fit than the pages show.
+    pub(crate) is_partial: bool,
+    pub(crate) removed: Vec<RemovedRef>,
+    /// The blob, with the name of each node that holds it or should.
+    pub(crate) blob: Option<(Digest, Vec<(String, CopyStatus)>)>,
+    /// Its chunks, if it is stored as chunks. The copies above are then those of its chunk list.
+    pub(crate) chunks: Option<ChunkStatus>,
+    pub(crate) action: Option<ExplainResultResponse>,
+    /// Errors of the parts that could not be searched.
+    pub(crate) failures: Vec<Status>,
+}
+
+/// The dashboard's search.
+pub(crate) struct Searcher {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) finder: ResultFinder,
+    pub(crate) refs: Arc<Refs>,
+    pub(crate) results: Arc<Results>,
+    pub(crate) retention: RetentionAdmin,
+}
+
+impl Search {
+    /// The hash in a text of the form `HASH` or `HASH/SIZE`.
+    pub(crate) fn hash(&self) -> Option<BlobHash> {
+        BlobHash::parse(self.text.trim().split('/').next()?).ok()
+    }
+
+    fn names(&self) -> impl Fn(&RefKey) -> bool + use<> {
+        let text = self.text.trim().to_owned();
+        let is_element = text.ends_with(".bst") || !text.contains(':');
+        let element = is_element.then(|| normal_element(&text));
+        move |key| {
+            element
+                .iter()
+                .chain([&text])
+                .any(|text| key.uri.contains(text))
+        }
+    }
+}
+
+impl Searcher {
+    /// Finds what this operator may see. Counts as no use of a ref or a blob.
+    pub(crate) async fn search(&self, search: &Search, operator: &Connection) -> Findings {
+        let mut found = Findings::default();
+        let mut outcomes = vec![self.find_refs(search, operator, &mut found).await];
+        if let Some(hash) = search.hash().filter(|_| operator.may_see(&search.instance)) {
+            let blob = self.find_blob(hash, &search.instance, operator).await;
+            outcomes.push(blob.map(|blob| found.blob = blob).map_err(to_status));
+            if let Some((blob, _)) = found.blob {
+                let chunks = self.retention.chunk_status(blob).await;
+                outcomes.push(chunks.map(|it| found.chunks = it).map_err(to_status));
+            }
+            let (instance, action) = (search.instance.clone(), hash.to_string());
+            let explained = self
+                .results
+                .explain_result(ExplainResultRequest { instance, action })
+                .await;
+            let is_known =
+                |it: &ExplainResultResponse| it.result.is_some() || !it.events.is_empty();
+            outcomes.push(explained.map(|action| found.action = Some(action).filter(is_known)));
+        }
+        found.failures = outcomes.into_iter().filter_map(Result::err).collect();
+        found
+    }
+
+    async fn find_refs(
+        &self,
+        search: &Search,
+        operator: &Connection,
+        found: &mut Findings,
+    ) -> Result<(), Status> {
+        let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
+        let (now, text) = (self.cluster.now(), search.text.trim());
+        let fits = |(key, row): &&(RefKey, Ref)| {
+            let mut pins = row.pins();
+            (names(key)
+                || row.value.pushed_by == text
+                || hash.is_some_and(|blob| blob.hash == row.value.digest.hash)
+                || pins.any(|(id, pin)| id.name.contains(text) || pin.note.contains(text)))
+                && (row.is_pinned_at(now) || !search.pinned)
+                && operator.may_see(&key.instance)
+        };
+        let (mut after, mut to_skip) = (None, search.skip);
+        while !found.is_partial && found.next.is_none() {
+            let page = self
+                .cluster
+                .consensus
+                .applied_refs(after.as_ref(), refs::PAGE_REFS);
+            let mut page = page.await.map_err(to_status)?;
+            let mut fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
+            to_skip -= fitting.drain(..to_skip.min(fitting.len())).count();
+            if !fitting.is_empty() {
+                let mut kept_by = self.refs.kept_by(&page).await?;
+                found
+                    .refs
+                    .extend(fitting.into_iter().map(|(key, row)| RefRow {
+                        kept_by: kept_by.remove(&key).unwrap_or_default(),
+                        ..refs::row(key, row)
+                    }));
+            }
+            let Some((last, _)) = page.pop() else { break };
+            after = Some(last);
+            found.next = (found.refs.len() > MOST_REFS).then(|| search.skip + MOST_REFS);
+            found.is_partial = begun.elapsed() > SCAN_LIMIT;
+        }
+        found.refs.truncate(MOST_REFS);
+        if !search.pinned && search.skip == 0 {
+            found.removed = self.refs.removed_where(search.names()).await?;
+            found.removed.retain(|row| operator.may_see(&row.instance));
+            found.is_partial |= found.removed.len() > MOST_REFS;
+            found.removed.truncate(MOST_REFS);
+        }
+        Ok(())
+    }
+
+    async fn find_blob(
+        &self,
+        hash: BlobHash,
+        instance: &str,
+        operator: &Connection,
+    ) -> Result<Option<(Digest, Vec<(String, CopyStatus)>)>, Error> {
+        let caller = operator.caller(instance);
+        let space = caller
+            .map_err(|error| Error::Invalid(error.to_string()))?
+            .keyspace();
+        for function in DigestFunction::ALL {
+            let hash = hash.within(space.hashed_by(function));
+            if let Some(size) = self.finder.store.size_of(hash).await? {
+                let blob = hash.with_size(size);
+                let holdings = self.retention.locate(blob).await.into_iter();
+                let mut named: Vec<_> = holdings
+                    .map(|it| (self.results.name_of(it.node), it))
+                    .collect();
+                named.sort_by(|(one, _), (other, _)| one.cmp(other));
+                return Ok(Some((blob, named)));
+            }
+        }
+        Ok(None)
+    }
+}

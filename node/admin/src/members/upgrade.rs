@@ -1,0 +1,57 @@
+//! End of an upgrade: the cluster gets the newest version that all its nodes support.
+
+use tonic::Status;
+use weir_state::{ClusterVersion, Command};
+
+use crate::{members::Members, monitor::member_reports::MemberReports};
+
+impl Members {
+    /// Raises the cluster version. Refused while a node is down: it may run an older weir, and
+    /// could not come back.
+    pub(crate) async fn finalize(&self) -> Result<String, Status> {
+        self.cluster.fresh_state().await?;
+        let reports = MemberReports::collect(&self.poller).await;
+        let version = reports.view.state().version;
+        let silent = reports.members().keys().filter(|id| !reports.is_up(**id));
+        let silent: Vec<_> = silent.map(|id| reports.name(*id)).collect();
+        if !silent.is_empty() {
+            return Err(Status::failed_precondition(format!(
+                "cannot tell which versions {} would support: no response. Start or remove the \
+                 nodes that are down, and try again",
+                silent.join(", ")
+            )));
+        }
+        let newest = reports.answers().map(|(_, report)| report.newest_version);
+        let Some(common) = newest.min().filter(|common| *common > version) else {
+            return unchanged(&reports, version);
+        };
+        self.cluster
+            .propose(Command::RaiseVersion { version: common })
+            .await?;
+        Ok(format!(
+            "the cluster has version {common} now; no node can go back to a weir that does not \
+             support it"
+        ))
+    }
+}
+
+/// Says why the cluster version stays: an error if some nodes have to be upgraded first.
+fn unchanged(reports: &MemberReports, version: ClusterVersion) -> Result<String, Status> {
+    let (older, newer): (Vec<_>, Vec<_>) = reports
+        .answers()
+        .partition(|(_, report)| report.newest_version <= version);
+    if newer.is_empty() {
+        return Ok(format!(
+            "nothing changes: the cluster has version {version}, the newest that its nodes support"
+        ));
+    }
+    let older = older.into_iter();
+    let mut older: Vec<_> = older
+        .map(|(id, report)| format!("{} (weir {})", reports.name(id), report.version))
+        .collect();
+    older.sort_unstable();
+    Err(Status::failed_precondition(format!(
+        "upgrade all nodes first: cluster version {version} is the newest for {}",
+        older.join(", ")
+    )))
+}

@@ -1,0 +1,108 @@
+//! Nodes that evict blobs which a node with more room keeps.
+//!
+//! All full stores lack some blobs that others hold, because they do not evict at the same moment.
+//! A threshold on that number would make the status of every full cache flap. So the test is room
+//! for each owned slot, which does not change with the load, and which shows the shortage from the
+//! first eviction on, before repair has counted anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weir_core::{
+    NodeId,
+    report::Report,
+    types::units::display::{bytes_text, names_text},
+};
+use weir_state::placement::{Placement, degraded::Degraded, failure_impact::last_copies};
+
+use crate::monitor::member_reports::MemberReports;
+
+/// Room of the owners, compared.
+pub(crate) struct OwnerCapacities<'a> {
+    reports: &'a MemberReports,
+    /// Bytes for each owned slot, of the owners that answer. Empty if blobs have only one copy.
+    per_slot: BTreeMap<NodeId, f64>,
+}
+
+impl<'a> OwnerCapacities<'a> {
+    pub(crate) fn of(reports: &'a MemberReports) -> Self {
+        let current = reports.view.current().filter(|current| current.width() > 1);
+        let owners = current.into_iter().flat_map(Placement::slots_by_node);
+        let per_slot = owners.filter_map(|(id, slots)| {
+            let room = reports.report(id)?.usage.high_water_bytes;
+            (slots > 0).then(|| (id, room as f64 / slots as f64))
+        });
+        Self {
+            reports,
+            per_slot: per_slot.collect(),
+        }
+    }
+
+    /// `true` if `node` has evicted blobs that `other` is going to keep for much longer.
+    ///
+    /// The room of a node that is down is unknown, and a volume may have grown. So it also counts
+    /// if `node` has declined more blobs than it holds, and `other` has not.
+    pub(crate) fn keeps_less(&self, node: NodeId, other: NodeId) -> bool {
+        let (Some(report), Some(room)) = (self.reports.report(node), self.per_slot.get(&node))
+        else {
+            return false;
+        };
+        let more = self.per_slot.get(&other);
+        let declined_most = |report: &Report| report.repair.declined_blobs > report.blobs;
+        evicts(report) && more.is_some_and(|more| is_much_less(*room, *more))
+            || declined_most(report) && !self.reports.report(other).is_some_and(declined_most)
+    }
+
+    /// `true` if a node evicts blobs that some other owner keeps.
+    pub(crate) fn is_short(&self, node: NodeId) -> bool {
+        let mut owners = self
+            .reports
+            .view
+            .current()
+            .into_iter()
+            .flat_map(|p| p.nodes());
+        owners.any(|other| self.keeps_less(node, other))
+    }
+
+    /// `true` if a node is the only owner with room for the older blobs of some slot.
+    pub(crate) fn has_sole_copies(&self, node: NodeId) -> bool {
+        let owners = self.per_slot.keys().copied();
+        let smaller: BTreeSet<_> = owners.filter(|id| self.keeps_less(*id, node)).collect();
+        !smaller.is_empty() && last_copies(self.reports.view.placements(), node, &smaller) > 0
+    }
+
+    /// Fewer copies than configured, because some volumes are much smaller than the largest.
+    ///
+    /// A node that is short of room only because it owns more slots, as the single node of a zone
+    /// does, degrades nothing: that is how a full cache with equal volumes and uneven zones works.
+    pub(crate) fn unequal_volumes(&self) -> Option<Degraded> {
+        let owners = self.per_slot.keys();
+        let sizes =
+            owners.filter_map(|id| Some((self.reports.report(*id)?.usage.high_water_bytes, *id)));
+        let (most, largest) = sizes.clone().max()?;
+        let small = sizes.filter(|(size, id)| {
+            is_much_less(*size as f64, most as f64) && self.keeps_less(*id, largest)
+        });
+        let (least, _) = small.clone().min()?;
+        let names = names_text(small.map(|(_, id)| self.reports.name(id)).collect());
+        let what = format!(
+            "older blobs have fewer than {} copies: {} keeps what is evicted on {names} (space \
+             for {} against {})",
+            self.reports.view.replicas(),
+            self.reports.name(largest),
+            bytes_text(most),
+            bytes_text(least),
+        );
+        let until = "the volumes are of similar size, or weights match their sizes";
+        Some(Degraded::new("room", "P2", what, until))
+    }
+}
+
+fn evicts(report: &Report) -> bool {
+    report.usage.evicted_blobs > 0 || report.repair.declined_blobs > 0
+}
+
+/// `true` below three quarters. Volumes and shares of slots that are meant to be equal differ by
+/// less.
+fn is_much_less(room: f64, other: f64) -> bool {
+    room < 0.75 * other
+}

@@ -1,0 +1,72 @@
+//! Wall clocks of the members, compared with each other. No node is trusted to have the right
+//! time, not even the one that is asked.
+
+use weir_core::{clock::unix_now, report::Report, types::units::display::duration_text};
+use weir_state::placement::degraded::Degraded;
+
+use crate::monitor::member_reports::MemberReports;
+
+/// Largest offset of a clock that is not reported. Reports arrive up to two seconds apart, and
+/// synchronised clocks differ by much less.
+const TOLERANCE_SECONDS: u64 = 60;
+
+/// The median of the members' clocks at the moment of the reports, as a Unix second.
+pub(crate) fn median_reported_time(reports: &MemberReports) -> u64 {
+    let clocks = reports.answers().filter_map(|(_, report)| clock(report));
+    let mut clocks: Vec<_> = clocks.collect();
+    clocks.sort_unstable();
+    match clocks.len() {
+        0 => unix_now(),
+        count => clocks[(count - 1) / 2].midpoint(clocks[count / 2]),
+    }
+}
+
+/// Seconds by which a node's clock is ahead of `now`; negative if it is behind.
+pub(crate) fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
+    let offset = i128::from(clock(report)?) - i128::from(now);
+    Some(offset.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
+}
+
+/// One entry for each node whose clock differs from the majority's. Without a majority that
+/// agrees, one entry that blames nobody.
+pub(crate) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
+    let now = median_reported_time(reports);
+    let mut offsets: Vec<_> = (reports.answers())
+        .filter_map(|(id, report)| Some((offset_seconds(report, now)?, id)))
+        .collect();
+    offsets.sort_unstable();
+    let wrong = offsets
+        .iter()
+        .filter(|(offset, _)| offset.unsigned_abs() > TOLERANCE_SECONDS);
+    if let [(least, slowest), .., (most, fastest)] = offsets[..]
+        && 2 * wrong.clone().count() >= offsets.len()
+    {
+        let what = format!(
+            "the clocks disagree: that of {} is {} ahead of that of {}",
+            reports.name(fastest),
+            duration_text(most.abs_diff(least)),
+            reports.name(slowest),
+        );
+        return vec![Degraded::new(
+            "clocks",
+            "P14",
+            what,
+            "they are synchronized",
+        )];
+    }
+    let entry = |(offset, id): &(i64, _)| {
+        let what = format!(
+            "the clock of {} is {} {} the other nodes",
+            reports.name(*id),
+            duration_text(offset.unsigned_abs()),
+            if *offset > 0 { "ahead of" } else { "behind" },
+        );
+        Degraded::new(format!("clock:{id}"), "P14", what, "it is synchronized")
+    };
+    wrong.map(entry).collect()
+}
+
+/// A node's wall clock; none if its report has none.
+fn clock(report: &Report) -> Option<u64> {
+    (report.unix_seconds > 0).then_some(report.unix_seconds)
+}

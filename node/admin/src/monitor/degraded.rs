@@ -1,0 +1,319 @@
+//! Degraded promises: each one that is weaker than configured, with its cause and the
+//! condition that ends it.
+
+use std::collections::BTreeSet;
+
+use weir_core::{
+    NodeId,
+    report::{Report, VolumeState},
+    types::{
+        printable::printable,
+        units::display::{bytes_text, duration_text},
+    },
+};
+use weir_state::{
+    MemberStatus,
+    placement::degraded::{Degraded, MOVING},
+};
+
+use crate::{
+    monitor::{capacities::OwnerCapacities, clocks, links, member_reports::MemberReports},
+    status::{expired_text, share_text},
+};
+
+/// Every degraded promise at the moment of the reports.
+pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
+    let mut weaker = reports.view.degraded_promises();
+    if let Some(moving) = weaker.iter_mut().find(|entry| entry.key == MOVING) {
+        moving.until = until_moved(reports);
+    }
+    let each = |check: fn(&MemberReports, NodeId) -> Option<Degraded>| {
+        let members = reports.by_node.keys();
+        members.filter_map(move |id| check(reports, *id))
+    };
+    weaker.extend(no_leader(reports));
+    weaker.extend(former_voters(reports));
+    weaker.extend(too_few_zones(reports));
+    weaker.extend(each(node_down));
+    weaker.extend(each(links::broken_links_to));
+    weaker.extend(each(outside_raft));
+    weaker.extend(replaced_owners(reports));
+    weaker.extend(each(volume_trouble));
+    weaker.extend(each(raft_reserve_lacking));
+    weaker.extend(each(blobs_lacking));
+    weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
+    weaker.extend(damaged_refs(reports));
+    weaker.extend(each(marks_missing));
+    weaker.extend(each(bucket_unreadable));
+    weaker.extend(each(certificate_expired));
+    weaker.extend(clocks::wrong_clocks(reports));
+    weaker
+}
+
+/// The lack of a leader that this node can reach, which says little of the cluster on a node
+/// that has just started.
+fn no_leader(reports: &MemberReports) -> Option<Degraded> {
+    if reports.leader().is_some() {
+        return None;
+    }
+    let me = reports.view.me();
+    let is_outside = reports
+        .report(me)
+        .is_some_and(|own| !own.raft_trouble.is_empty());
+    let (what, until) = match reports.roles.leader {
+        Some(leader) => (
+            format!(
+                "this node cannot reach the leader, {}: its pushes wait",
+                reports.name(leader)
+            ),
+            "the leader responds or another is elected",
+        ),
+        None if is_outside => (
+            "this node knows no leader, because it does not participate in Raft".into(),
+            "it participates again; other nodes may have a leader",
+        ),
+        None if reports.is_starting(me) => (
+            "this node has just started, and knows no leader yet: its pushes wait".into(),
+            "it hears from one",
+        ),
+        None => (
+            "no leader is known: pushes wait".into(),
+            "a majority of voters responds; if it is permanently lost, see `weir recover --help`",
+        ),
+    };
+    Some(Degraded::new("leader", "P3, P4", what, until))
+}
+
+/// A node that answers, but does not vote, or cannot have anything agreed.
+fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (report, name) = (reports.report(id)?, reports.name(id));
+    let (what, until) = if !report.raft_trouble.is_empty() {
+        let why = &report.raft_trouble;
+        let what = format!("{name} accepts no pushes of refs: {why}");
+        (what, format!("{name} participates in Raft again"))
+    } else if report.leaderless && reports.leader().is_some() && !reports.is_starting(id) {
+        let what = format!("{name} knows no leader: pushes through it wait");
+        (what, format!("{name} hears from the leader"))
+    } else {
+        return None;
+    };
+    Some(Degraded::new(format!("raft:{id}"), "P3, P4", what, until))
+}
+
+/// Pinned or archived refs that have lost a blob, or may have.
+fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
+    let damaged = &reports.view.state().retention.damaged;
+    let Some(first) = damaged.refs.keys().next() else {
+        let what = "pinned refs have not been checked since a volume was lost";
+        let until = "a retention pass has reached every node";
+        return damaged
+            .is_unchecked
+            .then(|| Degraded::new("unchecked", "P7", what, until));
+    };
+    let uri = printable(&first.uri);
+    let what = match (damaged.refs.len(), damaged.has_more) {
+        (1, false) => format!("{uri} is damaged: it is pinned or archived, and has lost a blob"),
+        (count, has_more) => format!(
+            "{}{count} pinned or archived refs are damaged, such as {uri}: they have lost blobs",
+            if has_more { "more than " } else { "" }
+        ),
+    };
+    let until = format!(
+        "the blobs return from a node, the bucket or a push; `weir ref verify --pinned` lists \
+         them; to let a rebuild that differs replace a ref, run `weir ref unpin --name '*' '{}'`",
+        uri.replace('\'', r"'\''")
+    );
+    Some(Degraded::new("damaged", "P7", what, until))
+}
+
+/// A node that evicts nothing, because it cannot find out what is kept.
+fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (why, name) = (&reports.report(id)?.marks_trouble, reports.name(id));
+    let what = format!("{name} evicts nothing, because it cannot determine what is kept: {why}");
+    let until = "the nodes that are down respond, or are removed";
+    (!why.is_empty()).then(|| Degraded::new(format!("marks:{id}"), "P7", what, until))
+}
+
+/// A node on which archived refs are misses once their blobs are evicted.
+fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    reports.view.state().archive.as_ref()?;
+    let (why, name) = (&reports.report(id)?.archive_trouble, reports.name(id));
+    let what = format!("{name} cannot read the archive: {}", printable(why));
+    let until = "it has working credentials and reaches the bucket";
+    (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
+}
+
+/// A certificate for clients that has expired.
+fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let certificate = reports.report(id)?.certificate?;
+    (certificate.expires_at <= clocks::median_reported_time(reports)).then(|| {
+        let what = expired_text(&reports.name(id));
+        Degraded::new(format!("certificate:{id}"), "P13", what, "it is renewed")
+    })
+}
+
+/// Progress of the move to the current epoch, as the condition that ends it.
+fn until_moved(reports: &MemberReports) -> String {
+    let left = reports.pending_transfer();
+    let names = reports.owners_not_done();
+    let mut until = "blobs have moved".to_owned();
+    if left.bytes > 0 {
+        until += &format!(": {} left", bytes_text(left.bytes));
+    }
+    if let Some(seconds) = left.seconds() {
+        until += &format!(", about {}", duration_text(seconds));
+    }
+    if !names.is_empty() {
+        until += &format!(" (not done: {})", names.join(", "));
+    }
+    until
+}
+
+/// Reduced redundancy, as a member that owns blobs does not answer.
+fn node_down(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let why = reports.by_node.get(&id)?.as_ref().err()?;
+    let member = reports.members().get(&id)?;
+    let owns_in = |placement: &weir_state::placement::Placement| placement.contains(id);
+    let needed = reports.view.placements().iter().any(|p| owns_in(p));
+    // A member that never owned anything reduces nothing, as before its first start.
+    if !needed && member.status == MemberStatus::Joining {
+        return None;
+    }
+    let name = &member.name;
+    let what = format!("{name} is down ({why}){}", copies_lost(reports, id));
+    let until = format!("{name} responds or is removed");
+    Some(Degraded::new(format!("down:{id}"), "P2", what, until))
+}
+
+/// A majority that counts nodes which are no longer members: it bears fewer failures until
+/// others vote in their place.
+fn former_voters(reports: &MemberReports) -> Option<Degraded> {
+    let mut voters = reports.roles.voters.iter();
+    let former = voters.find(|id| !reports.members().contains_key(id))?;
+    let what = format!("node {former} was removed and still counts as a voter");
+    let until = "another node votes in its place";
+    Some(Degraded::new("voters", "P2, P3", what, until))
+}
+
+/// Owners that are no longer members: the next epoch replaces them.
+fn replaced_owners(reports: &MemberReports) -> Vec<Degraded> {
+    let Some(current) = reports.view.current() else {
+        return Vec::new();
+    };
+    let gone = current
+        .nodes()
+        .filter(|id| !reports.members().contains_key(id));
+    gone.map(|id| {
+        let what = format!("node {id} was replaced{}", copies_lost(reports, id));
+        let until = "the node in its place has caught up";
+        Degraded::new(format!("gone:{id}"), "P2", what, until)
+    })
+    .collect()
+}
+
+/// New blobs in fewer zones than configured, as no node in the others accepts them.
+fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
+    let current = reports.view.current()?;
+    let zones = |nodes: &mut dyn Iterator<Item = NodeId>| -> BTreeSet<usize> {
+        nodes.filter_map(|id| current.zone(id)).collect()
+    };
+    let taking = zones(&mut current.nodes().filter(|id| reports.takes_blobs(*id)));
+    let wanted = reports.view.write_quorum().min(current.zones().len());
+    if taking.is_empty() || taking.len() >= wanted {
+        return None;
+    }
+    let all = (0..).zip(current.zones());
+    let away: Vec<_> = all
+        .filter(|(number, _)| !taking.contains(number))
+        .map(|(_, name)| &**name)
+        .collect();
+    let away = away.join(", ");
+    let what = format!(
+        "new blobs are in {} instead of {wanted} zones: no node in {away} accepts them",
+        taking.len()
+    );
+    let until = format!("a node in {away} does, and repair has spread them");
+    Some(Degraded::new("crowded", "P1, P2, P6", what, until))
+}
+
+/// A volume that refuses uploads, hangs or is out of use.
+fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let report = reports.report(id)?;
+    let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.why);
+    match report.volume {
+        VolumeState::Ok | VolumeState::Unknown => None,
+        VolumeState::Refusing => {
+            let mut what = format!("{name} rejects uploads: {why}");
+            if report.unkept_pushes > 0 {
+                what += &format!(
+                    " ({} pushes were acknowledged but dropped)",
+                    report.unkept_pushes
+                );
+            }
+            // The store knows the cause, and names the remedy in `why`.
+            Some(Degraded::new(key, "P1", what, "it has free space again"))
+        }
+        VolumeState::Stalled => {
+            let lost = copies_lost(reports, id);
+            let what = format!("the volume of {name} is stalled: {why}{lost}");
+            let until = "its disk responds again";
+            Some(Degraded::new(key, "P1, P2", what, until))
+        }
+        VolumeState::Fenced => {
+            let lost = copies_lost(reports, id);
+            let what = format!("the volume of {name} is not in use: {why}{lost}");
+            let until = format!("{name} is restarted on a healthy volume, or is removed");
+            Some(Degraded::new(key, "P1, P2", what, until))
+        }
+    }
+}
+
+/// A full disk that has used up part of Raft's reserve: Raft goes on until the
+/// reserve is gone.
+fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let lacking = reports.report(id)?.raft_lacking_bytes;
+    let name = reports.name(id);
+    let what = format!(
+        "the disk of {name} is full: {} of the space reserved for raft are in use or missing",
+        bytes_text(lacking)
+    );
+    let until = format!("the disk that holds the data of {name} has free space");
+    (lacking > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
+}
+
+/// Blobs that a node owns and has not fetched yet.
+fn blobs_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let Report { repair, volume, .. } = reports.report(id)?;
+    if repair.lacking_blobs == 0 {
+        return None;
+    }
+    let name = reports.name(id);
+    let (blobs, bytes) = (repair.lacking_blobs, repair.lacking_bytes);
+    let what = format!("{name} is missing {blobs} blobs that it owns");
+    let first = match volume {
+        VolumeState::Ok | VolumeState::Unknown => "",
+        VolumeState::Refusing => "it has free space and ",
+        VolumeState::Fenced | VolumeState::Stalled => "its volume works and ",
+    };
+    let mut until = format!("{first}it has fetched them: {} left", bytes_text(bytes));
+    if let Some(seconds) = bytes.checked_div(repair.bytes_per_second) {
+        until += &format!(", about {}", duration_text(seconds));
+    }
+    if !repair.trouble.is_empty() {
+        until += &format!(" (trouble: {})", repair.trouble);
+    }
+    Some(Degraded::new(format!("lacking:{id}"), "P2", what, until))
+}
+
+/// The share of the blobs that lack their copy on a node, as the end of a sentence.
+fn copies_lost(reports: &MemberReports, id: NodeId) -> String {
+    let current = reports.view.current();
+    match current.map_or(0, |current| current.slots_of(id)) {
+        0 => String::new(),
+        slots if OwnerCapacities::of(reports).has_sole_copies(id) => format!(
+            "; {} have one copy fewer, and older ones that only it had space for cannot be read",
+            share_text(slots as u64)
+        ),
+        slots => format!("; {} have one copy fewer", share_text(slots as u64)),
+    }
+}

@@ -1,0 +1,158 @@
+//! History of the cluster's traffic: the last hour by minutes, and the last week by hours.
+//!
+//! Each node makes its own from the counters in the reports of all members, so that the
+//! dashboard needs no Prometheus. It has gaps where this node did not run.
+
+use std::{collections::BTreeMap, io, path::Path};
+
+use serde::{Deserialize, Serialize};
+use weir_core::{
+    NodeId,
+    disk::{Disk, read_exact_at, replace_file},
+    report::{Report, Traffic},
+};
+
+const FILE: &str = "traffic.json";
+
+/// A time that the history covers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Period {
+    #[default]
+    Hour,
+    Week,
+}
+
+/// Traffic by period and by the number of its step since 1970.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct History {
+    steps: BTreeMap<Period, BTreeMap<u64, Traffic>>,
+    /// Uptime and counters of each node at its last report.
+    #[serde(skip)]
+    readings: BTreeMap<NodeId, (u64, Traffic)>,
+}
+
+impl Period {
+    pub(crate) const ALL: [Self; 2] = [Self::Hour, Self::Week];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Hour => "hour",
+            Self::Week => "week",
+        }
+    }
+
+    pub(crate) fn step_seconds(self) -> u64 {
+        match self {
+            Self::Hour => 60,
+            Self::Week => 3_600,
+        }
+    }
+
+    /// Numbers of its steps, up to that of a Unix second.
+    fn steps(self, now: u64) -> std::ops::RangeInclusive<u64> {
+        let count = match self {
+            Self::Hour => 60,
+            Self::Week => 7 * 24,
+        };
+        let last = now / self.step_seconds();
+        last.saturating_sub(count - 1)..=last
+    }
+}
+
+impl History {
+    /// Reads the saved history; an empty one if there is none that can be read.
+    pub(crate) fn load(folder: &dyn Disk) -> Self {
+        let file = folder.open(Path::new(FILE));
+        let bytes = file.and_then(|file| read_exact_at(&*file, file.len()? as usize, 0));
+        serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+    }
+
+    pub(crate) fn save(&self, folder: &dyn Disk) -> io::Result<()> {
+        replace_file(folder, Path::new(FILE), &serde_json::to_vec(self)?)
+    }
+
+    /// Adds what a node has counted since its last report. Its first report counts only if it
+    /// has started within the `watched_seconds` for which this history is kept up.
+    pub(crate) fn record(&mut self, now: u64, watched_seconds: u64, node: NodeId, report: &Report) {
+        let (up, total) = (report.up_seconds, report.traffic);
+        let new = match self.readings.insert(node, (up, total)) {
+            Some((was_up, earlier)) if was_up <= up => total.since(earlier).unwrap_or(total),
+            None if up > watched_seconds => Traffic::default(),
+            _ => total,
+        };
+        for period in Period::ALL {
+            let (kept, steps) = (period.steps(now), self.steps.entry(period).or_default());
+            *steps.entry(*kept.end()).or_default() += new;
+            steps.retain(|step, _| kept.contains(step));
+        }
+    }
+
+    /// Each step of a period with the Unix second at which it begins, oldest first.
+    pub(crate) fn series(&self, period: Period, now: u64) -> Vec<(u64, Traffic)> {
+        let traffic = |step| self.steps.get(&period)?.get(&step).copied();
+        let point = |step| {
+            (
+                step * period.step_seconds(),
+                traffic(step).unwrap_or_default(),
+            )
+        };
+        period.steps(now).map(point).collect()
+    }
+
+    pub(crate) fn total(&self, period: Period, now: u64) -> Traffic {
+        let mut total = Traffic::default();
+        for (_, traffic) in self.series(period, now) {
+            total += traffic;
+        }
+        total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::testing::SimDisk;
+
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+
+    fn report(up_seconds: u64, hits: u64) -> Report {
+        let traffic = Traffic {
+            hits,
+            ..Traffic::default()
+        };
+        Report {
+            up_seconds,
+            traffic,
+            ..Report::default()
+        }
+    }
+
+    #[test]
+    fn traffic_is_counted_once_through_restarts_of_any_node() {
+        let (disk, mut history) = (SimDisk::new(), History::default());
+        // Node 1 has run for long, and starts again; node 2 is new.
+        for (node, up, hits) in [(1, 900, 50), (1, 905, 53), (1, 2, 60), (2, 3, 7)] {
+            history.record(NOW, 10, NodeId(node), &report(up, hits));
+        }
+        history.save(&disk).unwrap();
+        let mut history = History::load(&disk);
+        history.record(NOW, 0, NodeId(2), &report(20, 7));
+        assert_eq!(history.total(Period::Hour, NOW).hits, 3 + 60 + 7);
+        let later = Period::ALL.map(|period| history.total(period, NOW + 3_600).hits);
+        assert_eq!(later, [0, 70]);
+    }
+
+    #[test]
+    fn a_history_does_not_grow_beyond_its_periods() {
+        let mut history = History::default();
+        for minute in 0..8 * 24 * 60 {
+            history.record(NOW + 60 * minute, 0, NodeId(1), &report(minute, minute));
+        }
+        assert_eq!(
+            Period::ALL.map(|period| history.steps[&period].len()),
+            [60, 168]
+        );
+    }
+}

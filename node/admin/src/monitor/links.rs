@@ -1,0 +1,77 @@
+//! The members that this node cannot reach.
+//!
+//! A link can fail in one direction, or between two nodes only, and a third node cannot see
+//! that. So each node lists these members in its report.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use weir_core::{NodeId, types::units::display::names_text};
+use weir_state::placement::degraded::Degraded;
+
+use crate::monitor::member_reports::{MemberReports, Poller, fetch_report};
+
+/// Longest error text that is kept for a member, which bounds the size of a report.
+const CAUSE_CHARS: usize = 160;
+
+#[derive(Default)]
+pub(crate) struct Links {
+    // A blocking mutex: held for map operations only, never across an await.
+    unreachable: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl Links {
+    /// The members that did not answer when they were last asked, each with the error.
+    pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, String> {
+        self.unreachable.lock().clone()
+    }
+
+    /// Records the outcome of a poll of all members.
+    pub(crate) fn record(&self, reports: &MemberReports) {
+        let failed = reports.by_node.iter().filter_map(|(id, report)| {
+            let cause = report.as_ref().err()?;
+            Some((*id, cause.chars().take(CAUSE_CHARS).collect()))
+        });
+        *self.unreachable.lock() = failed.collect();
+    }
+
+    /// Asks the unreachable members again, and forgets those that answer.
+    pub(crate) async fn retry(&self, poller: &Poller) {
+        let ask = |id| async move { (id, fetch_report(poller, id).await) };
+        let mut answers: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
+        while let Some((id, answer)) = answers.next().await {
+            if answer.is_ok() {
+                self.unreachable.lock().remove(&id);
+            }
+        }
+    }
+}
+
+/// A member that answers this node, but that others cannot reach. Nodes that have just started
+/// are left out: their peers need a moment to connect again.
+pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option<Degraded> {
+    if !reports.is_up(target) || reports.is_starting(target) {
+        return None;
+    }
+    let callers = reports
+        .answers()
+        .filter(|(id, _)| !reports.is_starting(*id));
+    let (callers, causes): (Vec<_>, Vec<_>) = callers
+        .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target)?)))
+        .unzip();
+    let (cause, name) = (causes.first()?, reports.name(target));
+    let mut what = format!("{} cannot reach {name} ({cause})", names_text(callers));
+    let mut promises = "P2";
+    if reports.leader() == Some(target) {
+        what += ", the leader: pushes from there wait";
+        promises = "P2, P3, P4";
+    }
+    let until = format!("the peer address of {name} can be reached from there");
+    Some(Degraded::new(
+        format!("link:{target}"),
+        promises,
+        what,
+        until,
+    ))
+}

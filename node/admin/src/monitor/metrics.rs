@@ -1,0 +1,287 @@
+//! `/metrics`, in the text format of Prometheus.
+//!
+//! The page has the counters of this node ([`Metrics`]), its report on itself, and the
+//! state of the cluster as any node knows it. Labels are bounded: names of promises, states,
+//! rules and upstreams, never of nodes or clients.
+
+mod cluster;
+mod deprecated;
+mod sources;
+
+use std::time::Duration;
+
+use prometheus_client::{
+    encoding::{EncodeCounterValue, EncodeGaugeValue, prometheus_text},
+    metrics::{
+        counter::ConstCounter,
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+        info::Info,
+    },
+    registry::Registry,
+};
+use weir_core::{
+    NodeId,
+    report::{CertificateReport, Report, VolumeState},
+};
+
+pub(crate) use self::sources::upstreams_text;
+use weir_core::clock::unix_now;
+use weir_server::telemetry::metrics::Metrics;
+
+use crate::monitor::member_reports::MemberReports;
+
+pub(crate) use prometheus_text::CONTENT_TYPE;
+
+/// Renders the page: this node as it is now, the cluster as of the latest reports.
+pub(crate) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &MemberReports) -> String {
+    let mut page = Page::new();
+    metrics.register(&mut page.0);
+    page.node(own);
+    page.incidents(own);
+    if let Some(certificate) = &own.certificate {
+        page.certificate(certificate);
+    }
+    page.repair(own);
+    page.deprecated(own);
+    page.cluster(me, reports);
+    page.data(reports);
+    page.retention(&reports.view.state().retention.usage);
+    page.gauge(
+        "damaged_refs",
+        "Pinned or archived refs that have lost a blob",
+        reports.view.state().retention.damaged.refs.len(),
+    );
+    if let Some(archive) = &reports.view.state().archive {
+        page.archive(&archive.progress, unix_now());
+        page.gauge(
+            "archive_readable",
+            "1 if this node can read the bucket",
+            u64::from(own.archive_trouble.is_empty()),
+        );
+    }
+    page.encode()
+}
+
+struct Page(Registry);
+
+impl Page {
+    fn new() -> Self {
+        Self(Registry::with_prefix("weir"))
+    }
+
+    fn encode(&self) -> String {
+        let mut text = String::new();
+        // Writing to a string does not fail.
+        let _ = prometheus_text::encode(&mut text, &self.0);
+        text
+    }
+
+    fn node(&mut self, own: &Report) {
+        let usage = &own.usage;
+        let version = Info::new([("version", own.version.clone())]);
+        self.0.register("build", "Version of this node", version);
+        self.gauge("store_blobs", "Blobs on this node", own.blobs);
+        self.gauges(
+            "store_bytes",
+            "Disk space in use, by kind: the bytes of blobs, and overhead",
+            ["kind"],
+            [
+                (["blobs"], own.bytes),
+                (["overhead"], usage.used_bytes.saturating_sub(own.bytes)),
+            ],
+        );
+        self.gauge(
+            "store_limit_bytes",
+            "Disk space that this node may use for blobs",
+            own.capacity_bytes,
+        );
+        self.gauge(
+            "store_high_water_bytes",
+            "Disk space in use above which the least recently used blobs are evicted",
+            usage.high_water_bytes,
+        );
+        if let Some(seconds) = usage.full_in_seconds {
+            let help = "Time until the store is full at the rate of the last hour; 0 if it is full";
+            self.gauge("store_full_in_seconds", help, seconds);
+        }
+        self.gauge(
+            "volume_ok",
+            "1 if the volume is in use, also when it is full",
+            u64::from(own.volume != VolumeState::Fenced),
+        );
+        self.gauge(
+            "volume_stalled",
+            "1 if a write has been stalled for so long that the volume accepts no blobs",
+            u64::from(own.volume == VolumeState::Stalled),
+        );
+        self.gauge(
+            "volume_oldest_write_seconds",
+            "Age of the oldest write or sync that has not returned",
+            Duration::from_millis(own.oldest_write_ms).as_secs_f64(),
+        );
+        self.gauge(
+            "refusing",
+            "1 if uploads are being rejected, because every blob is leased or the disk is full",
+            u64::from(own.volume == VolumeState::Refusing),
+        );
+        self.gauge(
+            "raft_reserve_lacking_bytes",
+            "Bytes missing from the disk space that is reserved for Raft",
+            own.raft_lacking_bytes,
+        );
+        if let Some(seconds) = usage.evicted_idle_seconds {
+            let help = "Idle time of the blob that was evicted last";
+            self.gauge("evicted_age_seconds", help, seconds);
+        }
+        self.counter(
+            "evicted_bytes",
+            "Bytes that were evicted",
+            usage.evicted_bytes,
+        );
+        self.counter(
+            "evicted_blobs",
+            "Blobs that were evicted",
+            usage.evicted_blobs,
+        );
+        self.counter(
+            "unkept_pushes",
+            "Pushes and values acknowledged but dropped, because the store was full or unreachable",
+            own.unkept_pushes,
+        );
+        self.counter(
+            "withdrawn_refs",
+            "Refs that this node garbage-collected, because their blobs were gone",
+            own.withdrawn_refs,
+        );
+    }
+
+    fn incidents(&mut self, own: &Report) {
+        self.gauge(
+            "raft_ok",
+            "0 if this node does not participate in Raft; `weir status` has the reason",
+            u64::from(own.raft_trouble.is_empty()),
+        );
+        self.counter(
+            "state_reloads",
+            "Times that this node set its state aside and reloaded it from the leader",
+            own.state_reloads,
+        );
+        self.counter(
+            "dropped_log_lines",
+            "Log lines that were dropped, because standard error was blocked",
+            own.dropped_log_lines,
+        );
+    }
+
+    fn certificate(&mut self, certificate: &CertificateReport) {
+        self.gauges(
+            "certificate_expiry_timestamp_seconds",
+            "Time at which a certificate of this node expires, in seconds since 1970",
+            ["use"],
+            [(["client"], certificate.expires_at)],
+        );
+        self.counter(
+            "certificate_failed_reloads",
+            "Changes of TLS files that could not be loaded; the previous files remain in use",
+            certificate.failed_reloads,
+        );
+    }
+
+    fn repair(&mut self, own: &Report) {
+        let (repair, scrub) = (&own.repair, &own.scrub);
+        self.gauge(
+            "repair_blobs_remaining",
+            "Blobs that this node owns and has to fetch",
+            repair.lacking_blobs,
+        );
+        self.gauge(
+            "repair_bytes_remaining",
+            "Bytes that this node owns and has to fetch",
+            repair.lacking_bytes,
+        );
+        self.gauge(
+            "repair_declined_blobs",
+            "Blobs that this node owns and others hold, but that its full store has no space for",
+            repair.declined_blobs,
+        );
+        self.gauge(
+            "repair_surplus_blobs",
+            "Blobs that this node holds for others",
+            repair.surplus_blobs,
+        );
+        self.gauge(
+            "repair_surplus_bytes",
+            "Bytes that this node holds for others",
+            repair.surplus_bytes,
+        );
+        self.gauge(
+            "repair_settled",
+            "1 if the last comparison reached every member and found nothing to do",
+            u64::from(repair.settled),
+        );
+        self.gauge(
+            "repair_errors",
+            "1 if the last comparison ended with an error, which `weir status` names",
+            u64::from(!repair.trouble.is_empty()),
+        );
+        self.counter(
+            "repair_fetched_blobs",
+            "Blobs that repair fetched",
+            repair.fetched_blobs,
+        );
+        self.counter(
+            "repair_fetched_bytes",
+            "Bytes that repair fetched",
+            repair.fetched_bytes,
+        );
+        self.gauge(
+            "scrub_running",
+            "1 while copies are being verified",
+            u64::from(scrub.running),
+        );
+        self.gauge(
+            "scrub_verified_bytes",
+            "Bytes verified in the current pass, or else in the last one",
+            scrub.verified_bytes,
+        );
+        self.counter("scrub_damaged", "Copies found damaged", scrub.damaged);
+        self.counter(
+            "scrub_passes",
+            "Finished passes over all copies",
+            scrub.passes,
+        );
+    }
+
+    fn gauge<N>(&mut self, name: &str, help: &str, value: N)
+    where
+        N: EncodeGaugeValue + std::fmt::Debug + Send + Sync + 'static,
+    {
+        self.0.register(name, help, ConstGauge::new(value));
+    }
+
+    /// A counter since the start of the process.
+    fn counter<N>(&mut self, name: &str, help: &str, value: N)
+    where
+        N: EncodeCounterValue + std::fmt::Debug + Send + Sync + 'static,
+    {
+        self.0.register(name, help, ConstCounter::new(value));
+    }
+
+    /// One gauge with a value for each set of labels.
+    fn gauges<const LABELS: usize>(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: [&'static str; LABELS],
+        values: impl IntoIterator<Item = ([&'static str; LABELS], u64)>,
+    ) {
+        let family = Family::<Vec<(&'static str, &'static str)>, Gauge>::default();
+        for (of, value) in values {
+            let labelled = labels.into_iter().zip(of).collect();
+            let value = value.try_into().unwrap_or(i64::MAX);
+            family.get_or_create(&labelled).set(value);
+        }
+        self.0.register(name, help, family);
+    }
+}

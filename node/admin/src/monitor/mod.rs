@@ -1,0 +1,203 @@
+//! Polls all members, and keeps what status, metrics and the dashboard show.
+
+pub(crate) mod build_logs;
+pub(crate) mod capacities;
+pub(crate) mod clocks;
+pub(crate) mod copies;
+pub(crate) mod data_sizes;
+pub(crate) mod deduplication_stats;
+pub(crate) mod degraded;
+pub(crate) mod history;
+pub(crate) mod links;
+pub(crate) mod member_reports;
+pub(crate) mod metrics;
+pub(crate) mod safe_to_stop;
+pub(crate) mod scrub;
+pub(crate) mod status_document;
+pub(crate) mod tail;
+pub(crate) mod tracker;
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use weir_auth::tls::NodeCa;
+use weir_core::{
+    background::Task,
+    clock::unix_now,
+    disk::Disk,
+    report::Report,
+    task::{spawn, spawn_blocking},
+};
+use weir_replication::{
+    peer::server::{ReportSource, ScrubTrigger},
+    retention::RetentionAdmin,
+};
+use weir_server::telemetry::metrics::Metrics;
+use weir_upstream::UpstreamClients;
+
+use self::{
+    history::{History, Period},
+    links::Links,
+    member_reports::{MemberReports, Poller},
+    tracker::Tracker,
+};
+use crate::{cluster_handle::ClusterHandle, status::ClusterStatus};
+
+/// Interval of the background polls of all members. The start of a degradation is
+/// known to this precision.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for each member of a large cluster, so that a node's idle traffic does not grow.
+const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
+/// Attempts between two polls to reach the members that did not answer, so that this node stops
+/// reporting them as unreachable soon after they are back.
+const RETRIES_PER_POLL: u32 = 5;
+
+/// Longest wait of a status request for the first leader after the node's start, and the interval
+/// at which it checks.
+const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
+
+/// Most traffic history that a crash costs.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The state of the cluster as this node sees it, with the latest reports of all members.
+pub(crate) struct Monitor {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) ca: Arc<NodeCa>,
+    pub(crate) history_folder: Arc<dyn Disk>,
+    pub(crate) metrics: Metrics,
+    pub(crate) poller: Poller,
+    pub(crate) retention: RetentionAdmin,
+    pub(crate) start_scrub: ScrubTrigger,
+    pub(crate) upstreams: Arc<UpstreamClients>,
+    pub(crate) tracker: Tracker,
+    pub(crate) links: Links,
+    // Blocking mutexes: never held across an await.
+    pub(crate) history: Mutex<History>,
+    pub(crate) last: Mutex<Option<Arc<MemberReports>>>,
+}
+
+impl Monitor {
+    /// This node's report for its peers: its own, and whom the node can reach.
+    pub(crate) fn peer_report(self: &Arc<Self>) -> ReportSource {
+        let job = Arc::clone(self);
+        Arc::new(move || Report {
+            leaderless: job.cluster.consensus.roles().leader.is_none(),
+            unreachable: job.links.unreachable(),
+            ..(job.poller.report)()
+        })
+    }
+
+    /// The cluster as this node sees it now.
+    pub(crate) async fn status(&self) -> ClusterStatus {
+        self.wait_for_first_leader().await;
+        let reports = self.poll_members().await;
+        let promises = self.promises(&reports);
+        let last_hour = self.history.lock().total(Period::Hour, unix_now());
+        status_document::document(&self.cluster, &reports, promises, last_hour)
+    }
+
+    /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
+    pub(crate) async fn save_history(&self) {
+        let (history, folder) = (
+            self.history.lock().clone(),
+            Arc::clone(&self.history_folder),
+        );
+        let builds = self.metrics.activity.builds();
+        let save = move || {
+            history.save(&*folder)?;
+            builds.map_or(Ok(()), |builds| builds.save(&*folder))
+        };
+        if let Ok(Err(error)) = spawn_blocking(save).await {
+            tracing::debug!(%error, "the history is not saved");
+        }
+    }
+
+    /// Gives a node that has just started a moment to hear from the leader, so that it does not
+    /// call a healthy cluster unavailable.
+    async fn wait_for_first_leader(&self) {
+        let is_early = || {
+            self.cluster.consensus.roles().leader.is_none()
+                && member_reports::is_starting(&(self.poller.report)())
+        };
+        let deadline = tokio::time::Instant::now() + FIRST_LEADER_WAIT;
+        while is_early() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(FIRST_LEADER_CHECK).await;
+        }
+    }
+
+    pub(crate) async fn metrics_text(&self) -> String {
+        let reports = self.last_reports().await;
+        metrics::text(
+            self.cluster.me,
+            &self.metrics,
+            &(self.poller.report)(),
+            &reports,
+        ) + &metrics::upstreams_text(&self.upstreams)
+    }
+
+    /// Asks every member for its report, and keeps the answers.
+    pub(crate) async fn poll_members(&self) -> Arc<MemberReports> {
+        let reports = Arc::new(MemberReports::collect(&self.poller).await);
+        self.links.record(&reports);
+        let weaker = degraded::promises(&reports);
+        self.tracker.record(Instant::now(), &weaker);
+        *self.last.lock() = Some(Arc::clone(&reports));
+        reports
+    }
+
+    /// The latest reports, at most a few seconds old; asked for now if there are none.
+    pub(crate) async fn last_reports(&self) -> Arc<MemberReports> {
+        let last = {
+            let last = self.last.lock();
+            last.clone()
+        };
+        match last {
+            Some(reports) => reports,
+            None => self.poll_members().await,
+        }
+    }
+
+    /// Degraded promises, with how long each has been degraded.
+    pub(crate) fn promises(
+        &self,
+        reports: &MemberReports,
+    ) -> Vec<crate::status::DegradedGuarantee> {
+        self.tracker
+            .since(Instant::now(), &degraded::promises(reports))
+    }
+}
+
+pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
+    let (started, mut saved) = (Instant::now(), Instant::now());
+    while let Some(job) = weak.upgrade() {
+        let run = task.begin();
+        let reports = job.poll_members().await;
+        drop(run);
+        let (now, watched) = (unix_now(), started.elapsed().as_secs());
+        for (node, report) in reports.answers() {
+            job.history.lock().record(now, watched, node, report);
+        }
+        if saved.elapsed() >= SAVE_INTERVAL {
+            saved = Instant::now();
+            // A disk that hangs must not end the polls.
+            let job = Arc::clone(&job);
+            spawn(async move { job.save_history().await });
+        }
+        drop(job);
+        let members = reports.members().len() as u32;
+        let interval = POLL_INTERVAL.max(POLL_INTERVAL_EACH * members);
+        let retries = async {
+            loop {
+                tokio::time::sleep(interval / RETRIES_PER_POLL).await;
+                let Some(job) = weak.upgrade() else { return };
+                job.links.retry(&job.poller).await;
+            }
+        };
+        // The timeout is the pause until the next poll.
+        let _ = tokio::time::timeout(interval, retries).await;
+    }
+}

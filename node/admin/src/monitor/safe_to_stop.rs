@@ -1,0 +1,105 @@
+//! The nodes of which any one may be stopped now: every blob stays readable, and uploads and
+//! pushes go on.
+//!
+//! Each node is judged by what the remaining ones can do. A remaining node counts only if all the
+//! others can reach it, since a client may use any of them. When in doubt, a node is not safe.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weir_core::{
+    NodeId,
+    report::{Report, VolumeState},
+};
+use weir_state::placement::failure_impact::last_copies;
+
+use crate::monitor::{capacities::OwnerCapacities, copies, member_reports::MemberReports};
+
+/// Names of the nodes that are safe to stop, sorted.
+pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
+    if reports.leader().is_none() {
+        return Vec::new();
+    }
+    let room = OwnerCapacities::of(reports);
+    let is_safe = |id: &NodeId| {
+        let remaining = Remaining::without(reports, *id);
+        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&room)
+    };
+    let safe = reports.answers().map(|(id, _)| id).filter(is_safe);
+    let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
+    names.sort_unstable();
+    names
+}
+
+/// The nodes that can be relied on after one has stopped.
+struct Remaining<'a> {
+    reports: &'a MemberReports,
+    stopped: NodeId,
+    /// Those that all others can reach, and whose volume works: Raft writes to it, too.
+    usable: BTreeMap<NodeId, &'a Report>,
+}
+
+impl<'a> Remaining<'a> {
+    fn without(reports: &'a MemberReports, stopped: NodeId) -> Self {
+        let others = || reports.answers().filter(|(id, _)| *id != stopped);
+        let cut_off: BTreeSet<_> = others()
+            .flat_map(|(_, report)| report.unreachable.keys())
+            .collect();
+        let usable = others().filter(|(id, _)| !cut_off.contains(id) && reports.serves(*id));
+        Self {
+            reports,
+            stopped,
+            usable: usable.collect(),
+        }
+    }
+
+    /// `true` if a majority of the voters takes part in Raft, and the leader is usable or is
+    /// replaced because it is the one that stops.
+    fn have_majority(&self) -> bool {
+        let roles = &self.reports.roles;
+        let votes = |id: &NodeId| {
+            let report = self.usable.get(id);
+            report.is_some_and(|report| report.raft_trouble.is_empty() && !report.leaderless)
+        };
+        let voting = roles.voters.iter().filter(|id| votes(id)).count();
+        2 * voting > roles.voters.len()
+            && roles
+                .leader
+                .is_some_and(|id| id == self.stopped || votes(&id))
+    }
+
+    /// `true` if enough owners accept blobs. A store reports that it refuses them only shortly
+    /// after it did, so one whose repair cannot store what it lacks does not count either.
+    fn take_uploads(&self) -> bool {
+        let view = &self.reports.view;
+        let is_owner = |id| view.current().is_some_and(|current| current.contains(id));
+        let taking = self
+            .usable
+            .iter()
+            .filter(|(id, Report { volume, repair, .. })| {
+                let is_stuck = repair.lacking_blobs > 0 && !repair.trouble.is_empty();
+                is_owner(**id) && *volume == VolumeState::Ok && !is_stuck
+            });
+        taking.count() >= view.write_quorum()
+    }
+
+    /// `true` if each slot of the stopped node has another owner that holds all that it holds.
+    fn hold_blobs(&self, room: &OwnerCapacities) -> bool {
+        let view = &self.reports.view;
+        let is_empty = copies::holds_nothing(self.reports);
+        let is_complete = |report: &Report| {
+            let repair = &report.repair;
+            // With a write quorum of one, an acknowledged blob may have no second copy yet.
+            let has_newest = view.write_quorum() > 1 || repair.settled;
+            repair.lacking_blobs == 0 && (is_empty || copies::has_compared(report) && has_newest)
+        };
+        let holds_all = |id: &NodeId| {
+            self.usable
+                .get(id)
+                .is_some_and(|report| is_complete(report))
+                && !room.keeps_less(*id, self.stopped)
+        };
+        let owners = view.placements().iter().flat_map(|p| p.nodes());
+        let incomplete = owners.filter(|id| !holds_all(id)).collect();
+        last_copies(view.placements(), self.stopped, &incomplete) == 0
+    }
+}

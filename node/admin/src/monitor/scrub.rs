@@ -1,0 +1,58 @@
+//! Scrubs that an operator starts.
+
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::Status;
+use weir_core::NodeId;
+
+use crate::{
+    members,
+    monitor::{Monitor, member_reports::REPORT_DEADLINE},
+};
+
+impl Monitor {
+    /// Starts a scrub on one node, or on all if `named` is empty.
+    pub(crate) async fn scrub(&self, named: &str) -> Result<String, Status> {
+        let state = self.cluster.fresh_state().await?;
+        let nodes: Vec<NodeId> = if named.is_empty() {
+            state.members.keys().copied().collect()
+        } else {
+            vec![members::find(&state, named)?]
+        };
+        let asked = nodes.iter().map(|id| self.begin_scrub(*id));
+        let outcomes = join_all(asked).await;
+        let mut begun = Vec::new();
+        let mut failed = Vec::new();
+        for (id, outcome) in nodes.iter().zip(outcomes) {
+            let name = state.members[id].name.clone();
+            match outcome {
+                Ok(()) => begun.push(name),
+                Err(why) => failed.push(format!("{name}: {why}")),
+            }
+        }
+        begun.sort_unstable();
+        failed.sort_unstable();
+        let failed = failed.join("; ");
+        match (&begun[..], &*failed) {
+            ([], why) => Err(Status::unavailable(format!(
+                "no node verifies its copies: {why}"
+            ))),
+            (names, "") => Ok(format!("{} verify their copies", names.join(", "))),
+            (names, why) => {
+                let names = names.join(", ");
+                Ok(format!("{names} verify their copies; failed: {why}"))
+            }
+        }
+    }
+
+    async fn begin_scrub(&self, id: NodeId) -> Result<(), String> {
+        if id == self.cluster.me {
+            (self.start_scrub)();
+            return Ok(());
+        }
+        match timeout(REPORT_DEADLINE, self.poller.peers.scrub(id)).await {
+            Ok(begun) => begun.map_err(|error| error.to_string()),
+            Err(_) => Err("it does not respond".into()),
+        }
+    }
+}

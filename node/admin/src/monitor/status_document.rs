@@ -1,0 +1,287 @@
+//! Builds the status document from the reports of all members.
+
+use std::collections::BTreeSet;
+
+use weir_core::{
+    NodeId, background,
+    report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
+};
+use weir_state::{
+    ClusterState, Member, MemberStatus,
+    placement::{
+        Placement,
+        failure_impact::{impact_by_node, impact_by_zone},
+    },
+};
+
+use crate::{
+    cluster_handle::ClusterHandle,
+    monitor::{
+        capacities::OwnerCapacities, clocks, copies, data_sizes, degraded,
+        member_reports::MemberReports, safe_to_stop,
+    },
+    status::{
+        ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus, NodeLoss,
+        NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss, guarantees_text,
+    },
+};
+
+pub(crate) fn document(
+    cluster: &ClusterHandle,
+    reports: &MemberReports,
+    promises: Vec<DegradedGuarantee>,
+    last_hour: Traffic,
+) -> ClusterStatus {
+    let view = &reports.view;
+    let settings = &view.state().settings;
+    let members = reports.members();
+    let (room, now) = (
+        OwnerCapacities::of(reports),
+        clocks::median_reported_time(reports),
+    );
+    let mut nodes: Vec<_> = members
+        .iter()
+        .map(|(id, member)| row(reports, &room, now, *id, member))
+        .collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let left = reports.pending_transfer();
+    let voters: BTreeSet<_> = reports.roles.voters.iter().copied().collect();
+    let losses = view
+        .current()
+        .map(|current| losses(view.state(), current, &voters));
+    let (zones, singles) = losses.unwrap_or_default();
+    let (leader, copies) = (reports.leader(), copies::by_slot(reports));
+    let weaker = degraded::promises(reports).into_iter().map(|entry| {
+        let promises = guarantees_text(entry.promises);
+        format!("{} ({promises})", entry.what)
+    });
+    let authority = &view.state().authority;
+    let upstreams = view.state().upstreams.iter();
+    let upstreams = upstreams.map(|(name, upstream)| UpstreamStatus {
+        name: name.clone(),
+        url: upstream.url.clone(),
+    });
+    let damaged = view.state().retention.damaged.refs.iter();
+    let damaged = damaged.map(|(key, damage)| DamagedRef {
+        instance: key.instance.clone(),
+        uri: key.uri.clone(),
+        blob: damage.blob.to_string(),
+    });
+    ClusterStatus {
+        tasks: background::list(),
+        cluster: cluster.id.to_string(),
+        seen_by: reports.name(cluster.me),
+        leader: leader.and_then(|id| Some(members.get(&id)?.name.clone())),
+        term: reports.roles.term,
+        epoch: view.epoch().0,
+        older_epochs: view.placements().len().saturating_sub(1) as u64,
+        replicas: settings.replicas,
+        write_quorum: settings.write_quorum,
+        cluster_version: view.state().version.0,
+        under_replicated: copies::under_replicated(reports, &copies),
+        weaker: weaker.collect(),
+        nodes,
+        promises,
+        epochs: epochs(reports),
+        bytes_left: left.bytes,
+        bytes_per_second: left.bytes_per_second,
+        eta_seconds: left.seconds(),
+        zones,
+        singles,
+        last_hour,
+        data: data_sizes::of(reports),
+        settings: settings_of(view.state()),
+        retention: reports.view.state().retention.usage.clone(),
+        retention_pass_pending: reports.view.state().retention.is_pass_pending(),
+        copies,
+        safe_to_stop: safe_to_stop::names(reports),
+        ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),
+        former_client_ca: authority.has_former_client_ca,
+        archive: ArchiveStatus::of(view.state(), now),
+        upstreams: upstreams.collect(),
+        damaged_refs: damaged.collect(),
+        waiting_for_finalize: waiting_for_finalize(view.state()),
+    }
+}
+
+/// The protections that the cluster version does not have.
+fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
+    if state.has_deletion_proofs() || state.cluster.is_none() {
+        return Vec::new();
+    }
+    let mut protections = vec![
+        "reports of damaged refs",
+        "marks of a pin on a running node that the command did not reach",
+        "erasure of purged chunks on a node that rejoins",
+    ];
+    if state.archive.is_some() {
+        protections.extend([
+            "the order of backups by sequence number, without which no garbage is deleted",
+            "the scrub of the archive",
+        ]);
+    }
+    protections.into_iter().map(String::from).collect()
+}
+
+/// Impact of losing each zone and each single node.
+pub(crate) fn losses(
+    state: &ClusterState,
+    placement: &Placement,
+    voters: &BTreeSet<NodeId>,
+) -> (Vec<ZoneLoss>, Vec<NodeLoss>) {
+    let zones = impact_by_zone(state, placement, voters).into_iter();
+    let singles = impact_by_node(state, placement, voters).into_iter();
+    let zones = zones.map(|(zone, loss)| ZoneLoss { zone, loss });
+    // A node that is no longer a member cannot be lost.
+    let singles = singles.filter_map(|(id, loss)| {
+        let member = state.members.get(&id)?;
+        Some(NodeLoss {
+            node: member.name.clone(),
+            zone: member.zone.clone(),
+            loss,
+        })
+    });
+    (zones.collect(), singles.collect())
+}
+
+pub(crate) fn settings_of(state: &ClusterState) -> Vec<Setting> {
+    let list = state.settings.list_at(state.version).into_iter();
+    list.map(|(name, value)| Setting {
+        name: name.into(),
+        value,
+    })
+    .collect()
+}
+
+fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
+    let plans = reports.view.state().epochs.iter().rev();
+    plans
+        .enumerate()
+        .map(|(index, plan)| {
+            // Handoff marks count for the current epoch alone.
+            let waiting = if index == 0 {
+                reports.owners_not_done()
+            } else {
+                Vec::new()
+            };
+            EpochStatus {
+                epoch: plan.epoch.0,
+                owners: plan.nodes.len() as u64,
+                waiting,
+            }
+        })
+        .collect()
+}
+
+/// The row of a member; `now` is the time of the cluster.
+fn row(
+    reports: &MemberReports,
+    room: &OwnerCapacities,
+    now: u64,
+    id: NodeId,
+    member: &Member,
+) -> NodeStatus {
+    let roles = &reports.roles;
+    let role = if reports.leader() == Some(id) {
+        "leader"
+    } else if roles.voters.contains(&id) {
+        "voter"
+    } else if roles.learners.contains(&id) {
+        "learner"
+    } else {
+        "none"
+    };
+    let status = match member.status {
+        MemberStatus::Joining => "joining",
+        MemberStatus::Active => "active",
+        MemberStatus::Draining => "draining",
+    };
+    let (state, report) = match reports.by_node.get(&id) {
+        Some(Ok(report)) => (status, report.clone()),
+        Some(Err(why)) => ("down", away(why.clone())),
+        None => ("down", away(String::new())),
+    };
+    let placements = reports.view.placements();
+    let current = reports.view.current();
+    let unreachable = report.unreachable.keys();
+    NodeStatus {
+        unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
+        clock_offset_seconds: clocks::offset_seconds(&report, now),
+        short_of_room: room.is_short(id),
+        oldest_write_ms: report.oldest_write_ms,
+        raft_trouble: report.raft_trouble,
+        archive_trouble: report.archive_trouble,
+        state_reloads: report.state_reloads,
+        dropped_log_lines: report.dropped_log_lines,
+        name: member.name.clone(),
+        id: id.to_string(),
+        zone: member.zone.clone(),
+        host: member.host.clone(),
+        state: state.into(),
+        role: role.into(),
+        blobs: report.blobs,
+        bytes: report.bytes,
+        uncompressed_bytes: report.uncompressed_bytes.max(report.bytes),
+        uncompressed_backlog_bytes: report.uncompressed_backlog_bytes,
+        capacity_bytes: report.capacity_bytes,
+        volume: report.volume,
+        why: report.why,
+        usage: report.usage,
+        version: report.version,
+        newest_version: report.newest_version.0,
+        client: member.client_address.clone(),
+        peer: member.peer_address.clone(),
+        admin: member.admin_address.clone(),
+        weight: member.weight,
+        status: status.into(),
+        slots: current.map_or(0, |current| current.slots_of(id) as u64),
+        epochs: placements
+            .iter()
+            .filter(|placement| placement.contains(id))
+            .map(|placement| placement.epoch().0)
+            .collect(),
+        repair: repair(report.repair),
+        scrub: scrub(report.scrub),
+        withdrawn_refs: report.withdrawn_refs,
+        up_seconds: report.up_seconds,
+        certificate_seconds: report
+            .certificate
+            .map(|certificate| certificate.expires_at.saturating_sub(now)),
+    }
+}
+
+/// A placeholder for the report of a member that does not answer.
+fn away(why: String) -> Report {
+    Report {
+        volume: VolumeState::Unknown,
+        why,
+        ..Report::default()
+    }
+}
+
+fn repair(report: RepairReport) -> RepairStatus {
+    RepairStatus {
+        lacking_blobs: report.lacking_blobs,
+        lacking_bytes: report.lacking_bytes,
+        declined_blobs: report.declined_blobs,
+        surplus_blobs: report.surplus_blobs,
+        surplus_bytes: report.surplus_bytes,
+        fetched_blobs: report.fetched_blobs,
+        fetched_bytes: report.fetched_bytes,
+        bytes_per_second: report.bytes_per_second,
+        settled: report.settled,
+        settled_epoch: report.settled_epoch,
+        trouble: report.trouble,
+        look_age_ms: report.look_age_ms,
+    }
+}
+
+fn scrub(report: ScrubReport) -> ScrubStatus {
+    ScrubStatus {
+        running: report.running,
+        verified_blobs: report.verified_blobs,
+        verified_bytes: report.verified_bytes,
+        damaged: report.damaged,
+        passes: report.passes,
+    }
+}

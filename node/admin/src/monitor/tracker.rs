@@ -1,0 +1,49 @@
+//! How long each promise has been degraded.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use parking_lot::Mutex;
+use weir_state::placement::degraded::Degraded;
+
+use crate::status::{DegradedGuarantee, guarantee_name};
+
+/// Start times of degradations. One that is absent from a single poll is forgotten.
+#[derive(Default)]
+pub(crate) struct Tracker {
+    // A blocking mutex: held for map operations only, never across an await.
+    since: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Tracker {
+    /// Records the degradations that a poll found.
+    pub(crate) fn record(&self, now: Instant, weaker: &[Degraded]) {
+        let mut since = self.since.lock();
+        let known = weaker.iter().map(|entry| {
+            let first = since.get(&entry.key).copied().unwrap_or(now);
+            (entry.key.clone(), first)
+        });
+        *since = known.collect();
+    }
+
+    /// The same degradations, with how long each has lasted.
+    pub(crate) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedGuarantee> {
+        let since = self.since.lock();
+        let entry = |entry: &Degraded| {
+            let first = since.get(&entry.key).copied().unwrap_or(now);
+            DegradedGuarantee {
+                promise: entry.promises.into(),
+                promise_names: names(entry.promises),
+                what: entry.what.clone(),
+                since_seconds: now.saturating_duration_since(first).as_secs(),
+                until: entry.until.clone(),
+            }
+        };
+        weaker.iter().map(entry).collect()
+    }
+}
+
+/// Names of promises by their numbers, e.g. `P1, P2`.
+fn names(numbers: &str) -> Vec<String> {
+    let names = numbers.split(", ").filter_map(guarantee_name);
+    names.map(str::to_owned).collect()
+}

@@ -1,0 +1,150 @@
+//! The purges in force: lists them with the progress of each node, and lifts them.
+
+pub(crate) mod blobs;
+pub mod chunk_search;
+pub(crate) mod chunks;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::Status;
+use weir_archive::Archive;
+use weir_core::{BlobHash, NodeId};
+use weir_proto::cluster::{
+    BlobHashes, ListPurgesResponse,
+    list_purges_response::{Node, Purge},
+};
+use weir_replication::{chunking::purge::ChunkPurger, retention::RetentionAdmin};
+use weir_service::result_finder::ResultFinder;
+use weir_state::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
+
+use crate::{
+    cluster_handle::ClusterHandle,
+    monitor::member_reports::{Poller, fetch_report},
+};
+
+/// Longest wait for a majority before the list is read from this node's own state.
+const BARRIER_WAIT: Duration = Duration::from_secs(2);
+
+/// Purges of blobs.
+pub(crate) struct Purges {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) chunks: ChunkPurger,
+    pub(crate) finder: ResultFinder,
+    pub(crate) poller: Poller,
+    pub(crate) retention: RetentionAdmin,
+}
+
+impl Purges {
+    pub(crate) async fn list_purges(&self) -> ListPurgesResponse {
+        let consensus = &self.cluster.consensus;
+        let confirmed = timeout(BARRIER_WAIT, consensus.barrier()).await;
+        let state = consensus.state().borrow().clone();
+        let list = state.blob_purges.list();
+        let newest = list.keys().next_back().map_or(0, |purge| purge.number);
+        let nodes = state.members.iter().map(|(id, member)| {
+            let (name, erased) = (member.name.clone(), state.blob_purges.erased_by(*id));
+            async move {
+                let obstacle = match erased < newest {
+                    true => self.obstacle(*id).await,
+                    false => String::new(),
+                };
+                Node {
+                    name,
+                    erased,
+                    obstacle,
+                }
+            }
+        });
+        let mut nodes = join_all(nodes).await;
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        let purges = list.into_iter().map(|(purge, hashes)| Purge {
+            hashes: hashes.iter().map(ContentHash::to_string).collect(),
+            at: purge.at,
+            number: purge.number,
+        });
+        let archive = state.archive.as_ref();
+        let remains = archive.and_then(|it| it.progress.remains_of(state.blob_purges.latest()));
+        let (obstacle, remains) = match archive.map(|it| &it.progress) {
+            Some(progress) if progress.erased_purge < newest => {
+                (progress.error.as_deref().or(remains), None)
+            }
+            _ => (None, remains),
+        };
+        let chunks = state.blob_purges.purged_chunks();
+        ListPurgesResponse {
+            archive: archive.map(|it| Node {
+                name: it.config.bucket.url.clone(),
+                erased: it.progress.erased_purge,
+                obstacle: obstacle.unwrap_or_default().into(),
+            }),
+            archive_remains: remains.unwrap_or_default().into(),
+            chunks: chunks.map(|list| list.to_string()).unwrap_or_default(),
+            purges: purges.collect(),
+            nodes,
+            unconfirmed: !matches!(confirmed, Ok(Ok(()))),
+        }
+    }
+
+    /// Lifts purges. A blob counts as purged if any of its hashes is.
+    pub(crate) async fn lift_purges(&self, blobs: &[BlobHashes]) -> Result<String, Status> {
+        let blobs = parse(blobs)?;
+        let state = self.cluster.fresh_state().await?;
+        let purges = &state.blob_purges;
+        let purged_hash = |hashes: &BTreeSet<ContentHash>| {
+            let purged = hashes.iter().find(|hash| purges.contains(&hash.0));
+            // The command is rejected for a hash that is not purged, and names it.
+            purged.or(hashes.first()).copied()
+        };
+        let hashes: BTreeSet<_> = blobs.iter().filter_map(purged_hash).collect();
+        let mut lifted = purges.list();
+        lifted.retain(|_, purged| !purged.is_disjoint(&hashes));
+        self.cluster.propose(Command::LiftPurges { hashes }).await?;
+        let mut message = format!(
+            "lifted {} purges: clients can upload these blobs again",
+            lifted.len()
+        );
+        for (id, member) in &state.members {
+            if lifted
+                .keys()
+                .any(|purge| purge.number > purges.erased_by(*id))
+            {
+                message += &format!(
+                    "\n{} had not finished erasing: its copies may return",
+                    member.name
+                );
+            }
+        }
+        Ok(message)
+    }
+
+    /// The reason why a node cannot erase blobs now; empty if none is known.
+    async fn obstacle(&self, node: NodeId) -> String {
+        match fetch_report(&self.poller, node).await {
+            Err(error) => format!("it is unreachable, and erases when it returns ({error})"),
+            Ok(report) if !report.volume.is_working() => {
+                format!("its volume is {}: {}", report.volume.name(), report.why)
+            }
+            Ok(_) => String::new(),
+        }
+    }
+}
+
+/// The hashes of each blob of a request.
+pub(crate) fn parse(blobs: &[BlobHashes]) -> Result<Vec<BTreeSet<ContentHash>>, Status> {
+    let has_no_hash = |blob: &BlobHashes| blob.hashes.is_empty();
+    if !(1..=MAX_BLOB_PURGES).contains(&blobs.len()) || blobs.iter().any(has_no_hash) {
+        let expected = format!("expected 1 to {MAX_BLOB_PURGES} blobs, each with a hash");
+        return Err(Status::invalid_argument(expected));
+    }
+    let hash = |text: &String| match BlobHash::parse(text) {
+        Ok(blob) => Ok(ContentHash(blob.hash)),
+        Err(error) => Err(Status::invalid_argument(error.to_string())),
+    };
+    blobs
+        .iter()
+        .map(|blob| blob.hashes.iter().map(hash).collect())
+        .collect()
+}

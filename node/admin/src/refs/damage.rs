@@ -1,0 +1,213 @@
+//! Finds out whether a ref has lost a blob, and keeps the record of damaged refs current.
+
+use std::{sync::Weak, time::Duration};
+
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep},
+};
+use tonic::Status;
+use weir_archive::Snapshot;
+use weir_core::{Digest, background::Task, throttle::DutyCycle};
+use weir_replication::retention::{RulesSource, report_damage};
+use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
+
+use crate::refs::Refs;
+use crate::to_status;
+
+/// Of the checks of damaged refs.
+const CHECKS: DutyCycle =
+    DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(2));
+
+/// Checks refs against the nodes and the archive. It lists the bucket once, and only if it has to.
+pub(crate) struct Checker<'a> {
+    job: &'a Refs,
+    archive: OnceCell<Snapshot<'a>>,
+}
+
+impl Refs {
+    pub(crate) fn checker(&self) -> Checker<'_> {
+        Checker {
+            job: self,
+            archive: OnceCell::new(),
+        }
+    }
+
+    /// Reports the archived refs that have lost a blob. Garbage collection does that too, but runs
+    /// only where the cluster may write to the bucket.
+    async fn find_damaged_in_archive(&self) -> Result<(), Status> {
+        let (checker, mut pages) = (self.checker(), self.archive.pages());
+        checker.archive().await?;
+        while let Some(page) = pages.next().await.map_err(to_status)? {
+            let state = self.cluster.consensus.state().borrow().clone();
+            let mut damaged = Vec::new();
+            for (key, found) in page {
+                if state.relies_on_archive(&key, &found)
+                    && let Ok(Some(blob)) = checker.keep(&found).await
+                {
+                    let revision = found.revision;
+                    damaged.push((key, Damage { revision, blob }));
+                }
+            }
+            let reported = report_damage(&*self.cluster.consensus, damaged).await;
+            reported.map_err(to_status)?;
+        }
+        Ok(())
+    }
+
+    /// Reports the damaged refs that are whole again, gone, or no longer protected. The bucket is asked
+    /// only if its packs may have changed.
+    async fn find_healed(&self, packs_changed: bool) -> Result<(), Status> {
+        let (state, now) = (
+            self.cluster.consensus.state().borrow().clone(),
+            self.cluster.now(),
+        );
+        let rules = RulesSource::new(self.cluster.consensus.state()).rules();
+        let recorded = &state.retention.damaged.refs;
+        let blobs = recorded.values().map(|damage| damage.blob).collect();
+        let on_nodes = self.retention.presence(blobs).await.idle;
+        let (checker, mut healed, mut damaged) = (self.checker(), Vec::new(), Vec::new());
+        let mut concerns_archive = false;
+        for (key, damage) in recorded {
+            let found = self
+                .cluster
+                .applied(key)?
+                .filter(|it| it.revision == damage.revision);
+            let is_archived = found.as_ref().is_some_and(|it| state.is_archived(it));
+            let is_protected =
+                |it: &Ref| it.is_pinned_at(now) || (is_archived && rules.keep_new(key));
+            let lost = match found.filter(is_protected) {
+                None => None,
+                Some(found)
+                    if on_nodes.contains_key(&damage.blob) || (is_archived && packs_changed) =>
+                {
+                    checker.keep(&found).await.unwrap_or(Some(damage.blob))
+                }
+                Some(_) => continue,
+            };
+            match lost {
+                None => healed.push(key.clone()),
+                Some(blob) if blob == damage.blob => continue,
+                Some(blob) => damaged.push((key.clone(), Damage { blob, ..*damage })),
+            }
+            concerns_archive |= is_archived && lost.is_none();
+        }
+        // The state limits their keys, so they fit into one proposal.
+        if !healed.is_empty() || !damaged.is_empty() {
+            tracing::info!(
+                healed = healed.len(),
+                "the record of damaged refs has changed"
+            );
+            self.cluster
+                .propose(Command::ReportDamage { damaged, healed })
+                .await?;
+        }
+        if concerns_archive {
+            let step = ArchiveStep::Request;
+            self.cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Checker<'a> {
+    pub(crate) async fn archive(&self) -> Result<&Snapshot<'a>, Status> {
+        let snapshot = self.archive.get_or_try_init(|| self.job.archive.snapshot());
+        snapshot.await.map_err(unreadable)
+    }
+
+    /// Has the nodes keep what a ref needs of them. Returns a blob that clients cannot get, if there
+    /// is one. Fails if that cannot be determined now.
+    pub(crate) async fn keep(&self, found: &Ref) -> Result<Option<Digest>, Status> {
+        let (job, state) = (
+            self.job,
+            self.job.cluster.consensus.state().borrow().clone(),
+        );
+        let pass = state.retention.next_pass();
+        if !state.is_archived(found) {
+            return job.retention.keep(found, pass).await.map_err(to_status);
+        }
+        let absent = match self.absent_from_archive(found).await {
+            Ok(Some(absent)) => absent,
+            Ok(None) => return Ok(found.value.manifest),
+            // An outage of the bucket does not matter if the nodes have everything.
+            Err(outage) => {
+                let unarchived = Ref {
+                    archive: None,
+                    ..found.clone()
+                };
+                let lacks = job.retention.keep(&unarchived, pass).await;
+                return lacks.ok().filter(Option::is_none).ok_or(outage);
+            }
+        };
+        if absent.is_empty() {
+            return Ok(None);
+        }
+        // A collection writes them again, before these marks end.
+        let step = ArchiveStep::Request;
+        let lost = job.retention.mark(&absent, pass).await.map_err(to_status)?;
+        let can_collect = state.archive.iter().all(|it| it.progress.error.is_none());
+        if lost.is_none() && can_collect {
+            self.job
+                .cluster
+                .propose(Command::ChangeArchive { step })
+                .await?;
+        }
+        Ok(lost)
+    }
+
+    /// The blobs of a ref that the archive lacks; none if its manifest is lost.
+    pub(crate) async fn absent_from_archive(
+        &self,
+        found: &Ref,
+    ) -> Result<Option<Vec<Digest>>, Status> {
+        let archive = self.archive().await?;
+        let closure = self.job.archive.closure(found).await;
+        let Some(closure) = closure.map_err(unreadable)? else {
+            return Ok(None);
+        };
+        archive
+            .absent(&closure, false)
+            .await
+            .map(Some)
+            .map_err(unreadable)
+    }
+}
+
+pub(crate) fn unreadable(error: anyhow::Error) -> Status {
+    Status::unavailable(format!("the archive cannot be checked: {error:#}"))
+}
+
+/// Checks the damaged refs while this node leads. Ends when the listener is dropped.
+pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
+    let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
+    loop {
+        sleep(pause).await;
+        let Some(job) = weak.upgrade() else { return };
+        let (consensus, begun) = (&job.cluster.consensus, Instant::now());
+        let state = consensus.state().borrow().clone();
+        if consensus.roles().leader != Some(job.cluster.me) || !state.has_deletion_proofs() {
+            continue;
+        }
+        let archive = state.archive.as_ref();
+        let failed = archive.filter(|it| it.progress.error.is_some());
+        if let Some(request) = failed.map(|it| it.progress.covered)
+            && searched.replace(request) != Some(request)
+            && let Err(status) = task.run(job.find_damaged_in_archive()).await
+        {
+            tracing::debug!(%status, "cannot check the archived refs");
+        }
+        if !state.retention.damaged.refs.is_empty() {
+            let round = archive.map(|it| (it.round, it.progress.covered));
+            match task.run(job.find_healed(round != seen)).await {
+                Ok(()) => seen = round,
+                Err(status) => {
+                    tracing::debug!(%status, "cannot check the damaged refs; will retry");
+                }
+            }
+        }
+        pause = CHECKS.pause(begun.elapsed());
+    }
+}

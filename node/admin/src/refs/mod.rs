@@ -1,0 +1,284 @@
+//! Refs for operators: select, list and remove those that match a filter.
+
+pub(crate) mod damage;
+pub(crate) mod filter;
+pub mod keys;
+pub(crate) mod pins;
+pub(crate) mod read_blobs;
+pub(crate) mod restore;
+pub(crate) mod unpushed;
+pub(crate) mod verify;
+
+use std::{collections::HashMap, pin::pin, sync::Arc};
+
+use futures::{Stream, TryStreamExt, stream};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use weir_archive::Archive;
+use weir_core::task::spawn_blocking;
+use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
+use weir_replication::retention::{RetentionAdmin, RulesSource};
+use weir_service::removals::RemovalLog;
+use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
+
+use crate::cluster_handle::ClusterHandle;
+pub(crate) use weir_state::refs::rows::row;
+
+use self::filter::Filter;
+use crate::{refs::pins::Actor, to_status};
+
+/// Refs that are read at once.
+pub(crate) const PAGE_REFS: usize = 2_000;
+
+/// Refs in one proposal: with the longest keys 2 MiB.
+pub(crate) const REFS_AT_ONCE: usize = 128;
+
+/// Action on the refs that match.
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    List,
+    /// For this reason. Pinned refs stay.
+    Remove {
+        why: String,
+    },
+}
+
+/// The refs that match a filter, among those that an actor may see.
+pub(crate) struct Selection {
+    pub(crate) filter: Filter,
+    pub(crate) actor: Actor,
+}
+
+/// A ref of a selection, with only the pins that the actor may see.
+pub(crate) struct Selected {
+    pub(crate) key: RefKey,
+    pub(crate) found: Ref,
+    /// The rules that keep it, if they were asked for.
+    pub(crate) kept_by: Vec<String>,
+}
+
+impl Selected {
+    pub(crate) fn into_row(self) -> RefRow {
+        RefRow {
+            kept_by: self.kept_by,
+            ..row(self.key, self.found)
+        }
+    }
+}
+
+impl Selection {
+    fn select(&self, key: &RefKey, found: &Ref) -> Option<Selected> {
+        if !self.filter.matches(key, found) || !self.actor.sees_instance(&key.instance) {
+            return None;
+        }
+        let mut found = found.clone();
+        self.actor.hide_foreign_pins(&mut found);
+        // Again, or the filter would reveal the hidden pins.
+        self.filter.matches(key, &found).then(|| Selected {
+            key: key.clone(),
+            found,
+            kept_by: Vec::new(),
+        })
+    }
+}
+
+/// Refs and their pins.
+pub(crate) struct Refs {
+    pub(crate) cluster: ClusterHandle,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) removal_log: RemovalLog,
+    pub(crate) retention: RetentionAdmin,
+    pub(crate) client_turns: Semaphore,
+}
+
+impl Refs {
+    /// The refs that match a filter, in the order of their keys, after something was done with
+    /// them. Those that are pushed again meanwhile are left alone.
+    ///
+    /// Nothing is done before the stream is read, nor after it is dropped.
+    pub(crate) async fn refs(
+        self: &Arc<Self>,
+        mut filter: RefFilter,
+        action: Action,
+    ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
+        let is_change = matches!(action, Action::Remove { .. });
+        filter.stale &= !is_change;
+        let judged = filter.judged;
+        let selection = self.selection(filter, Actor::Operator).await?;
+        let (job, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let checked = async move {
+            if is_change {
+                job.check_selection(&selected, None).await?;
+            }
+            Ok::<_, Status>(job.pages(&selected, judged))
+        };
+        let job = Arc::clone(self);
+        let pages = stream::once(checked).try_flatten();
+        let pages = pages.and_then(move |mut page| {
+            let (job, action) = (Arc::clone(&job), action.clone());
+            async move {
+                if let Action::Remove { why } = action {
+                    job.remove_unpinned(&mut page, &why).await?;
+                }
+                let rows: Vec<Result<_, Status>> =
+                    page.into_iter().map(|one| Ok(one.into_row())).collect();
+                Ok(stream::iter(rows))
+            }
+        });
+        Ok(pages.try_flatten())
+    }
+
+    /// Prepares a selection: waits until this node's refs are current, unless the filter accepts
+    /// stale ones.
+    pub(crate) async fn selection(
+        &self,
+        filter: RefFilter,
+        actor: Actor,
+    ) -> Result<Arc<Selection>, Status> {
+        let opened = self.cluster.consensus.opened().await;
+        opened.map_err(to_status)?;
+        if !filter.stale {
+            self.cluster.fresh_state().await?;
+        }
+        let filter = Filter::new(filter, self.cluster.now())?;
+        Ok(Arc::new(Selection { filter, actor }))
+    }
+
+    /// The selected refs, page by page in the order of their keys. `judged` asks for
+    /// [`Selected::kept_by`].
+    pub(crate) fn pages(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        judged: bool,
+    ) -> impl Stream<Item = Result<Vec<Selected>, Status>> + Send + use<> {
+        let (job, selection) = (Arc::clone(self), Arc::clone(selection));
+        stream::try_unfold(None, move |after: Option<RefKey>| {
+            let (job, selection) = (Arc::clone(&job), Arc::clone(&selection));
+            async move {
+                let _turn = job.client_turn(&selection.actor).await;
+                let consensus = &job.cluster.consensus;
+                let page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await;
+                let mut page = page.map_err(to_status)?;
+                let mut selected = Vec::new();
+                for (key, found) in &page {
+                    selected.extend(selection.select(key, found));
+                }
+                if judged && !selected.is_empty() {
+                    let mut kept_by = job.kept_by(&page).await?;
+                    for one in &mut selected {
+                        one.kept_by = kept_by.remove(&one.key).unwrap_or_default();
+                    }
+                }
+                Ok(page.pop().map(|(last, _)| (selected, Some(last))))
+            }
+        })
+    }
+
+    /// Checks a selection before anything is changed: each abbreviated key has to stand for one
+    /// key, and there may be a limit of refs.
+    pub(crate) async fn check_selection(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        limit: Option<usize>,
+    ) -> Result<(), Status> {
+        let keys = &selection.filter.keys;
+        if !keys.has_abbreviations() && limit.is_none() {
+            return Ok(());
+        }
+        let (mut count, mut full_keys) = (0, HashMap::new());
+        let mut pages = pin!(self.pages(selection, false));
+        while let Some(page) = pages.try_next().await? {
+            count += page.len();
+            if let Some(limit) = limit.filter(|limit| count > *limit) {
+                return Err(Status::resource_exhausted(format!(
+                    "nothing was changed: a client may pin at most {limit} refs with one command"
+                )));
+            }
+            for name in page.iter().filter_map(|one| ArtifactName::of(&one.key)) {
+                for entry in keys.matching(name) {
+                    let first = full_keys.entry(entry).or_insert(name.key.to_owned());
+                    if *first != name.key {
+                        return Err(Status::invalid_argument(format!(
+                            "nothing was changed: the key {entry} is ambiguous, it abbreviates \
+                             {first} and {}; use bst show --format '%{{full-key}}'",
+                            name.key
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The refs that were removed, as far as this node remembers, and are not there again. Only
+    /// what the filter says of names counts.
+    pub(crate) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
+        let filter = Filter::new(filter, self.cluster.now())?;
+        self.removed_where(move |key| filter.matches_key(key)).await
+    }
+
+    /// The same for any condition.
+    pub(crate) async fn removed_where(
+        &self,
+        fits: impl Fn(&RefKey) -> bool + Send + 'static,
+    ) -> Result<Vec<RemovedRef>, Status> {
+        let log = self.removal_log.clone();
+        let reading = move || log.find(fits);
+        let read = spawn_blocking(reading).await;
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let mut removed = Vec::new();
+        for one in read {
+            let there = self.cluster.consensus.applied_ref(&one.key);
+            let there = there.map_err(to_status)?;
+            if there.is_none() {
+                removed.push(RemovedRef {
+                    instance: one.key.instance,
+                    uri: one.key.uri,
+                    at: one.at,
+                    why: one.why,
+                });
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Removes the refs on which no pin holds. Afterwards, those with pins are the ones that stay.
+    async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
+        let state = self.cluster.consensus.state().borrow().clone();
+        for chunk in page.chunks_mut(REFS_AT_ONCE) {
+            let (now, mut refs) = (self.cluster.now(), Vec::new());
+            for Selected { key, found, .. } in chunk {
+                found.retain_pins(|_, pin| pin.holds_at(now));
+                if !found.has_pins() {
+                    refs.push((key.clone(), found.revision));
+                }
+            }
+            if !refs.is_empty() {
+                self.cluster
+                    .propose(state.removal(refs, why, Some(now)))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The names of the rules that keep each ref of a page.
+    pub(crate) async fn kept_by(
+        &self,
+        page: &[(RefKey, Ref)],
+    ) -> Result<HashMap<RefKey, Vec<String>>, Status> {
+        let consensus = &*self.cluster.consensus;
+        let rules = RulesSource::new(consensus.state()).rules();
+        let judged = self
+            .retention
+            .evaluate(consensus, &rules, page, self.cluster.now());
+        let judged = judged.await.map_err(to_status)?;
+        let names = judged.into_iter().map(|kept| {
+            let names = kept.by.iter().map(|index| rules.name(index).to_owned());
+            names.collect()
+        });
+        let keys = page.iter().map(|(key, _)| key.clone());
+        Ok(keys.zip(names).collect())
+    }
+}

@@ -1,0 +1,320 @@
+//! Adds and removes pins, for operators and for clients that may push.
+//!
+//! A ref is pinned only after all its blobs were found in the archive, or found and marked as kept. Outcomes are read from
+//! the applied state, so they tell what happened and not what was proposed.
+
+mod actor;
+mod service;
+mod summary;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use tonic::Status;
+use weir_core::{
+    Digest,
+    types::{glob::Glob, printable::printable},
+};
+use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
+use weir_replication::retention::rules::PINS;
+use weir_state::{
+    Command, NewPin, Pin, PinId, Ref,
+    pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_NAME_BYTES, MAX_PIN_BYTES, MAX_PINS},
+};
+
+pub(crate) use self::service::PinsService;
+pub(crate) use self::{
+    actor::{Actor, CLIENT_TURNS},
+    service::admit,
+};
+use weir_core::types::units::display::time_text;
+use weir_state::refs::rows::named_pin;
+
+use crate::{
+    refs::{REFS_AT_ONCE, Refs, Selected, Selection},
+    to_status,
+};
+
+/// Refs whose closures are read or marked at once.
+const CLOSURES_AT_ONCE: usize = 8;
+
+/// Most refs that a client pins with one call: ten times a large release, and too few for a
+/// mistaken filter to keep a whole cache.
+pub(crate) const MAX_CLIENT_REFS: usize = 20_000;
+
+/// Longest pattern for names or owners of pins. It is logged.
+const PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
+
+/// Nothing is done before the stream is read, nor after it is dropped.
+pub(crate) type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
+
+enum Change {
+    Add(NewPin),
+    Remove { name: Glob, owner: Glob },
+}
+
+impl Refs {
+    pub(crate) async fn add_pin(
+        self: &Arc<Self>,
+        request: AddPinRequest,
+        actor: Actor,
+    ) -> Result<Outcomes, Status> {
+        let new = NewPin {
+            id: PinId {
+                name: request.name,
+                owner: actor.owner(),
+            },
+            pin: Pin {
+                until: (request.until > 0).then_some(request.until),
+                note: request.note,
+            },
+            force: request.force,
+        };
+        check(&new, self.cluster.now()).map_err(Status::invalid_argument)?;
+        if !new.id.is_default() && !self.cluster.fresh_state().await?.has_named_pins() {
+            return Err(Status::failed_precondition(
+                "named pins and pins of clients need `weir finalize` after the upgrade; until \
+                 then, an operator can pin without a name",
+            ));
+        }
+        self.change_pins(request.filter, actor, Change::Add(new))
+            .await
+    }
+
+    pub(crate) async fn remove_pins(
+        self: &Arc<Self>,
+        request: RemovePinsRequest,
+        actor: Actor,
+    ) -> Result<Outcomes, Status> {
+        if request.name.len().max(request.owner.len()) > PATTERN_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "the name or the owner is longer than {PATTERN_BYTES} bytes"
+            )));
+        }
+        // A client's selection has none but its own pins.
+        let is_any_owner = actor.is_client() || !request.name.is_empty();
+        let owner = match request.owner {
+            owner if owner.is_empty() && is_any_owner => "*".to_owned(),
+            owner => owner,
+        };
+        let (name, owner) = (Glob::new(request.name), Glob::new(owner));
+        self.change_pins(request.filter, actor, Change::Remove { name, owner })
+            .await
+    }
+
+    async fn change_pins(
+        self: &Arc<Self>,
+        filter: Option<RefFilter>,
+        actor: Actor,
+        change: Change,
+    ) -> Result<Outcomes, Status> {
+        let mut filter = filter.unwrap_or_default();
+        filter.stale = false;
+        let judged = filter.judged;
+        let is_limited = actor.is_client() && matches!(change, Change::Add(_));
+        let selection = self.selection(filter, actor).await?;
+        let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let checked = async move {
+            let limit = is_limited.then_some(MAX_CLIENT_REFS);
+            admin.check_selection(&selected, limit).await?;
+            Ok::<_, Status>(admin.pages(&selected, judged))
+        };
+        let context = Arc::new((Arc::clone(self), selection, change));
+        let pages = stream::once(checked).try_flatten().and_then(move |page| {
+            let context = Arc::clone(&context);
+            async move {
+                let (admin, selection, change) = &*context;
+                let outcomes = match change {
+                    Change::Add(new) => admin.pin_page(page, new, selection).await?,
+                    Change::Remove { name, owner } => {
+                        admin.unpin_page(page, name, owner, selection).await?
+                    }
+                };
+                Ok(stream::iter(outcomes).map(Ok::<_, Status>))
+            }
+        });
+        Ok(pages.try_flatten().boxed())
+    }
+
+    pub(crate) async fn pin_page(
+        &self,
+        page: Vec<Selected>,
+        new: &NewPin,
+        selection: &Selection,
+    ) -> Result<Vec<PinOutcome>, Status> {
+        let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
+        let pass = state.borrow().retention.next_pass();
+        let lacks = self.keep(&page, actor).await?;
+        let mut complete = Vec::new();
+        for (one, _) in page.iter().zip(&lacks).filter(|(_, blob)| blob.is_none()) {
+            complete.push(one);
+        }
+        for chunk in complete.chunks(REFS_AT_ONCE) {
+            // Read again: before `weir finalize`, nothing else protects a pin that was set since.
+            let mut refs = Vec::new();
+            for one in chunk {
+                refs.push((one.key.clone(), self.unchanged(one)?));
+            }
+            let commands = state.borrow().pinning(refs, new, self.cluster.now());
+            for command in commands {
+                self.cluster.propose(command).await?;
+            }
+        }
+        if pass != state.borrow().retention.next_pass() {
+            // A retention pass has ended meanwhile, and the next one may come to them late.
+            self.keep(&page, actor).await?;
+        }
+        let now = selection.filter.now;
+        let mut outcomes = Vec::new();
+        for (one, lacks) in page.into_iter().zip(lacks) {
+            if let Some(blob) = lacks {
+                let mut row = one.into_row();
+                row.lacks = blob.to_string();
+                outcomes.push(PinOutcome {
+                    row: Some(row),
+                    failure: format!("no node has its blob {blob}"),
+                    ..PinOutcome::default()
+                });
+                continue;
+            }
+            let after = self.unchanged(&one)?;
+            let before = one.found.pin_by_id(&new.id).filter(|pin| pin.holds_at(now));
+            let mut outcome = PinOutcome::default();
+            match after.pin_by_id(&new.id) {
+                Some(set) if set.end() == new.pin.end() => {
+                    let replaced = before.filter(|before| *before != set);
+                    outcome.removed = Vec::from_iter(replaced.map(|pin| named_pin(&new.id, pin)));
+                }
+                Some(set) if set.end() > new.pin.end() && !new.force => {
+                    outcome.longer = Some(named_pin(&new.id, set));
+                }
+                _ => outcome.failure = no_room(actor),
+            }
+            outcome.row = Some(updated(one, after, selection).into_row());
+            outcomes.push(outcome);
+        }
+        Ok(outcomes)
+    }
+
+    async fn unpin_page(
+        &self,
+        page: Vec<Selected>,
+        name: &Glob,
+        owner: &Glob,
+        selection: &Selection,
+    ) -> Result<Vec<PinOutcome>, Status> {
+        let mut by_pin = BTreeMap::<PinId, Vec<_>>::new();
+        for Selected { key, found, .. } in &page {
+            for (id, _) in found.pins() {
+                if name.fits(&id.name) && owner.fits(&id.owner) {
+                    let refs = by_pin.entry(id.clone()).or_default();
+                    refs.push((key.clone(), found.revision));
+                }
+            }
+        }
+        for (id, refs) in &by_pin {
+            for refs in refs.chunks(REFS_AT_ONCE) {
+                self.cluster
+                    .propose(id.clone().removal(refs.to_vec()))
+                    .await?;
+            }
+        }
+        let state = self.cluster.consensus.state().borrow().clone();
+        let may_request =
+            !selection.actor.is_client() || state.allows_pass_request(self.cluster.now());
+        if may_request && !by_pin.is_empty() {
+            // Releases the blobs soon, and not at the next daily pass.
+            self.cluster.propose(Command::RequestPass).await?;
+        }
+        let mut outcomes = Vec::new();
+        for one in page {
+            let mut after = self
+                .cluster
+                .applied(&one.key)?
+                .unwrap_or_else(|| one.found.clone());
+            after.retain_pins(|id, _| !by_pin.contains_key(id));
+            let mut outcome = PinOutcome::default();
+            for (id, pin) in one.found.pins().filter(|(id, _)| by_pin.contains_key(id)) {
+                outcome.removed.push(named_pin(id, pin));
+            }
+            outcome.row = Some(updated(one, after, selection).into_row());
+            outcomes.push(outcome);
+        }
+        Ok(outcomes)
+    }
+
+    /// The ref as it is now; fails if it is not the one that was selected.
+    fn unchanged(&self, one: &Selected) -> Result<Ref, Status> {
+        let now = self.cluster.applied(&one.key)?;
+        let same = now.filter(|now| now.revision == one.found.revision);
+        same.ok_or_else(|| {
+            Status::aborted(format!(
+                "{} was removed or pushed again before it was pinned; try again",
+                one.key.uri
+            ))
+        })
+    }
+
+    /// Has all nodes keep what refs need; returns for each a blob that it lacks, if any.
+    async fn keep(&self, refs: &[Selected], actor: &Actor) -> Result<Vec<Option<Digest>>, Status> {
+        let (checker, mut marks) = (&self.checker(), Vec::new());
+        for one in refs {
+            marks.push(async move {
+                let _turn = self.client_turn(actor).await;
+                if let Some(lost) = checker.keep(&one.found).await? {
+                    return Ok(Some(lost));
+                }
+                let unpushed = self.unpushed(&one.key, &one.found).await;
+                Ok(unpushed.map_err(to_status)?.pop_first())
+            });
+        }
+        let marks = stream::iter(marks).buffered(CLOSURES_AT_ONCE);
+        marks.try_collect().await
+    }
+}
+
+/// Fails with the reason if a pin would protect nothing, or could not be named again.
+fn check(new: &NewPin, now: u64) -> Result<(), String> {
+    new.check()?;
+    let name = &new.id.name;
+    if name.contains('*') || name.trim() != name || printable(name) != **name {
+        return Err(format!(
+            "{name:?} is not a valid name of a pin: it has a *, a control character, or a space \
+             at either end"
+        ));
+    }
+    match new.pin.holds_at(now) {
+        true => Ok(()),
+        false => Err(format!(
+            "the end {} is in the past: the cluster's time is {}",
+            time_text(new.pin.end()),
+            time_text(now)
+        )),
+    }
+}
+
+fn no_room(actor: &Actor) -> String {
+    let (pins, bytes) = match actor.is_client() {
+        true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
+        false => (MAX_PINS, MAX_PIN_BYTES),
+    };
+    format!(
+        "it has reached the limit of {pins} pins or {} KiB of names and notes, or its pins were \
+         changed meanwhile",
+        bytes >> 10
+    )
+}
+
+/// A selected ref after its pins were changed.
+fn updated(mut one: Selected, mut after: Ref, selection: &Selection) -> Selected {
+    one.kept_by.retain(|rule| rule != PINS);
+    if after.is_pinned_at(selection.filter.now) {
+        one.kept_by.push(PINS.into());
+    }
+    selection.actor.hide_foreign_pins(&mut after);
+    one.found = after;
+    one
+}

@@ -1,0 +1,65 @@
+//! Bytes of blobs for operators, who copy refs to other places.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{
+    Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use tonic::Status;
+use weir_core::{Digest, Error};
+use weir_proto::cluster::ReadBlobsResponse;
+use weir_service::sources::{BlobSource, SourceError};
+use weir_state::refs::rows::digest;
+
+use crate::{refs::Refs, to_status};
+
+impl Refs {
+    /// The bytes of blobs, one after the other. Reading them is no use of them.
+    pub(crate) fn read_blobs(
+        self: &Arc<Self>,
+        blobs: Vec<String>,
+    ) -> Result<impl Stream<Item = Result<ReadBlobsResponse, Status>> + use<>, Status> {
+        let blobs = blobs.iter().map(|key| digest(key));
+        let blobs: Result<Vec<Digest>, String> = blobs.collect();
+        let blobs = blobs.map_err(Status::invalid_argument)?;
+        let job = Arc::clone(self);
+        let read = stream::iter(blobs).then(move |blob| {
+            let job = Arc::clone(&job);
+            async move {
+                let bytes = job.read_blob(blob).await?;
+                let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
+                let end = ReadBlobsResponse {
+                    ends: true,
+                    ..ReadBlobsResponse::default()
+                };
+                Ok::<_, Status>(bytes.chain(stream::iter([Ok(end)])))
+            }
+        });
+        Ok(read.try_flatten())
+    }
+
+    /// Opens a blob on the nodes, or else in the archive.
+    async fn read_blob(
+        &self,
+        blob: Digest,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let state = self.cluster.consensus.state().borrow().clone();
+        let may_be_archived = state.archive.is_some() && !state.blob_purges.contains(&blob.hash);
+        let to_status_of_source = |error| match error {
+            SourceError::NotFound(blob) => to_status(Error::NotFound(blob)),
+            SourceError::Failed(cause) => Status::unavailable(format!("the archive: {cause}")),
+        };
+        match self.retention.read(blob).await {
+            Err(Error::NotFound(_)) if may_be_archived => {
+                let bytes = self.archive.reader.read(blob).await;
+                Ok(bytes
+                    .map_err(to_status_of_source)?
+                    .map_err(to_status_of_source)
+                    .boxed())
+            }
+            bytes => Ok(bytes.map_err(to_status)?.map_err(to_status).boxed()),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Admin calls for upstreams.
+
+use std::{ops::RangeInclusive, path::Path};
+
+use anyhow::{Context, ensure};
+use futures::future::join_all;
+use tonic::Status;
+use weir_net::pem;
+use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
+use weir_server::listen::instance::{InstanceScope, is_unprintable};
+use weir_state::{
+    ClusterVersion, Command,
+    upstreams::{self, Upstream},
+};
+use weir_upstream::{Address, CheckError, Client};
+
+use crate::sources::Sources;
+
+const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
+const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
+
+/// Below it, a single batch would wait for more than a minute.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+impl Sources {
+    pub(crate) async fn add_upstream(&self, request: AddUpstreamRequest) -> Result<String, Status> {
+        let (name, config) = from_message(request.upstream.unwrap_or_default());
+        upstreams::check_name(&name).map_err(Status::invalid_argument)?;
+        let servers =
+            validate(&config).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+        let state = self.cluster.fresh_state().await?;
+        if state.version < ClusterVersion::OUTSIDE_SOURCES {
+            return Err(Status::failed_precondition(
+                "upstreams need `weir finalize` after the upgrade",
+            ));
+        }
+        let mut message = match state.upstreams.get(&name) {
+            None => format!("added the upstream {name}"),
+            Some(known) if *known == config => {
+                return Ok(format!(
+                    "nothing changes: the upstream {name} has these options already"
+                ));
+            }
+            Some(_) if request.replace => format!("replaced the upstream {name}"),
+            Some(_) => {
+                return Err(Status::already_exists(format!(
+                    "there is an upstream named {name} already; use --replace to change it"
+                )));
+            }
+        };
+        if !request.skip_check {
+            let checked = weir_upstream::check(&name, &config, self.cluster.id).await;
+            checked.map_err(|error| {
+                Status::failed_precondition(match error {
+                    CheckError::Loop(_) => error.to_string(),
+                    CheckError::Failed { .. } => {
+                        format!("this node cannot use {error}; --no-check adds it anyway")
+                    }
+                })
+            })?;
+        }
+        let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
+        if let Some(server) = exposed.filter(|_| config.token_file.is_some()) {
+            message += &format!(
+                "\nwarning: the token is sent to {server} without encryption; use https://"
+            );
+        }
+        let upstream = Some(Box::new(config));
+        self.cluster
+            .propose(Command::SetUpstream { name, upstream })
+            .await?;
+        Ok(message)
+    }
+
+    pub(crate) async fn remove_upstream(&self, name: String) -> Result<String, Status> {
+        upstreams::check_name(&name).map_err(Status::invalid_argument)?;
+        if !self
+            .cluster
+            .fresh_state()
+            .await?
+            .upstreams
+            .contains_key(&name)
+        {
+            return Err(Status::not_found(format!(
+                "there is no upstream named {name}; see `weir upstream list`"
+            )));
+        }
+        let message = format!("removed the upstream {name}; what was copied from it stays");
+        let upstream = None;
+        self.cluster
+            .propose(Command::SetUpstream { name, upstream })
+            .await?;
+        Ok(message)
+    }
+
+    pub(crate) async fn list_upstreams(&self, check: bool) -> ListUpstreamsResponse {
+        let clients = self.upstreams.current();
+        let rows = clients
+            .iter()
+            .map(|client| self.upstream_row(client, check));
+        ListUpstreamsResponse {
+            rows: join_all(rows).await,
+        }
+    }
+
+    async fn upstream_row(&self, client: &Client, check: bool) -> UpstreamRow {
+        let Client {
+            name,
+            config,
+            counts,
+            ..
+        } = client;
+        let error = match check {
+            true => match weir_upstream::check(name, config, self.cluster.id).await {
+                // An upstream that sends wrong bytes passes the check.
+                Ok(()) => client.rejection(),
+                Err(error) => Some(error.to_string()),
+            },
+            false => client.outage(),
+        };
+        UpstreamRow {
+            upstream: Some(to_message(name.clone(), config.clone())),
+            error,
+            hits: counts.hits.get(),
+            misses: counts.misses.get(),
+            failures: counts.failures.get(),
+            blob_requests: counts.blob_requests.get(),
+            bytes: counts.bytes.get(),
+        }
+    }
+}
+
+/// Validates the options of an upstream, and returns its servers.
+fn validate(config: &Upstream) -> anyhow::Result<Vec<Address>> {
+    let mut servers: Vec<Address> = vec![config.url.parse()?];
+    if let Some(url) = &config.storage_url {
+        servers.push(url.parse().context("--storage-url")?);
+    }
+    InstanceScope::new(&config.instance).context("--instance")?;
+    if let Some(instance) = &config.upstream_instance {
+        InstanceScope::new(instance).context("--upstream-instance")?;
+    }
+    if let Some(ca) = &config.ca {
+        ensure!(
+            !ca.contains("PRIVATE KEY-----"),
+            "--upstream-ca contains a private key"
+        );
+        pem::parse_cas(Some(ca)).context("--upstream-ca")?;
+    }
+    for (flag, path) in [
+        ("--upstream-token-file", &config.token_file),
+        ("--upstream-cert", &config.cert_file),
+        ("--upstream-key", &config.key_file),
+    ] {
+        let is_valid = |path: &str| Path::new(path).is_absolute() && !path.contains(is_unprintable);
+        ensure!(
+            path.as_deref().is_none_or(is_valid),
+            "{flag} must be an absolute path, because each node reads the file itself"
+        );
+    }
+    ensure!(
+        config.key_file.is_none() || config.cert_file.is_some(),
+        "--upstream-key needs --upstream-cert"
+    );
+    let needs_tls = config.ca.is_some() || config.cert_file.is_some();
+    ensure!(
+        !needs_tls || servers.iter().any(|server| server.is_tls),
+        "--upstream-ca and --upstream-cert need a URL with https:// or grpcs://"
+    );
+    ensure!(
+        REFRESH_SECONDS.contains(&config.refresh_seconds),
+        "--refresh must be between 1s and 365d"
+    );
+    ensure!(
+        TIMEOUT_MS.contains(&config.timeout_ms),
+        "--lookup-timeout must be between 100ms and 1min"
+    );
+    ensure!(
+        !(1..MIN_BYTES_PER_SECOND).contains(&config.bytes_per_second),
+        "--rate must be at least 64KiB, or 0 for no limit"
+    );
+    Ok(servers)
+}
+
+pub fn to_message(name: String, upstream: Upstream) -> proto::Upstream {
+    proto::Upstream {
+        name,
+        url: upstream.url,
+        storage_url: upstream.storage_url,
+        instance: upstream.instance,
+        upstream_instance: upstream.upstream_instance,
+        ca: upstream.ca,
+        token_file: upstream.token_file,
+        cert_file: upstream.cert_file,
+        key_file: upstream.key_file,
+        build_trees: upstream.build_trees,
+        refresh_seconds: upstream.refresh_seconds,
+        timeout_ms: upstream.timeout_ms,
+        bytes_per_second: upstream.bytes_per_second,
+    }
+}
+
+pub fn from_message(message: proto::Upstream) -> (String, Upstream) {
+    let upstream = Upstream {
+        url: message.url,
+        storage_url: message.storage_url,
+        instance: message.instance,
+        upstream_instance: message.upstream_instance,
+        ca: message.ca,
+        token_file: message.token_file,
+        cert_file: message.cert_file,
+        key_file: message.key_file,
+        build_trees: message.build_trees,
+        refresh_seconds: message.refresh_seconds,
+        timeout_ms: message.timeout_ms,
+        bytes_per_second: message.bytes_per_second,
+    };
+    (message.name, upstream)
+}
