@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Deref,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -13,15 +14,12 @@ use weir_core::{
     ClusterId, Epoch, NodeId,
     clock::unix_now,
     report::{Report, VolumeState},
-    testing::MemoryStore,
 };
 use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveRequest};
 use weir_replication::{
-    action_cache::ActionCache,
-    chunking::purge::ChunkPurger,
-    gateway::Replicated,
+    chunking::{Chunked, purge::ChunkPurger},
     retention::RetentionAdmin,
-    testing::{Faults, FaultyPeers},
+    testing::{Faults, TestCluster},
 };
 use weir_server::{
     config::ApiConfig,
@@ -34,10 +32,9 @@ use weir_service::{
     settings::ClusterSettings, spool::Spool,
 };
 use weir_state::{
-    ClusterState, ClusterVersion, Command, Member, MemberStatus, Settings,
-    action_records::ResultEvents,
+    ClusterVersion, Command, Member, MemberStatus, Settings,
     consensus::Consensus,
-    placement::{degraded::Degraded, view},
+    placement::degraded::Degraded,
     testing::{MemoryConsensus, init_cluster},
 };
 
@@ -64,11 +61,17 @@ mod upstreams;
 /// Nodes n1, n2, … in zones of their own; n1 is the one that is asked.
 pub(crate) struct Cluster {
     pub(crate) admin: Arc<Admin>,
-    pub(crate) consensus: Arc<MemoryConsensus>,
-    blobs: Arc<Replicated>,
-    stores: BTreeMap<NodeId, MemoryStore>,
-    peers: FaultyPeers,
+    nodes: TestCluster,
+    blobs: Arc<Chunked>,
     report: Arc<Mutex<Report>>,
+}
+
+impl Deref for Cluster {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.nodes
+    }
 }
 
 impl Cluster {
@@ -84,28 +87,14 @@ impl Cluster {
     }
 
     fn on(consensus: MemoryConsensus, count: u64) -> Self {
-        let consensus = Arc::new(consensus);
-        let view = view::watch(NodeId(1), consensus.state());
-        let stores = (1..=count).map(|id| (NodeId(id), MemoryStore::new()));
-        let stores: BTreeMap<_, _> = stores.collect();
-        let peers = FaultyPeers::new(&stores, &view);
+        let nodes = TestCluster::on(consensus, count);
+        let (consensus, node) = (Arc::clone(&nodes.consensus), nodes.node(NodeId(1)));
+        let (blobs, view) = (Arc::new(node.blobs), node.view);
         let report = Arc::new(Mutex::new(Report::default()));
         let reporting = Arc::clone(&report);
-        let blobs = Arc::new(Replicated::new(
-            NodeId(1),
-            Arc::new(stores[&NodeId(1)].clone()),
-            Arc::new(peers.clone()),
-            view.clone(),
-        ));
         let results = ResultFinder {
-            cache: ActionCache::new(
-                NodeId(1),
-                Arc::new(stores[&NodeId(1)].clone()),
-                Arc::new(peers.clone()),
-                view.clone(),
-                ResultEvents::default(),
-            ),
-            store: Arc::new(stores[&NodeId(1)].clone()),
+            cache: node.action_cache,
+            store: blobs.clone(),
             settings: ClusterSettings::new(&*consensus),
             consensus: Arc::clone(&consensus) as _,
         };
@@ -122,7 +111,7 @@ impl Cluster {
         let admin = Admin::start(AdminParts {
             archive,
             transfers,
-            chunks: ChunkPurger::new(Replicated::clone(&blobs)),
+            chunks: ChunkPurger::new(node.replicated),
             retention: RetentionAdmin::new(blobs.clone(), consensus.state()),
             results,
             upstreams: weir_upstream::UpstreamClients::new(consensus.state()),
@@ -132,7 +121,7 @@ impl Cluster {
             readiness: Readiness::new(view.clone(), consensus.clone()),
             view,
             consensus: Arc::clone(&consensus) as _,
-            peers: Arc::new(peers.clone()),
+            peers: Arc::new(nodes.peers.clone()),
             report: Arc::new(move || reporting.lock().unwrap().clone()),
             scrub: Arc::new(|| {}),
             history_folder: Arc::new(weir_core::testing::SimDisk::new()),
@@ -144,25 +133,14 @@ impl Cluster {
         });
         Self {
             admin,
-            consensus,
+            nodes,
             blobs,
-            stores,
-            peers,
             report,
         }
     }
 
-    pub(crate) fn state(&self) -> Arc<ClusterState> {
-        self.consensus.state().borrow().clone()
-    }
-
     fn down(&self, id: u64) {
-        let down = true;
-        let faults = Faults {
-            down,
-            ..Faults::default()
-        };
-        self.peers.set(NodeId(id), faults);
+        self.nodes.down(NodeId(id));
     }
 
     async fn hand_off(&self, ids: &[u64], epoch: u64) {

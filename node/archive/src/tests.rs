@@ -16,13 +16,12 @@ use weir_core::{
     blob::put_bytes,
     testing::{MemoryStore, sample},
 };
-use weir_replication::{gateway::Replicated, testing::FaultyPeers};
+use weir_replication::testing::TestCluster;
 use weir_state::{
     Command, ContentHash, Pin, RefKind, RefValue, Settings,
     archive::{ArchiveConfig, ArchiveProgress, ArchiveStep},
-    placement::view,
     refs::manifest::{self, ArtifactParts},
-    testing::{MemoryConsensus, archive_config, member, set_archive},
+    testing::{archive_config, set_archive},
 };
 
 use super::{
@@ -62,15 +61,12 @@ impl Node {
 
     /// All nodes have the same cluster id, as after a start from a snapshot.
     async fn on(bucket: Bucket, grace_seconds: u32) -> Self {
-        let (me, store) = (NodeId(1), MemoryStore::new());
-        let consensus = MemoryConsensus::founded(Settings::default(), vec![(me, member(1))]);
-        let consensus = Arc::new(consensus.unwrap());
-        let view = view::watch(me, consensus.state());
-        let peers = Arc::new(FaultyPeers::new(&[(me, store.clone())].into(), &view));
+        let (me, cluster) = (NodeId(1), TestCluster::new(1, Settings::default()));
+        let store = cluster.stores[&me].clone();
         let archive = Archive::new(ArchiveParts {
             me,
-            consensus,
-            blobs: Arc::new(Replicated::new(me, Arc::new(store.clone()), peers, view)),
+            consensus: cluster.consensus.clone(),
+            blobs: Arc::new(cluster.node(me).blobs),
             spool: Spool::default(),
             memory_bytes: MEMORY_BYTES,
         });

@@ -1,26 +1,24 @@
 //! A client port in front of several stores in memory, whose nodes can fail.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
+use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use weir_cluster::{
     Digest, NodeId,
-    action_cache::ActionCache,
-    action_records::ResultEvents,
     blob::put_bytes,
-    placement::view,
     raft::Consensus,
     replication::Replicated,
     retention::{RetentionParts, RetentionTask},
     state::{Command, Ref, RefKey, RefKind, Settings},
-    testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore},
+    testing::{TestCluster, TestNode},
 };
 use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
 use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
 
 use crate::{
     asset::{push, uris},
-    support::{member, sample, serve, wire},
+    support::{sample, serve, wire},
 };
 
 /// The client port of node 1, and the stores of all.
@@ -28,10 +26,16 @@ pub(crate) struct Cluster {
     pub(crate) endpoint: Endpoint,
     pub(crate) channel: Channel,
     pub(crate) gateway: Replicated,
-    pub(crate) consensus: Arc<MemoryConsensus>,
-    pub(crate) stores: BTreeMap<NodeId, MemoryStore>,
-    pub(crate) peers: FaultyPeers,
+    nodes: TestCluster,
     pub(crate) retention: RetentionTask,
+}
+
+impl Deref for Cluster {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.nodes
+    }
 }
 
 impl Cluster {
@@ -45,53 +49,26 @@ impl Cluster {
 
     pub(crate) async fn with(nodes: u64, config: ApiConfig, settings: Settings) -> Self {
         let me = NodeId(1);
-        let members = (1..=nodes).map(|number| (NodeId(number), member(number)));
-        let consensus = MemoryConsensus::founded(settings, members.collect());
-        let consensus = Arc::new(consensus.expect("members make a cluster"));
-        let stores: BTreeMap<_, _> = (1..=nodes)
-            .map(|number| (NodeId(number), MemoryStore::new()))
-            .collect();
-        let view = view::watch(me, consensus.state());
-        let peers = FaultyPeers::new(&stores, &view);
-        let gateway = Replicated::new(
-            me,
-            Arc::new(stores[&me].clone()),
-            Arc::new(peers.clone()),
-            view.clone(),
-        );
+        let nodes = TestCluster::new(nodes, settings);
+        let node = nodes.node(me);
         let retention = RetentionTask::start(RetentionParts {
             clock: Arc::new(|| 0),
             me,
-            blobs: Arc::new(gateway.clone()),
-            peers: Arc::new(peers.clone()),
-            consensus: Arc::clone(&consensus) as _,
+            blobs: Arc::new(node.blobs.clone()),
+            peers: Arc::new(nodes.peers.clone()),
+            consensus: nodes.consensus.clone(),
             interval: Duration::from_millis(100),
         });
         let parts = ClientPortParts {
-            outside: Default::default(),
-            chunked: None,
-            refusals: Arc::new(|| Box::pin(async { false })),
-            store: Arc::new(gateway.clone()),
-            consensus: Arc::clone(&consensus) as _,
-            action_cache: ActionCache::new(
-                me,
-                Arc::new(stores[&me].clone()),
-                Arc::new(peers.clone()),
-                view,
-                ResultEvents::default(),
-            ),
             suspects: retention.suspects(),
-            usage: Arc::new(Usage::default),
-            config,
+            ..port_of(&nodes, &node, config)
         };
         let (endpoint, channel) = serve(parts, Access::default()).await;
         Self {
             endpoint,
             channel,
-            gateway,
-            consensus,
-            stores,
-            peers,
+            gateway: node.replicated,
+            nodes,
             retention,
         }
     }
@@ -120,22 +97,20 @@ impl Cluster {
     pub(crate) fn applied(&self, name: &str) -> Option<Ref> {
         self.consensus.applied_ref(&key(name)).unwrap()
     }
+}
 
-    pub(crate) fn evict(&self, digest: Digest) {
-        for store in self.stores.values() {
-            store.remove(digest);
-        }
-    }
-
-    pub(crate) fn down(&self, node: NodeId) {
-        let down = true;
-        self.peers.set(
-            node,
-            Faults {
-                down,
-                ..Faults::default()
-            },
-        );
+/// The dependencies of a node's client port.
+pub(crate) fn port_of(nodes: &TestCluster, node: &TestNode, config: ApiConfig) -> ClientPortParts {
+    ClientPortParts {
+        outside: Default::default(),
+        chunked: Some(node.blobs.clone()),
+        refusals: Arc::new(|| Box::pin(async { false })),
+        store: Arc::new(node.blobs.clone()),
+        consensus: nodes.consensus.clone(),
+        action_cache: node.action_cache.clone(),
+        suspects: mpsc::channel(1).0,
+        usage: Arc::new(Usage::default),
+        config,
     }
 }
 

@@ -1,27 +1,24 @@
 //! Protects: whatever nodes fail, a key has a value that was written to it, whole, or none; and
 //! after the last write that was answered with 200 none of before it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::Full;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
 use weir_cluster::{
     NodeId,
-    action_cache::ActionCache,
-    action_records::ResultEvents,
-    placement::view,
-    raft::Consensus,
-    replication::Replicated,
     state::Settings,
-    testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore},
+    testing::{Faults, FaultyPeers, TestCluster},
 };
-use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
+use weir_node::{access::Access, config::ApiConfig};
 
-use crate::support::{member, sample, send, serve};
+use crate::{
+    cluster::port_of,
+    support::{sample, send, serve},
+};
 
 const NODES: u64 = 4;
 const KEYS: u64 = 3;
@@ -34,31 +31,13 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Self {
-        let members = (1..=NODES).map(|id| (NodeId(id), member(id)));
-        let consensus = MemoryConsensus::founded(Settings::default(), members.collect());
-        let consensus = Arc::new(consensus.expect("its members have different names"));
-        let stores = (1..=NODES).map(|id| (NodeId(id), MemoryStore::new()));
-        let stores: BTreeMap<_, _> = stores.collect();
-        let views = |id| view::watch(id, consensus.state());
-        let peers = FaultyPeers::new(&stores, &views(NodeId(1)));
+        let nodes = TestCluster::new(NODES, Settings::default());
         let mut ports = Vec::new();
-        for (id, store) in &stores {
-            let (local, others) = (Arc::new(store.clone()), Arc::new(peers.clone()));
-            let events = ResultEvents::default();
-            let gateway = Replicated::new(*id, local.clone(), others.clone(), views(*id));
-            let parts = ClientPortParts {
-                outside: Default::default(),
-                chunked: None,
-                refusals: Arc::new(|| Box::pin(async { false })),
-                store: Arc::new(gateway),
-                consensus: consensus.clone(),
-                action_cache: ActionCache::new(*id, local, others, views(*id), events),
-                suspects: mpsc::channel(1).0,
-                usage: Arc::new(Usage::default),
-                config: ApiConfig::default(),
-            };
+        for id in nodes.stores.keys() {
+            let parts = port_of(&nodes, &nodes.node(*id), ApiConfig::default());
             ports.push(serve(parts, Access::default()).await.0);
         }
+        let peers = nodes.peers;
         Self { ports, peers }
     }
 

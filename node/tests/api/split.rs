@@ -4,26 +4,27 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tonic::{Code, Status, transport::Channel};
 use weir_cluster::{
     Digest, DigestFunction, Keyspace, NodeId,
     blob::{BlobStore, ByteRange, collect, put_bytes},
     chunking::Chunked,
-    placement::view,
     raft::Consensus,
-    replication::Replicated,
     state::{ClusterState, ClusterVersion, Command, ContentHash, Settings},
-    testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore, action_cache},
+    testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore, TestCluster},
 };
-use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
+use weir_node::{access::Access, config::ApiConfig};
 use weir_proto::reapi::{
     self, BatchUpdateBlobsRequest, FastCdc2020Params, GetCapabilitiesRequest, SpliceBlobRequest,
     SplitBlobRequest, batch_update_blobs_request, capabilities_client::CapabilitiesClient,
     chunking_function, content_addressable_storage_client::ContentAddressableStorageClient as Cas,
 };
 
-use crate::support::{code, member, sample, serve, until, wire};
+use crate::{
+    cluster::port_of,
+    support::{code, sample, serve, until, wire},
+};
 
 const MIB: usize = 1 << 20;
 
@@ -44,28 +45,20 @@ impl Gateway {
     }
 
     async fn with(config: ApiConfig, rules: &str) -> Self {
-        let me = NodeId(1);
-        let members = (1..=3).map(|number| (NodeId(number), member(number)));
-        let consensus = MemoryConsensus::founded(Settings::default(), members.collect());
-        let consensus = Arc::new(consensus.unwrap());
-        let stores = BTreeMap::from([1, 2, 3].map(|it| (NodeId(it), MemoryStore::new())));
-        let view = view::watch(me, consensus.state());
-        let peers = FaultyPeers::new(&stores, &view);
-        let local = Arc::new(stores[&me].clone());
-        let replicated = Arc::new(Replicated::new(me, local, Arc::new(peers.clone()), view));
-        let state = watch::Sender::new(Arc::clone(&consensus.state().borrow()));
-        let blobs = Chunked::new(replicated, state.subscribe(), config.chunking_config());
-        let parts = ClientPortParts {
-            outside: Default::default(),
-            store: Arc::new(blobs.clone()),
-            chunked: Some(blobs.clone()),
-            consensus: consensus.clone(),
-            action_cache: action_cache(&stores[&me], &*consensus),
-            suspects: mpsc::channel(1).0,
-            usage: Arc::new(Usage::default),
-            refusals: Arc::new(|| Box::pin(async { false })),
-            config,
-        };
+        let nodes = TestCluster::new(3, Settings::default());
+        let (mut node, state) = (nodes.node(NodeId(1)), watch::Sender::new(nodes.state()));
+        let below = Arc::new(node.replicated.clone());
+        node.blobs = Chunked::new(below, state.subscribe(), config.chunking_config());
+        let parts = port_of(&nodes, &node, config);
+        let (
+            blobs,
+            TestCluster {
+                consensus,
+                stores,
+                peers,
+                ..
+            },
+        ) = (node.blobs, nodes);
         let (_, channel) = serve(parts, Access::parse(rules).unwrap()).await;
         Self {
             channel,

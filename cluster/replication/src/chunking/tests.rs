@@ -60,12 +60,6 @@ impl Cluster {
         list
     }
 
-    fn evict(&self, part: Digest) {
-        for store in self.network.stores.values() {
-            store.remove(part);
-        }
-    }
-
     fn stored_bytes(&self) -> u64 {
         let stores = self.network.stores.values();
         stores.flat_map(|it| it.digests()).map(|it| it.size).sum()
@@ -163,7 +157,7 @@ async fn a_blob_is_absent_without_any_one_part_and_an_upload_restores_it() {
     let last = *list.chunks().last().unwrap();
     for part in [ListRecord::key(blob), list.table(), last] {
         read(&cached, blob).await.unwrap();
-        cluster.evict(part);
+        cluster.network.evict(part);
         for gateway in [&cached, &cluster.gateway(3)] {
             assert!(is_missing(gateway, blob).await);
             assert_eq!(gateway.split(blob, Lease::SHORT).await.unwrap(), None);
@@ -259,7 +253,7 @@ async fn an_upload_fails_if_a_chunk_is_evicted_before_its_end() {
     let mut upload = begin(&gateway, blob).await;
     upload.write(bytes).await.unwrap();
     cluster.network.held_by(first, 3).await;
-    cluster.evict(first);
+    cluster.network.evict(first);
     assert!(matches!(upload.commit().await, Err(Error::NoQuorum(_))));
 }
 
@@ -298,7 +292,7 @@ async fn another_gateway_resumes_an_interrupted_upload() {
     let first = cut::chunk_lengths(&bytes, true);
     let second = Digest::of(&bytes[first[0]..][..first[1]]);
     cluster.network.held_by(second, 3).await;
-    cluster.evict(second);
+    cluster.network.evict(second);
     assert_eq!(other.progress(blob, "name").await.unwrap(), first[0] as u64);
 }
 

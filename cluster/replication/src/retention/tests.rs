@@ -5,10 +5,7 @@ mod damage;
 mod layers;
 mod marks;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Deref, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
@@ -18,75 +15,63 @@ use tokio::{
 use weir_core::{
     Keyspace,
     blob::{Inventory, collect, put_bytes},
-    testing::{MemoryStore, sample},
+    testing::sample,
 };
 use weir_state::{
-    ClusterState, Command, Pin, RefKind, RefValue, Response, Settings,
-    placement::view::{self, View},
+    Command, Pin, RefKind, RefValue, Response, Settings,
+    placement::view::View,
     refs::manifest::{self, ArtifactParts},
-    testing::{
-        MemoryConsensus,
-        states::{epoch_of, joining_member as member},
-    },
+    testing::states::epoch_of,
 };
 
 use super::*;
 use crate::{
     gateway::Replicated,
-    testing::{Faults, FaultyPeers, Verb},
+    testing::{Faults, TestCluster, TestNode, Verb},
 };
 
 const SWEEP: Duration = Duration::from_secs(60);
 
 /// Some nodes, of which node 1 leads and runs retention.
 struct Cluster {
-    stores: BTreeMap<NodeId, MemoryStore>,
-    peers: FaultyPeers,
+    nodes: TestCluster,
     blobs: Arc<dyn ClusterBlobs>,
-    consensus: Arc<MemoryConsensus>,
     retention: RetentionTask,
     view: watch::Receiver<Arc<View>>,
     /// Unix second.
     now: Arc<AtomicU64>,
 }
 
+impl Deref for Cluster {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.nodes
+    }
+}
+
 impl Cluster {
     fn start(nodes: u64) -> Self {
-        Self::with_layer(nodes, |replicated| Arc::new(replicated))
+        Self::with_layer(nodes, |node| Arc::new(node.blobs))
     }
 
-    fn with_layer(nodes: u64, layer: impl FnOnce(Replicated) -> Arc<dyn ClusterBlobs>) -> Self {
+    fn with_layer(nodes: u64, layer: impl FnOnce(TestNode) -> Arc<dyn ClusterBlobs>) -> Self {
         let me = NodeId(1);
-        let ids = (1..=nodes).map(NodeId);
-        let zone = |id: NodeId| member(&format!("n{id}"), &format!("z{id}"));
-        let members = ids.clone().map(|id| (id, zone(id))).collect();
-        let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
-        let consensus = Arc::new(consensus);
-        let stores: BTreeMap<_, _> = ids.map(|id| (id, MemoryStore::new())).collect();
-        let view = view::watch(me, consensus.state());
-        let peers = FaultyPeers::new(&stores, &view);
-        let now = Arc::<AtomicU64>::default();
-        let clock = Arc::clone(&now);
-        let local = Arc::new(stores[&me].clone());
-        let blobs = layer(Replicated::new(
-            me,
-            local,
-            Arc::new(peers.clone()),
-            view.clone(),
-        ));
+        let nodes = TestCluster::new(nodes, Settings::default());
+        let (node, now) = (nodes.node(me), Arc::<AtomicU64>::default());
+        let (view, clock) = (node.view.clone(), Arc::clone(&now));
+        let blobs = layer(node);
         let retention = RetentionTask::start(RetentionParts {
             me,
             blobs: Arc::clone(&blobs),
-            peers: Arc::new(peers.clone()),
-            consensus: Arc::clone(&consensus) as _,
+            peers: Arc::new(nodes.peers.clone()),
+            consensus: nodes.consensus.clone(),
             clock: Arc::new(move || clock.load(Ordering::Relaxed)),
             interval: SWEEP,
         });
         Self {
-            stores,
-            peers,
+            nodes,
             blobs,
-            consensus,
             retention,
             view,
             now,
@@ -109,12 +94,6 @@ impl Cluster {
             stored.unwrap();
         }
         digest
-    }
-
-    fn evict(&self, digest: Digest) {
-        for store in self.stores.values() {
-            store.remove(digest);
-        }
     }
 
     /// Its revision.
@@ -344,10 +323,6 @@ impl Cluster {
         let set = Command::SetRetention { text, replaces };
         let done = self.consensus.propose(set).await.unwrap();
         assert!(matches!(done, Response::Done { .. }), "{done:?}");
-    }
-
-    fn state(&self) -> Arc<ClusterState> {
-        self.consensus.state().borrow().clone()
     }
 
     /// Retention pass that keeps a blob on each of its owners.

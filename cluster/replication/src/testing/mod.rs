@@ -1,5 +1,7 @@
-//! Test doubles: other nodes, with responses that a test scripts ([`FaultyPeers`]).
+//! Test doubles: a cluster in memory ([`TestCluster`]), whose nodes fail as a test scripts it
+//! ([`FaultyPeers`]).
 
+mod cluster;
 mod peers;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -7,7 +9,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use weir_core::{NodeId, testing::MemoryStore};
 use weir_state::{action_records::ResultEvents, consensus::Consensus, placement::view};
 
-pub use self::peers::{Faults, FaultyPeers, Verb};
+pub use self::{
+    cluster::{TestCluster, TestNode},
+    peers::{Faults, FaultyPeers, Verb},
+};
 use crate::action_cache::ActionCache;
 
 /// The action cache of a node that is alone.

@@ -1,26 +1,36 @@
 //! Test network: gateways and stores of some nodes in one process.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
 use tokio::sync::watch;
-use weir_core::{Digest, NodeId, testing::MemoryStore};
+use weir_core::{Digest, NodeId};
 use weir_state::{
     ClusterState,
     placement::view::View,
-    testing::states::{node, state_of},
+    testing::{
+        MemoryConsensus,
+        states::{node, state_of},
+    },
 };
 
 use crate::{
     gateway::Replicated,
-    testing::{Faults, FaultyPeers},
+    testing::{Faults, TestCluster},
 };
 
 pub(crate) struct Network {
-    pub(crate) stores: BTreeMap<NodeId, MemoryStore>,
-    pub(crate) peers: FaultyPeers,
+    nodes: TestCluster,
     pub(crate) state: Arc<ClusterState>,
     views: BTreeMap<NodeId, watch::Sender<Arc<View>>>,
     gateways: BTreeMap<NodeId, Replicated>,
+}
+
+impl Deref for Network {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.nodes
+    }
 }
 
 impl Network {
@@ -36,24 +46,15 @@ impl Network {
             .nodes
             .retain(|id, _| id.0 as usize <= placed);
         let state = Arc::new(state);
-        let stores: BTreeMap<_, _> = state
-            .members
-            .keys()
-            .map(|id| (*id, MemoryStore::new()))
-            .collect();
         let view = |id| watch::Sender::new(Arc::new(View::from_state(id, &state, None)));
-        let views: BTreeMap<_, _> = stores.keys().map(|id| (*id, view(*id))).collect();
-        let peers = FaultyPeers::new(&stores, &views[&node(1)].subscribe());
-        let mut gateways = BTreeMap::new();
-        for (id, store) in &stores {
-            let receiver = views[id].subscribe();
-            peers.set_view(*id, receiver.clone());
-            let (local, peers) = (Arc::new(store.clone()), Arc::new(peers.clone()));
-            gateways.insert(*id, Replicated::new(*id, local, peers, receiver));
-        }
+        let views = state.members.keys().map(|id| (*id, view(*id))).collect();
+        let nodes = TestCluster::with_views(MemoryConsensus::empty(node(1)), &views);
+        let gateways = views
+            .keys()
+            .map(|id| (*id, nodes.node(*id).replicated))
+            .collect();
         Self {
-            stores,
-            peers,
+            nodes,
             state,
             views,
             gateways,
@@ -76,31 +77,11 @@ impl Network {
         self.peers.set(node, faults);
     }
 
-    pub(crate) fn down(&self, node: NodeId) {
-        let down = true;
-        self.fault(
-            node,
-            Faults {
-                down,
-                ..Faults::default()
-            },
-        );
-    }
-
     /// Shows the agreed state to one node.
     pub(crate) fn show(&self, id: u64, state: &Arc<ClusterState>) {
         self.views[&node(id)].send_modify(|view| {
             *view = Arc::new(View::from_state(node(id), state, Some(view)));
         });
-    }
-
-    pub(crate) fn holders(&self, digest: Digest) -> Vec<NodeId> {
-        let holds = |(_, store): &(&NodeId, &MemoryStore)| store.digests().contains(&digest);
-        self.stores
-            .iter()
-            .filter(holds)
-            .map(|(id, _)| *id)
-            .collect()
     }
 
     /// Waits until so many nodes hold a blob.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -29,7 +30,7 @@ use crate::{
     gateway::Replicated,
     peer::{Foreground, Peers},
     repair::{Repair, RepairParts},
-    testing::{Faults, FaultyPeers},
+    testing::{Faults, TestCluster, TestNode},
 };
 
 /// Interval between rounds; short, so that tests end soon.
@@ -66,9 +67,7 @@ impl Screen {
 }
 
 pub(super) struct Cluster {
-    pub(super) stores: BTreeMap<NodeId, MemoryStore>,
-    pub(super) peers: FaultyPeers,
-    pub(super) consensus: Arc<MemoryConsensus>,
+    nodes: TestCluster,
     screen: Arc<Screen>,
     zones: Vec<String>,
     gateways: BTreeMap<NodeId, Replicated>,
@@ -76,6 +75,14 @@ pub(super) struct Cluster {
     pub(super) acknowledged: Vec<Digest>,
     next_blob: u64,
     follower: AbortHandle,
+}
+
+impl Deref for Cluster {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.nodes
+    }
 }
 
 impl Cluster {
@@ -91,27 +98,21 @@ impl Cluster {
         let members = (1..=active as u64)
             .map(|number| (id(number), member_of(number, &zones)))
             .collect();
-        let consensus = Arc::new(MemoryConsensus::founded(settings, members).unwrap());
+        let consensus = MemoryConsensus::founded(settings, members).unwrap();
         let state = consensus.state().borrow().clone();
-        let stores: BTreeMap<_, _> = (1..=zones.len() as u64)
-            .map(|number| (id(number), MemoryStore::new()))
-            .collect();
         let mut known: Option<Arc<View>> = None;
-        let views = stores.keys().map(|node| {
-            let view = Arc::new(View::from_state(*node, &state, known.as_deref()));
+        let views = (1..=zones.len() as u64).map(id).map(|node| {
+            let view = Arc::new(View::from_state(node, &state, known.as_deref()));
             known = Some(Arc::clone(&view));
-            (*node, watch::Sender::new(view))
+            (node, watch::Sender::new(view))
         });
-        let views: BTreeMap<_, _> = views.collect();
-        let peers = FaultyPeers::new(&stores, &views[&id(1)].subscribe());
-        for (node, view) in &views {
-            peers.set_view(*node, view.subscribe());
-        }
+        let views = views.collect();
+        let nodes = TestCluster::with_views(consensus, &views);
         let screen = Arc::new(Screen {
             views,
             deaf: Mutex::default(),
         });
-        let mut states = consensus.state();
+        let mut states = nodes.consensus.state();
         let following = Arc::clone(&screen);
         let follower = tokio::spawn(async move {
             while states.changed().await.is_ok() {
@@ -120,9 +121,7 @@ impl Cluster {
             }
         });
         let mut cluster = Self {
-            stores,
-            peers,
-            consensus,
+            nodes,
             screen,
             zones,
             gateways: BTreeMap::new(),
@@ -161,13 +160,11 @@ impl Cluster {
         let me = id(number);
         self.repairs.remove(&me);
         let local = Arc::new(self.stores[&me].clone());
-        let view = self.screen.views[&me].subscribe();
-        let gateway = Replicated::new(
-            me,
-            Arc::clone(&local) as _,
-            Arc::new(self.peers.clone()),
-            view.clone(),
-        );
+        let TestNode {
+            replicated: gateway,
+            view,
+            ..
+        } = self.node(me);
         let (sender, offers) = mpsc::channel(64);
         self.peers.set_offers(me, sender);
         let repair = Repair::start(RepairParts {
@@ -188,12 +185,7 @@ impl Cluster {
     /// Ends a node's process; its store stays.
     pub(super) fn kill(&mut self, number: u64) {
         self.repairs.remove(&id(number));
-        let down = true;
-        let faults = Faults {
-            down,
-            ..Faults::default()
-        };
-        self.peers.set(id(number), faults);
+        self.down(id(number));
     }
 
     /// Starts a node's process after [`Self::kill`].
@@ -211,10 +203,6 @@ impl Cluster {
         };
         drop(all);
         self.screen.show(&self.state());
-    }
-
-    pub(super) fn state(&self) -> Arc<ClusterState> {
-        self.consensus.state().borrow().clone()
     }
 
     pub(super) fn view(&self) -> Arc<View> {

@@ -11,7 +11,7 @@ use crate::{
 #[tokio::test(start_paused = true)]
 async fn a_survey_counts_shared_chunks_once_and_a_lost_chunk_is_reported() {
     const SIZE: u64 = 2 << 20;
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::with_layer(1, |node| Arc::new(node.replicated));
     let config = ChunkingConfig::default();
     let state = cluster.consensus.state();
     let chunked = Chunked::new(Arc::clone(&cluster.blobs), state.clone(), config);
