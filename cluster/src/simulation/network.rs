@@ -176,7 +176,7 @@ impl Network {
             within_deadline(async move {
                 let line = network.connect(from, &life, &address).await;
                 let line = line.ok_or_else(|| "connection refused".to_owned())?;
-                Ok(Channel::simulated(move |request| {
+                Ok(Channel::over(move |request| {
                     line.clone().oneshot(request).boxed()
                 }))
             })

@@ -71,6 +71,18 @@ pub const BETWEEN_NODES: Http2Settings = Http2Settings {
 };
 
 impl Http2Settings {
+    #[doc(hidden)]
+    #[deprecated = "use `serve`"]
+    #[must_use]
+    pub fn server(self) -> tonic::transport::Server {
+        tonic::transport::Server::builder()
+            .initial_stream_window_size(self.stream_window)
+            .initial_connection_window_size(WINDOW_MAX)
+            .max_concurrent_streams(self.streams)
+            .http2_keepalive_interval(Some(self.ping_interval))
+            .http2_keepalive_timeout(Some(self.ping_timeout))
+    }
+
     /// The window of the connection holds those of all its streams. With less, requests that wait
     /// would hold back the bytes of the requests for which they wait.
     #[must_use]

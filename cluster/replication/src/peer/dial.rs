@@ -1,5 +1,6 @@
 //! Connection setup between nodes: name lookup, transport settings and the hook for TLS.
 
+mod deprecated;
 mod renewal;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -13,6 +14,9 @@ use tokio_rustls::{
 use tonic::codegen::StdError;
 use weir_net::resolver::Resolver;
 
+#[doc(hidden)]
+#[allow(deprecated, reason = "they are only exported")]
+pub use self::deprecated::{by, endpoint};
 pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 use weir_net::{
     dial,

@@ -205,4 +205,16 @@ impl RetentionAdmin {
             .evaluate(consensus, page, &idle, now)
             .await
     }
+
+    #[doc(hidden)]
+    #[deprecated = "use `evaluate`"]
+    pub async fn judge(
+        &self,
+        consensus: &dyn Consensus,
+        rules: &Arc<Rules>,
+        page: &[(RefKey, Ref)],
+        now: u64,
+    ) -> Result<Vec<Kept>, Error> {
+        self.evaluate(consensus, rules, page, now).await
+    }
 }

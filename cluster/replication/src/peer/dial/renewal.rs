@@ -71,27 +71,24 @@ type Responding = BoxFuture<'static, Result<Response<Body>, Status>>;
 #[derive(Clone)]
 enum Transport {
     Http2(Arc<Slot>),
-    #[cfg(feature = "testing")]
-    Simulated(Arc<dyn Fn(Request<Body>) -> Responding + Send + Sync>),
+    Other(Arc<dyn Fn(Request<Body>) -> Responding + Send + Sync>),
 }
 
 impl Transport {
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         match self {
             Self::Http2(slot) => slot.send(request).await,
-            #[cfg(feature = "testing")]
-            Self::Simulated(send) => send(request).await,
+            Self::Other(send) => send(request).await,
         }
     }
 }
 
 impl RenewableChannel {
-    /// A channel over a simulated network.
-    #[cfg(feature = "testing")]
+    /// A channel over another transport, such as a simulated network. It is never renewed.
     #[doc(hidden)]
-    pub fn simulated(send: impl Fn(Request<Body>) -> Responding + Send + Sync + 'static) -> Self {
+    pub fn over(send: impl Fn(Request<Body>) -> Responding + Send + Sync + 'static) -> Self {
         Self {
-            transport: Transport::Simulated(Arc::new(send)),
+            transport: Transport::Other(Arc::new(send)),
             observer: None,
         }
     }
