@@ -90,14 +90,14 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Of the files in these folders.
+    /// Of the files in these directories.
     #[must_use]
     pub fn of(disk: &SimDisk, folders: &[&str]) -> Self {
         let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
         let mut files = Vec::new();
-        for folder in folders.iter().map(Path::new) {
-            let entries = disk.list(folder).expect("it is a folder");
-            files.extend(entries.iter().map(|entry| folder.join(&entry.name)));
+        for directory in folders.iter().map(Path::new) {
+            let entries = disk.list(directory).expect("it is a folder");
+            files.extend(entries.iter().map(|entry| directory.join(&entry.name)));
         }
         files.sort();
         Self { disk, files }

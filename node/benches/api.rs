@@ -146,10 +146,10 @@ async fn call(channel: Channel, path: String, message: Bytes) -> usize {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.expect("connected");
     let path = path.parse().expect("a good path");
-    let answer = grpc
+    let response = grpc
         .server_streaming(tonic::Request::new(message), path, Raw)
         .await;
-    let mut messages = answer.expect("served").into_inner();
+    let mut messages = response.expect("served").into_inner();
     let mut total = 0;
     while let Some(length) = messages.next().await {
         total += length.expect("served to its end");

@@ -126,8 +126,8 @@ fn small(c: &mut Criterion) {
                     .collect::<Vec<_>>()
             },
             |blobs| {
-                for answer in runtime.block_on(store.put_batch(blobs)) {
-                    answer.unwrap();
+                for response in runtime.block_on(store.put_batch(blobs)) {
+                    response.unwrap();
                 }
             },
             criterion::BatchSize::SmallInput,
@@ -215,8 +215,8 @@ fn million(c: &mut Criterion) {
                 .map(|index| Verified::of((batch * 10_000 + index).to_le_bytes().to_vec().into()))
                 .collect();
             digests.extend(blobs.iter().map(Verified::digest));
-            for answer in store.put_batch(blobs).await {
-                answer.unwrap();
+            for response in store.put_batch(blobs).await {
+                response.unwrap();
             }
         }
     });

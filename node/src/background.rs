@@ -152,7 +152,7 @@ async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task
     }
 }
 
-/// Requests retention passes while the store refuses uploads. What a push has marked as kept
+/// Requests retention passes while the store rejects uploads. What a push has marked as kept
 /// stays for two passes, also if its ref is replaced at once: left to the daily ones, such blobs
 /// could keep a node full for two days.
 async fn request_passes_while_full(

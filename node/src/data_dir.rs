@@ -1,4 +1,4 @@
-//! Data directory of a node: its identity, its lock, its folders. A node *is* its
+//! Data directory of a node: its identity, its lock, its directories. A node *is* its
 //! volume.
 //!
 //! ```text
@@ -66,12 +66,12 @@ const FORMAT: u32 = 2;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Folder of the blob store.
+/// Directory of the blob store.
 pub(crate) const BLOBS: &str = "blobs";
 /// Directories of Raft's journal and snapshots, and of the applied state.
 pub(crate) const RAFT: &str = "raft";
 pub(crate) const STATE: &str = "state";
-/// Folder of the log of removed refs.
+/// Directory of the log of removed refs.
 pub const REMOVED: &str = "removed";
 /// Directory of the traffic history and the log of builds.
 pub const HISTORY: &str = "history";
@@ -79,7 +79,7 @@ pub const HISTORY: &str = "history";
 pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from issuers of tokens.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
-/// Folder with what a node knew of clusters that it has left.
+/// Directory with what a node knew of clusters that it has left.
 const LEFT: &str = "left";
 
 const IDENTITY_FILE: &str = "node.json";
@@ -117,8 +117,8 @@ impl DataDir {
         }
     }
 
-    /// Checks that a node may be created here: the folder is missing or empty, and can be
-    /// written to. Creates the folder.
+    /// Checks that a node may be created here: the directory is missing or empty, and can be
+    /// written to. Creates the directory.
     pub fn prepare(path: &Path) -> Result<(), DataDirError> {
         fs::create_dir_all(path).map_err(|source| failed(path, source))?;
         replacement::finish(path)?;
@@ -353,7 +353,7 @@ mod tests {
         create(dir.path()).unwrap();
         fs::create_dir(dir.path().join("raft")).unwrap();
         fs::create_dir(dir.path().join(BLOBS)).unwrap();
-        // Again, as after a cluster that has refused it.
+        // Again, as after a cluster that has rejected it.
         assert_eq!([leave().unwrap(), leave().unwrap()], [NODE; 2]);
         assert!(dir.path().join(BLOBS).exists() && !dir.path().join("raft").exists());
         create(dir.path()).unwrap();

@@ -267,8 +267,8 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
     });
     let routes = ROUTES.clone();
     RUNTIME.block_on(async {
-        let answer = routes.oneshot(request).await;
-        let (head, body) = answer.expect("services do not fail").into_parts();
+        let response = routes.oneshot(request).await;
+        let (head, body) = response.expect("services do not fail").into_parts();
         // Some streams have no end.
         let body = timeout(Duration::from_millis(20), body.collect()).await;
         let trailers = body.ok().and_then(|body| body.ok()?.trailers().cloned());
@@ -307,8 +307,8 @@ fn store(input: &[u8]) {
             put_bytes(&*store, large).await.expect("there is room")
         });
         store.close();
-        let folder = format!("files/{}", &digest.hash_hex()[..2]);
-        Damage::of(&disk, &["", "segments", "leases", &folder])
+        let directory = format!("files/{}", &digest.hash_hex()[..2]);
+        Damage::of(&disk, &["", "segments", "leases", &directory])
     });
     let _entered = RUNTIME.enter();
     let disk = WRITTEN.apply(input);

@@ -87,7 +87,7 @@ pub struct Throttle {
 
 impl Throttle {
     /// Shortest turn: less than a request takes, more than a sleep costs.
-    const TURN: Duration = Duration::from_micros(500);
+    const MIN_SLICE: Duration = Duration::from_micros(500);
     const CYCLE: DutyCycle = DutyCycle::new(1.0, Duration::from_millis(10));
 
     pub fn new() -> Self {
@@ -102,7 +102,7 @@ impl Throttle {
             return;
         }
         let worked = self.working_since.elapsed();
-        if worked >= Self::TURN {
+        if worked >= Self::MIN_SLICE {
             thread::sleep(Self::CYCLE.pause(worked));
             self.working_since = Instant::now();
         }

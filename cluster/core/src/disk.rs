@@ -1,4 +1,4 @@
-//! Disk interface: a folder of files, real or simulated.
+//! Disk interface: a directory of files, real or simulated.
 //!
 //! Everything that must survive a crash is written through [`Disk`], so that
 //! the same code runs on the real disk ([`RealDisk`]) and, in tests, on one
@@ -9,7 +9,7 @@
 //!
 //! - bytes written to a file are there only after [`DiskFile::sync`];
 //! - a file that was created, renamed or removed is so only after
-//!   [`Disk::sync_dir`] of the folder it is in (and of each folder it moved between);
+//!   [`Disk::sync_dir`] of the directory it is in (and of each directory it moved between);
 //! - after a failed sync nothing may be assumed about the file, and the sync
 //!   may not be tried again (the kernel forgets the lost pages).
 //!
@@ -32,7 +32,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags},
 };
 
-/// A folder of files.
+/// A directory of files.
 pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file to read and write it.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -45,14 +45,14 @@ pub trait Disk: Send + Sync + 'static {
 
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Creates a folder and those above it that are missing; fine if it exists.
+    /// Creates a directory and those above it that are missing; fine if it exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// The files in a folder (no folders), in no order. A missing folder is
+    /// The files in a directory (no directories), in no order. A missing directory is
     /// [`io::ErrorKind::NotFound`].
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// Makes creations, renames and removals in a folder durable. Any but the root has to be
+    /// Makes creations, renames and removals in a directory durable. Any but the root has to be
     /// opened for it, which may fail at the limit of open files.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
@@ -73,7 +73,7 @@ pub trait Disk: Send + Sync + 'static {
     }
 
     /// Fails if the path of the root leads elsewhere than it did at first: its
-    /// volume was unmounted, or the folder moved or removed.
+    /// volume was unmounted, or the directory moved or removed.
     fn check_root(&self) -> io::Result<()> {
         Ok(())
     }
@@ -112,7 +112,7 @@ pub fn is_open_file_limit(error: &io::Error) -> bool {
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// A file in a folder.
+/// A file in a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirEntry {
     pub name: String,
@@ -205,7 +205,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<
     disk.sync_dir(dir)
 }
 
-/// A folder of the machine's file system.
+/// A directory of the machine's file system.
 ///
 /// It is opened once and all else is done relative to it. The tempting
 /// alternative, to join paths to that of the root, writes to whatever lies
@@ -216,7 +216,7 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// Uses a folder that exists; if it does not, every call fails.
+    /// Uses a directory that exists; if it does not, every call fails.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root = root.into();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -286,12 +286,12 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let folder = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        let directory = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
         let mut entries = Vec::new();
-        for entry in Dir::read_from(&folder)? {
+        for entry in Dir::read_from(&directory)? {
             let entry = entry?;
             let flags = AtFlags::SYMLINK_NOFOLLOW;
-            let stat = match rustix::fs::statat(&folder, entry.file_name(), flags) {
+            let stat = match rustix::fs::statat(&directory, entry.file_name(), flags) {
                 // Removed since.
                 Err(Errno::NOENT) => continue,
                 other => other?,

@@ -92,7 +92,7 @@ pub struct Setup {
     pub clock: WallClock,
     /// Holds snapshots.
     pub disk: Arc<dyn Disk>,
-    /// Folder of the applied state.
+    /// Directory of the applied state.
     pub state_dir: PathBuf,
     pub dial: Dial,
     /// Notified when another node answers that this one was removed.
@@ -307,7 +307,7 @@ impl RaftConsensus {
             },
             Command::AddMember { id, member },
         ] {
-            // Refused if it was done before: both are done once.
+            // Rejected if it was done before: both are done once.
             if let Response::Refused { reason } = self.propose(command).await? {
                 tracing::debug!(reason, "this part of the cluster was created before");
             }

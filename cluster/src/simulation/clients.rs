@@ -96,12 +96,12 @@ pub(super) async fn attempt(
     (client, what): (usize, &str),
     calling: impl Future<Output = Result<String, Error>>,
 ) {
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
         () = process.life.cancelled() => None,
-        answer = timeout(TIMEOUT, calling) => answer.ok(),
+        response = timeout(TIMEOUT, calling) => response.ok(),
     };
-    let told = match answer {
+    let told = match response {
         Some(Ok(told)) => {
             recorder.record().counts.answers += 1;
             told
@@ -170,10 +170,10 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
         acknowledged(&cluster, &process, digest);
         Ok::<_, Error>(())
     };
-    let answer = uploading.await.map_err(|error| error.to_string());
+    let response = uploading.await.map_err(|error| error.to_string());
     cluster
         .recorder()
-        .trace(format_args!("a slow client at {number}: {answer:?}"));
+        .trace(format_args!("a slow client at {number}: {response:?}"));
 }
 
 /// Points a ref at a blob that is there.

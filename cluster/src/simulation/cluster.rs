@@ -279,17 +279,17 @@ impl Cluster {
     }
 
     /// Proposes a command through any node until it is answered; the error is a
-    /// refusal.
+    /// rejection.
     pub(super) async fn try_agree(&self, command: Command) -> Result<(), String> {
         loop {
             if let Some((_, process)) = self.any() {
                 let proposing = process.consensus.propose(command.clone());
-                let answer = tokio::select! {
+                let response = tokio::select! {
                     biased;
                     () = process.life.cancelled() => None,
-                    answer = proposing => answer.ok(),
+                    response = proposing => response.ok(),
                 };
-                match answer {
+                match response {
                     Some(Response::Done { .. }) => return Ok(()),
                     Some(Response::Refused { reason }) => return Err(reason),
                     None => {}

@@ -85,9 +85,9 @@ pub(crate) fn leader_in_the_way(seed: u64) -> Outcome {
             why: String::new(),
             unless_pinned_at: None,
         };
-        let answer = proposer.consensus.propose(nothing).await;
-        if !matches!(answer, Ok(Response::Done { .. })) {
-            let what = format!("nothing is agreed without node {leader}: {answer:?}");
+        let response = proposer.consensus.propose(nothing).await;
+        if !matches!(response, Ok(Response::Done { .. })) {
+            let what = format!("nothing is agreed without node {leader}: {response:?}");
             cluster.recorder().violation(what);
         }
         cluster.heal().await;

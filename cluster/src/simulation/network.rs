@@ -49,7 +49,7 @@ struct State {
     connections: Vec<(usize, usize, CancellationToken)>,
     /// Directions in which nothing arrives.
     cuts: BTreeSet<(usize, usize)>,
-    /// Nodes that refuse connections, while their own calls go on.
+    /// Nodes that reject connections, while their own calls go on.
     firewalled: BTreeSet<usize>,
     /// Nodes without power: silent until they are started again.
     dark: BTreeSet<usize>,
@@ -95,7 +95,7 @@ impl Network {
         self.change(|state| state.cuts.extend([(from, to)]));
     }
 
-    /// Refuses calls to a node until [`Self::heal`].
+    /// Rejects calls to a node until [`Self::heal`].
     pub(super) fn firewall(&self, node: usize) {
         self.change(|state| state.firewalled.extend([node]));
         self.reset(node);
@@ -145,7 +145,7 @@ impl Network {
         });
     }
 
-    /// Ends a node's process: its connections break, new ones are refused.
+    /// Ends a node's process: its connections break, new ones are rejected.
     pub(super) fn close(&self, node: usize) {
         self.change(|state| drop(state.listeners.remove(&node)));
         self.reset(node);

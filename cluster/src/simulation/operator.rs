@@ -122,10 +122,10 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
         }
         false => Command::Drain { id, on: false },
     };
-    let answer = cluster.try_agree(command).await;
+    let response = cluster.try_agree(command).await;
     cluster
         .recorder()
-        .trace(format_args!("node {number} drained: {done}, {answer:?}"));
+        .trace(format_args!("node {number} drained: {done}, {response:?}"));
     // What it does then is seen when it is barred.
 }
 
@@ -147,13 +147,13 @@ async fn replace(cluster: &Cluster) {
         return;
     };
     member.name.clone_from(&state.members[&old].name);
-    let answer = cluster
+    let response = cluster
         .try_agree(Command::Replace { old, id, member })
         .await;
     cluster
         .recorder()
-        .trace(format_args!("node {number} replaces {lost}: {answer:?}"));
-    // Refused as well if it was done by a proposal that got no answer.
+        .trace(format_args!("node {number} replaces {lost}: {response:?}"));
+    // Rejected as well if it was done by a proposal that got no answer.
     match cluster.state().members.contains_key(&id) {
         true => cluster.start(number).await,
         false => cluster.retire(number),
@@ -166,7 +166,7 @@ async fn settle(cluster: &Cluster) {
         ..cluster.state().settings.clone()
     };
     let replicas = settings.replicas;
-    let answer = cluster
+    let response = cluster
         .try_agree(Command::ChangeSettings {
             settings,
             replaces: None,
@@ -174,7 +174,7 @@ async fn settle(cluster: &Cluster) {
         .await;
     cluster
         .recorder()
-        .trace(format_args!("{replicas} replicas: {answer:?}"));
+        .trace(format_args!("{replicas} replicas: {response:?}"));
 }
 
 fn number_of(cluster: &Cluster, id: NodeId) -> Option<usize> {

@@ -7,7 +7,7 @@
 //! stays in the log all the same.
 //!
 //! Rules are checked before the first change. That is why there is no undo: an
-//! error (rows that cannot be read) or a refusal leaves the state as it was.
+//! error (rows that cannot be read) or a rejection leaves the state as it was.
 
 mod join_tokens;
 mod members;
@@ -222,7 +222,7 @@ pub fn apply(
     })
 }
 
-/// Effects of a command that was not refused.
+/// Effects of a command that was not rejected.
 struct Change {
     changed: bool,
     rows: Vec<(RefKey, Option<Ref>)>,
@@ -406,7 +406,7 @@ fn activate(state: &mut ClusterState, nodes: &[NodeId]) -> Result<Change, Reject
     if joining.is_empty() {
         return Ok(UNCHANGED);
     }
-    check_room_for_epoch(state)?;
+    check_epoch_limit(state)?;
     for id in joining {
         if let Some(member) = state.members.get_mut(&id) {
             member.status = MemberStatus::Active;
@@ -431,7 +431,7 @@ fn change_settings(
     // Before the first epoch there is no placement to replace.
     let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
     if moves {
-        check_room_for_epoch(state)?;
+        check_epoch_limit(state)?;
     }
     state.settings = settings;
     if moves {
@@ -487,7 +487,7 @@ fn begin_epoch(state: &mut ClusterState) {
     });
 }
 
-fn check_room_for_epoch(state: &ClusterState) -> Result<(), Rejection> {
+fn check_epoch_limit(state: &ClusterState) -> Result<(), Rejection> {
     if state.epochs.len() < LIVE_EPOCHS {
         return Ok(());
     }

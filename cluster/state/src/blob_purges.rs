@@ -252,8 +252,8 @@ mod tests {
             purges.add(&hashes(&[number]), 0).unwrap();
         }
         let full = purges.clone();
-        let refusal = purges.add(&hashes(&[0]), 0).unwrap_err();
-        assert!(refusal.contains("weir blob unpurge"), "{refusal}");
+        let rejection = purges.add(&hashes(&[0]), 0).unwrap_err();
+        assert!(rejection.contains("weir blob unpurge"), "{rejection}");
         assert_eq!(purges, full);
         purges.add(&hashes(&[1]), 0).unwrap();
     }

@@ -59,9 +59,9 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unless_pinned_at: Option<u64>,
     },
-    /// Enters a node in the node table as joining. Refused if its name is taken.
+    /// Enters a node in the node table as joining. Rejected if its name is taken.
     AddMember { id: NodeId, member: Member },
-    /// Announces a start of a member, with its current addresses. Refused unless it
+    /// Announces a start of a member, with its current addresses. Rejected unless it
     /// follows the start that the node table knows: anything else comes from an older
     /// copy of its data directory.
     Announce {
@@ -102,11 +102,11 @@ pub enum Command {
     /// Replaces the settings; begins a new epoch if placement depends on the change.
     ChangeSettings {
         settings: Settings,
-        /// Refused if the settings are no longer these: somebody else has changed them.
+        /// Rejected if the settings are no longer these: somebody else has changed them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<Box<Settings>>,
     },
-    /// Replaces the access rules. Refused if they are no longer of the revision `replaces`:
+    /// Replaces the access rules. Rejected if they are no longer of the revision `replaces`:
     /// somebody else has changed them.
     SetAccess { text: String, replaces: u64 },
     /// Adds a join token under a name that is no secret. Nothing changes if it is there
@@ -116,7 +116,7 @@ pub enum Command {
         token: JoinToken,
         now: u64,
     },
-    /// Spends a join token for a node that is about to be added. Refused if it is used up,
+    /// Spends a join token for a node that is about to be added. Rejected if it is used up,
     /// or the node has started already.
     SpendJoinToken { name: u64, id: NodeId },
     /// Makes all join tokens useless. They stay known, so that none is created again.
@@ -171,7 +171,7 @@ pub enum Command {
         hashes: BTreeSet<ContentHash>,
         at: u64,
     },
-    /// Lifts the purges with these hashes. Refused if one of them is not purged.
+    /// Lifts the purges with these hashes. Rejected if one of them is not purged.
     LiftPurges { hashes: BTreeSet<ContentHash> },
     /// A member has erased all purges up to this number from its disk.
     BlobsErased { id: NodeId, number: u64 },
@@ -387,6 +387,6 @@ impl Command {
 pub enum Response {
     /// Done, with the revision of the write.
     Done { revision: u64 },
-    /// Refused: nothing changed, for this reason.
+    /// Rejected: nothing changed, for this reason.
     Refused { reason: String },
 }

@@ -92,7 +92,7 @@ pub struct ClusterState {
 #[serde(deny_unknown_fields)]
 pub struct JoinToken {
     pub key: JoinKey,
-    /// Unix second from which on it is refused. The node that is asked judges that: agreed
+    /// Unix second from which on it is rejected. The node that is asked judges that: agreed
     /// state knows no clock.
     pub expires_at: u64,
     /// Number of nodes that it admits.

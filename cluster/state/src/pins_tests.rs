@@ -96,8 +96,8 @@ fn names_and_owners_wait_for_finalize() {
         commands.push(new.id.removal(one.selected()));
         assert_eq!(commands.len(), 2);
         for command in commands {
-            let refusal = one.0.state.check_version(&command).unwrap_err();
-            assert!(refusal.contains("weir finalize"), "{refusal}");
+            let rejection = one.0.state.check_version(&command).unwrap_err();
+            assert!(rejection.contains("weir finalize"), "{rejection}");
         }
     }
 }

@@ -233,10 +233,10 @@ mod tests {
         for number in 0..MAX_PURGES as u64 {
             purges.add(number + 1, of(number)).unwrap();
         }
-        let refused = purges.add(5_000, of(5_000)).unwrap_err();
+        let rejected = purges.add(5_000, of(5_000)).unwrap_err();
         assert!(
-            refused.contains("replaces those that it includes"),
-            "{refused}"
+            rejected.contains("replaces those that it includes"),
+            "{rejected}"
         );
         purges.add(5_001, ResultFilter::default()).unwrap();
         assert_eq!(purges.0.len(), 1);

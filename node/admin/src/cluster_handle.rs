@@ -44,7 +44,7 @@ impl ClusterHandle {
         Ok(state)
     }
 
-    /// Proposes a command through Raft; a refusal is FAILED_PRECONDITION.
+    /// Proposes a command through Raft; a rejection is FAILED_PRECONDITION.
     pub(crate) async fn propose(&self, command: Command) -> Result<(), Status> {
         match self.consensus.propose(command).await {
             Ok(Response::Done { .. }) => Ok(()),

@@ -6,7 +6,7 @@
 //!
 //! - a change is decided on state that is as new as the call: each begins with
 //!   a read barrier;
-//! - a command that could lose the last copy of a blob is refused with advice,
+//! - a command that could lose the last copy of a blob is rejected with advice,
 //!   unless the caller says that the blob may be lost;
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
@@ -174,7 +174,7 @@ impl Admin {
             archive: parts.archive.clone(),
             removal_log: parts.removal_log.clone(),
             retention: parts.retention.clone(),
-            client_turns: Semaphore::new(refs::pins::CLIENT_TURNS),
+            client_permits: Semaphore::new(refs::pins::MAX_CONCURRENT_CLIENT_CALLS),
         });
         let results = Arc::new(Results {
             cluster: cluster.clone(),

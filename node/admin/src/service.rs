@@ -43,7 +43,7 @@ impl AdminService {
 
 type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
 
-/// Refuses callers that may call no method, before their message takes memory.
+/// Rejects callers that may call no method, before their message takes memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     operator(&request, Permission::Pull)?;

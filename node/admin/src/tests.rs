@@ -1,5 +1,5 @@
 //! Protects: no operator's command loses the last copy of a blob unnoticed, and
-//! every refusal has the right code and says what to do.
+//! every rejection has the right code and says what to do.
 
 use std::{
     collections::BTreeMap,
@@ -358,8 +358,8 @@ async fn too_few_owners_are_not_drained_further() {
         said.contains("2 are left to hold copies, and each blob needs 3"),
         "{said}"
     );
-    let refusal = cluster.admin.members.drain("n2", false).await;
-    refused(refusal, NOT_NOW, "weir settings set write_quorum");
+    let rejection = cluster.admin.members.drain("n2", false).await;
+    refused(rejection, NOT_NOW, "weir settings set write_quorum");
     cluster.admin.members.drain("n3", true).await.unwrap();
     let state = cluster.state();
     assert_eq!(state.members[&NodeId(3)].status, MemberStatus::Joining);

@@ -19,9 +19,9 @@ use super::{
 /// Interval at which a node with an archive checks whether it has work.
 const TICK: Duration = Duration::from_millis(250);
 /// Shortest rest between two scans of the refs.
-const REST: Duration = Duration::from_secs(2);
+const MIN_PAUSE: Duration = Duration::from_secs(2);
 /// Of scans and backups, whose time grows with the number of refs.
-const SCANS: DutyCycle = DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(REST);
+const SCANS: DutyCycle = DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(MIN_PAUSE);
 /// Longest time without a scan, and between attempts to archive an incomplete ref.
 const RESCAN: Duration = Duration::from_secs(60);
 /// Longest rest after failed rounds.
@@ -46,7 +46,7 @@ pub(super) struct Archiver {
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let consensus = Arc::clone(&archive.parts.consensus);
     let mut archiver = Archiver::new(Arc::clone(&archive));
-    let (mut state, mut retry) = (consensus.state(), REST);
+    let (mut state, mut retry) = (consensus.state(), MIN_PAUSE);
     // The log index and the time of the last step, the rest after it, and the request that it saw.
     let (mut applied, mut ended, mut rest, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
     loop {
@@ -65,9 +65,9 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         }
         (applied, seen) = (roles.last_applied, requested);
         match task.run(archiver.step()).await {
-            Ok(overhead) => (rest, retry) = (SCANS.pause(overhead), REST),
+            Ok(overhead) => (rest, retry) = (SCANS.pause(overhead), MIN_PAUSE),
             Err(error) => {
-                if retry == REST {
+                if retry == MIN_PAUSE {
                     tracing::warn!(
                         error = format!("{error:#}"),
                         "archiving has failed; will retry"
@@ -175,7 +175,7 @@ impl Archiver {
             }
             let rest = self
                 .held_up
-                .map_or(REST, |(.., rest)| LONGEST_PURGE_RETRY.min(rest * 2));
+                .map_or(MIN_PAUSE, |(.., rest)| LONGEST_PURGE_RETRY.min(rest * 2));
             let held_up = (purge, Instant::now() + rest, rest);
             self.held_up = (progress.erased_purge != purge).then_some(held_up);
         }

@@ -63,20 +63,20 @@ impl Contents {
 }
 
 /// Deletes the backups from before the Unix second `oldest` that no ref needs, and thins out the
-/// others. Returns the first refusal.
+/// others. Returns the first rejection.
 pub(super) async fn prune(
     bucket: &Bucket,
     newest_first: &[Backup],
     oldest: u64,
 ) -> Result<Option<BucketError>, BucketError> {
-    let mut refusal = None;
+    let mut rejection = None;
     for backup in names::surplus(newest_first, oldest) {
         match bucket.delete(&backup.name).await {
-            Err(error) if error.is_rejection() => refusal = refusal.or(Some(error)),
+            Err(error) if error.is_rejection() => rejection = rejection.or(Some(error)),
             deleted => deleted?,
         }
     }
-    Ok(refusal)
+    Ok(rejection)
 }
 
 /// Reads the newest backup. Returns the name of the object and the problem, if it is missing or

@@ -346,7 +346,7 @@ impl Catalog {
         Ok(result)
     }
 
-    /// Reads and verifies small blobs. A copy that is damaged, deleted or refused is skipped for
+    /// Reads and verifies small blobs. A copy that is damaged, deleted or rejected is skipped for
     /// another one. Fails if the bucket does.
     pub(super) async fn read(&self, blobs: &[Digest]) -> Result<Read, BucketError> {
         let (mut read, mut tried) = (Read::default(), HashSet::new());

@@ -23,13 +23,13 @@ const RECENT: Duration = Duration::from_secs(30 * 86_400);
 #[derive(Default)]
 pub(super) struct Checks {
     packs: Mutex<HashMap<PackId, PackCheck>>,
-    doubts: Mutex<Doubts>,
+    doubts: Mutex<SuspectedDamage>,
     has_doubts: Notify,
 }
 
 /// Damage that the cluster may not know of.
 #[derive(Default)]
-pub(super) struct Doubts {
+pub(super) struct SuspectedDamage {
     /// Packs with an entry that did not match its hash.
     pub(super) packs: BTreeSet<PackId>,
     /// A blob of an archived ref that no pack had.
@@ -110,7 +110,7 @@ impl Checks {
     }
 
     /// Waits for doubts, and takes them. For one listener.
-    pub(super) async fn doubts(&self) -> Doubts {
+    pub(super) async fn doubts(&self) -> SuspectedDamage {
         self.has_doubts.notified().await;
         mem::take(&mut self.doubts.lock())
     }

@@ -78,12 +78,12 @@ impl Round<'_> {
         self.commit(&BTreeMap::new(), needs_backup, progress)
             .await?;
         let locked = self.delete(&sweep.purged).await?;
-        let mut refusal = self.delete(&sweep.due).await?;
+        let mut rejection = self.delete(&sweep.due).await?;
         self.forget_deleted(&sweep).await?;
         if self.state.has_deletion_proofs() {
             let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
-            refusal = refusal.or(backups::prune(bucket, &listed, oldest).await?);
-            progress.undeleted = refusal.map(short_text);
+            rejection = rejection.or(backups::prune(bucket, &listed, oldest).await?);
+            progress.undeleted = rejection.map(short_text);
         }
         progress.collected_at = now;
         let obstacle = locked.map(|error| error.to_string()).or(sweep.obstacle);
@@ -233,21 +233,21 @@ impl Round<'_> {
         Ok(count)
     }
 
-    /// Deletes packs. Returns the first refusal.
+    /// Deletes packs. Returns the first rejection.
     async fn delete(&self, files: &[PackFile]) -> anyhow::Result<Option<BucketError>> {
-        let mut refusal = None;
+        let mut rejection = None;
         for files in files.chunks(DELETIONS) {
             self.check_bucket().await?;
             // Rejected if a restore has brought back refs since this round began.
             self.retire(ids(files), 0).await?;
             for file in files {
                 match self.writer.catalog.bucket.delete(&file.name()).await {
-                    Err(error) if error.is_rejection() => refusal = refusal.or(Some(error)),
+                    Err(error) if error.is_rejection() => rejection = rejection.or(Some(error)),
                     deleted => deleted?,
                 }
             }
         }
-        Ok(refusal)
+        Ok(rejection)
     }
 
     /// Forgets the retired packs that are gone.

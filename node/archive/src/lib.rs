@@ -96,7 +96,7 @@ impl Archive {
         background::spawn("archiver", |task| archiver::run(Arc::clone(self), task));
         background::spawn("archive-scrub", |task| scrub::run(Arc::clone(self), task));
         background::spawn("archive-damage", |task| {
-            scrub::report_doubts(Arc::clone(self), task)
+            scrub::report_suspected_damage(Arc::clone(self), task)
         });
     }
 

@@ -12,7 +12,7 @@ use super::{
     liveness::{Closure, Liveness, Need},
     objects::blocking,
     pack::{PackFile, Table},
-    round::{REFS_AT_ONCE, Round, propose},
+    round::{REF_BATCH_SIZE, Round, propose},
     selection::{Selector, closure_id},
 };
 
@@ -39,7 +39,7 @@ impl Round<'_> {
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut released = 0;
         while let Some(page) = pages.next().await? {
-            for refs in selector.leaving(&page).await?.chunks(REFS_AT_ONCE) {
+            for refs in selector.leaving(&page).await?.chunks(REF_BATCH_SIZE) {
                 released += refs.len() as u64;
                 let refs = refs.iter().map(|(key, it)| (key.clone(), it.revision));
                 let (refs, round) = (refs.collect(), self.number);

@@ -260,7 +260,7 @@ impl ArchiveReader {
         }
     }
 
-    /// Notes an outage. The refusal of one object must not keep others from being read.
+    /// Notes an outage. The rejection of one object must not keep others from being read.
     fn read_failed(&self, error: BucketError) -> SourceError {
         self.wanted.notify_one();
         match error.is_rejection() {

@@ -30,7 +30,7 @@ use super::{
 const WRITE_TIME: Duration = Duration::from_secs(300);
 
 /// Refs in one proposal: with the longest keys 2 MiB.
-pub(super) const REFS_AT_ONCE: usize = 128;
+pub(super) const REF_BATCH_SIZE: usize = 128;
 
 /// See the [module](self).
 pub(super) struct Round<'a> {
@@ -219,7 +219,7 @@ impl<'a> Round<'a> {
         }
         progress.pinned = pinned;
         let refs: Vec<_> = refs.iter().map(|(key, at)| (key.clone(), *at)).collect();
-        for refs in refs.chunks(REFS_AT_ONCE) {
+        for refs in refs.chunks(REF_BATCH_SIZE) {
             let command = Command::ArchiveRefs {
                 refs: refs.to_vec(),
                 archive: self.config.id,

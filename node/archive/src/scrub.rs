@@ -55,7 +55,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
 }
 
 /// Tells the cluster what this node's reads have found, until the node stops.
-pub(super) async fn report_doubts(archive: Arc<Archive>, task: Task) {
+pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
     let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
         let doubts = archive.reader.checks.doubts().await;

@@ -142,8 +142,8 @@ async fn write(channel: &Channel, messages: Vec<Bytes>) {
     grpc.ready().await.expect("connected");
     let path = "/google.bytestream.ByteStream/Write".parse();
     let request = tonic::Request::new(stream::iter(messages));
-    let answer = grpc.client_streaming(request, path.expect("a good path"), Raw);
-    answer.await.expect("stored");
+    let response = grpc.client_streaming(request, path.expect("a good path"), Raw);
+    response.await.expect("stored");
 }
 
 fn time<T>(times: u64, work: impl Fn() -> T) -> Duration {

@@ -101,8 +101,8 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     // A store second later, so that these are not evicted first.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for batch in batches(blobs) {
-        let answers = store.put_batch(batch.collect()).await;
-        assert!(answers.iter().all(Result::is_ok));
+        let responses = store.put_batch(batch.collect()).await;
+        assert!(responses.iter().all(Result::is_ok));
     }
     let used = store.report().usage.used_bytes;
     store.close();

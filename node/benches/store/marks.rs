@@ -31,8 +31,8 @@ pub(super) fn measure() {
         let store = open(&dir, 1 << 40, Durability::Os);
         runtime.block_on(async {
             for batch in batches(blobs) {
-                let answers = store.put_batch(batch.collect()).await;
-                assert!(answers.iter().all(Result::is_ok));
+                let responses = store.put_batch(batch.collect()).await;
+                assert!(responses.iter().all(Result::is_ok));
             }
             let writing = Writing::start(&store);
             tokio::time::sleep(QUIET).await;

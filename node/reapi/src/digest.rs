@@ -19,7 +19,7 @@ pub fn parse(wire: &reapi::Digest) -> Result<Digest, InvalidDigest> {
     check_empty(digest)
 }
 
-/// Refuses a digest of size zero with a wrong hash; see [`parse`].
+/// Rejects a digest of size zero with a wrong hash; see [`parse`].
 pub fn check_empty(digest: Digest) -> Result<Digest, InvalidDigest> {
     let is_of_nothing = |function: &DigestFunction| function.hash_of_nothing() == digest.hash;
     if digest.size == 0 && !DigestFunction::ALL.iter().any(is_of_nothing) {

@@ -253,19 +253,19 @@ impl ActionResults {
         let store = self.blobs.sources.store_for(caller);
         let read = store.get_batch(&digests).await;
         let mut read = read.into_iter().map(Result::ok);
-        let mut answer = result;
+        let mut response = result;
         for (field, _) in streams {
             if let Some(bytes) = read.next().flatten() {
-                answer = result_bytes::with_bytes(&answer, field, &bytes);
+                response = result_bytes::with_bytes(&response, field, &bytes);
             }
         }
         let contents = files.into_iter().zip(read);
         let contents = contents.filter_map(|((path, _), bytes)| Some((path, bytes?)));
         let contents: HashMap<_, _> = contents.collect();
         if !contents.is_empty() {
-            answer = result_bytes::with_contents(&answer, &contents)?;
+            response = result_bytes::with_contents(&response, &contents)?;
         }
-        result_bytes::with_metadata(answer)
+        result_bytes::with_metadata(response)
     }
 }
 

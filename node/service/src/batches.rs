@@ -42,9 +42,9 @@ impl Blobs {
         }
         let small: Vec<_> = digests.iter().copied().filter(is_small).collect();
         let mut small = store.get_batch(&small).await.into_iter();
-        let mut answers = Vec::with_capacity(digests.len());
+        let mut responses = Vec::with_capacity(digests.len());
         for digest in digests {
-            answers.push(if is_small(digest) {
+            responses.push(if is_small(digest) {
                 let lost = || Err(BlobError::Internal("a store omitted a result".into()));
                 small.next().unwrap_or_else(lost)
             } else {
@@ -55,7 +55,7 @@ impl Blobs {
                 }
             });
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Verifies and stores blobs; one result each, in order. The protocol has bounded their size

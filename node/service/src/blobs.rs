@@ -123,7 +123,7 @@ impl Blobs {
         Ok(self.sources.store_for(caller).get(digest, range).await?)
     }
 
-    /// Refuses a blob that is larger than what is announced to clients.
+    /// Rejects a blob that is larger than what is announced to clients.
     pub fn check_size(&self, digest: Digest) -> Result<(), Error> {
         if digest.size > self.max_blob_bytes {
             return Err(Error::TooLarge(self.max_blob_bytes));

@@ -24,7 +24,7 @@ use weir_state::refs::manifest::{self, ArtifactParts};
 use crate::{directories, read_repair, settings::ClusterSettings};
 
 /// Digests in one FindMissing call: 4 MiB on the wire between nodes.
-const ASKED_AT_ONCE: usize = 100_000;
+const LOOKUP_BATCH_SIZE: usize = 100_000;
 
 /// Limit of the walks of one push, which holds its turn meanwhile.
 const WALKS: usize = 3;
@@ -223,7 +223,7 @@ impl ClosureBuilder {
     }
 
     /// `true` if the store is full, and that is why a closure was not stored: its manifest
-    /// was refused, or its target would be.
+    /// was rejected, or its target would be.
     pub(crate) async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         match error {
             ClosureError::Store(error) => matches!(error, Error::Exhausted(_)),
@@ -322,7 +322,7 @@ impl ClosureBuilder {
                         // never uploaded, and a node that is down must not stop
                         // their pushes.
                         Err(error)
-                            if is_doubt(&error)
+                            if is_indeterminate(&error)
                                 && absent == Absent::Left
                                 && *digest != target.digest() =>
                         {
@@ -404,7 +404,7 @@ fn kib(bytes: u64) -> u32 {
 }
 
 /// `true` if a read failed only because too few nodes answered.
-pub(super) fn is_doubt(error: &Error) -> bool {
+pub(super) fn is_indeterminate(error: &Error) -> bool {
     matches!(error, Error::NoQuorum(_) | Error::Unreachable { .. })
 }
 
@@ -416,10 +416,10 @@ pub(crate) async fn missing(
     lease: Lease,
 ) -> Result<Vec<usize>, Error> {
     let mut all = Vec::new();
-    for (number, batch) in digests.chunks(ASKED_AT_ONCE).enumerate() {
+    for (number, batch) in digests.chunks(LOOKUP_BATCH_SIZE).enumerate() {
         let missing = store.find_missing(batch, lease).await?;
         let indices = missing.into_iter().map(|index| index as usize);
-        all.extend(indices.map(|index| number * ASKED_AT_ONCE + index));
+        all.extend(indices.map(|index| number * LOOKUP_BATCH_SIZE + index));
     }
     Ok(all)
 }

@@ -123,7 +123,8 @@ impl CompletenessChecker {
                 Ok(Completeness::Lacks(absent))
             }
             Err(error)
-                if closure_builder::is_doubt(&error) && !self.may_be_leased(found, lease) =>
+                if closure_builder::is_indeterminate(&error)
+                    && !self.may_be_leased(found, lease) =>
             {
                 tracing::debug!(revision = found.revision, %error, "ref may be incomplete");
                 Ok(Completeness::Unknown)
@@ -154,7 +155,7 @@ impl CompletenessChecker {
                 return Ok(Readable::Lacks(manifest));
             }
             // The manifest cannot be read now, but the target can be checked.
-            Err(error) if closure_builder::is_doubt(&error) => {
+            Err(error) if closure_builder::is_indeterminate(&error) => {
                 (vec![found.value.digest], Some(error))
             }
             Err(error) => return Err(error),

@@ -100,15 +100,15 @@ fn a_bomb_ends_at_the_size_of_the_blob() {
     let mut decoder = Decoder::new(digest).unwrap();
     let mut input = bomb.clone();
     let mut written = 0;
-    let refused = loop {
+    let rejected = loop {
         match decoder.next(&mut input) {
             Ok(piece) => written += piece.map_or(0, |piece| piece.len()),
-            Err(refused) => break refused,
+            Err(rejected) => break rejected,
         }
     };
     assert!(
-        refused.to_string().contains("more bytes were received"),
-        "{refused}"
+        rejected.to_string().contains("more bytes were received"),
+        "{rejected}"
     );
     assert!(written <= 1_000_000 && input.len() > bomb.len() / 2);
 }
@@ -127,8 +127,11 @@ fn windows_and_empty_frames_have_a_limit() {
     let empty = zstd::encode_all(&[][..], 1).unwrap();
     let many = |count| Bytes::from(empty.repeat(count));
     assert!(decode(Digest::EMPTY, &many(1_000), 1 << 20).is_ok());
-    let refused = decode(Digest::EMPTY, &many(200_000), 1 << 20).unwrap_err();
-    assert!(refused.to_string().contains("too many bytes"), "{refused}");
+    let rejected = decode(Digest::EMPTY, &many(200_000), 1 << 20).unwrap_err();
+    assert!(
+        rejected.to_string().contains("too many bytes"),
+        "{rejected}"
+    );
 }
 
 /// A client may send messages without bytes.

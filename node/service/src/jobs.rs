@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weir_core::task::spawn;
 use weir_server::config::ApiConfig;
 
-use super::{copy_error::CopyError, flights::Flights};
+use super::{copy_error::CopyError, single_flight::SingleFlight};
 
 /// Jobs of one queue that run at once.
 const RUNNING_JOBS: usize = 4;
@@ -32,7 +32,7 @@ const BACKOFF: [Duration; 3] = [
 /// The queue. Each job has a value that lookups can read until it ends. Dropping the queue cancels
 /// its jobs.
 pub(super) struct Jobs<K, V> {
-    flights: Flights<K, V>,
+    flights: SingleFlight<K, V>,
     capacity_bytes: usize,
     free_bytes: Arc<Semaphore>,
     running: Arc<Semaphore>,
@@ -60,7 +60,7 @@ where
     pub(super) fn new(config: &ApiConfig) -> Self {
         let capacity_bytes = (config.memory_bytes / QUEUE_SHARE) as usize;
         Self {
-            flights: Flights::default(),
+            flights: SingleFlight::default(),
             capacity_bytes,
             free_bytes: Arc::new(Semaphore::new(capacity_bytes)),
             running: Arc::new(Semaphore::new(RUNNING_JOBS)),

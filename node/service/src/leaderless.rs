@@ -14,7 +14,7 @@ use weir_state::consensus::Consensus;
 const ELECTION_GRACE: Duration = Duration::from_millis(1_500);
 
 /// Time that a lookup gets without a leader; a miss is promised within 2 s.
-const LOOKUP_LIMIT: Duration = Duration::from_millis(1_800);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_800);
 
 /// Interval in which a waiting call checks for a leader. Calls that end sooner never do.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,13 +58,13 @@ impl Leaderless {
         }
     }
 
-    /// Runs a lookup. Fails if it has taken [`LOOKUP_LIMIT`] and there is no leader: then the
+    /// Runs a lookup. Fails if it has taken [`LOOKUP_TIMEOUT`] and there is no leader: then the
     /// nodes that it waits for are probably out of reach too.
     pub(super) async fn limit_lookup<T, E: From<Error>>(
         &self,
         lookup: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let give_up = self.wait(LOOKUP_LIMIT, Duration::ZERO);
+        let give_up = self.wait(LOOKUP_TIMEOUT, Duration::ZERO);
         tokio::select! {
             biased;
             outcome = lookup => outcome,

@@ -3,8 +3,8 @@
 //! For instances in the setting `refs.index_only`, other servers keep the blobs, and only
 //! the ref is stored.
 //!
-//! While a full store refuses uploads, a push that refers to a refused blob is answered OK
-//! and not kept (docs/adr/0006): clients skip the refused upload and still push the ref,
+//! While a full store rejects uploads, a push that refers to a rejected blob is answered OK
+//! and not kept (docs/adr/0006): clients skip the rejected upload and still push the ref,
 //! and end their build if that fails. The same goes for a push that contains a purged blob
 //! (docs/adr/0022).
 
@@ -38,7 +38,7 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// Finds out whether a node of the cluster has just refused an upload for want of room.
+/// Finds out whether a node of the cluster has just rejected an upload for want of room.
 pub type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Outcome of a push that is answered OK.
@@ -296,7 +296,7 @@ impl Publisher {
         Ok(None)
     }
 
-    /// `true` if a closure was not stored since the cluster is full. A client that is refused a
+    /// `true` if a closure was not stored since the cluster is full. A client that is rejected a
     /// large blob skips the rest, also a target that would fit, and maybe through another node.
     async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         self.closures.is_out_of_space(error).await

@@ -56,8 +56,8 @@ impl PurgeFilter {
         }
         let without_purged = move |mut answers: Vec<_>| {
             for index in purged.into_iter().map(|index| index as usize) {
-                if let Some(answer) = answers.get_mut(index) {
-                    *answer = Err(Error::NotFound(digests[index]));
+                if let Some(response) = answers.get_mut(index) {
+                    *response = Err(Error::NotFound(digests[index]));
                 }
             }
             answers
@@ -188,16 +188,16 @@ impl BlobStore for PurgeFilter {
             return self.inner.put_batch(blobs);
         }
         Box::pin(async move {
-            let mut answers = vec![Ok(()); blobs.len()];
+            let mut responses = vec![Ok(()); blobs.len()];
             let others = (0..).zip(blobs);
             let others = others.filter(|(index, _)| purged.binary_search(index).is_err());
             let (indices, others): (Vec<u32>, Vec<_>) = others.unzip();
             if !others.is_empty() {
                 for (index, answer) in indices.into_iter().zip(self.inner.put_batch(others).await) {
-                    answers[index as usize] = answer;
+                    responses[index as usize] = answer;
                 }
             }
-            answers
+            responses
         })
     }
 

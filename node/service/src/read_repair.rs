@@ -3,7 +3,7 @@
 //!
 //! Such blobs exist while they move to new owners, or while fallback replicas hold them for
 //! owners that were down: then no write quorum confirms them. It is tempting to treat them as
-//! absent. But that would refuse the push of a blob that was just uploaded, or leave an
+//! absent. But that would reject the push of a blob that was just uploaded, or leave an
 //! existing reference out of the closure. A push waits for this repair; a read does not.
 
 use std::{
@@ -17,7 +17,7 @@ use weir_core::{
 };
 use weir_reapi::tree::BatchLimits;
 
-use super::{closure_builder::is_doubt, directories};
+use super::{closure_builder::is_indeterminate, directories};
 
 /// Finds the absent ones among unconfirmed blobs. Those that can be read are stored again.
 ///
@@ -36,7 +36,7 @@ pub(super) async fn find_absent(
             absent.insert(digest);
             Continue(())
         }
-        Err(error) if must_be_known(digest) || !is_doubt(&error) => Break(error),
+        Err(error) if must_be_known(digest) || !is_indeterminate(&error) => Break(error),
         Err(error) => {
             tracing::debug!(%digest, %error, "reference counts as absent");
             absent.insert(digest);

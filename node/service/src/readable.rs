@@ -17,7 +17,7 @@ use weir_reapi::tree::BatchLimits;
 use super::read_repair;
 
 /// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
-const REPAIRS_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REPAIRS: usize = 4;
 
 /// Head start of a repair before the response. Some clients follow a hit with FindMissingBlobs,
 /// which wants a write quorum of copies, and would take the hit for a miss.
@@ -54,7 +54,7 @@ impl ReadCheck {
     pub(super) fn new(store: Arc<dyn BlobStore>) -> Self {
         Self {
             store,
-            repairs: Arc::new(Semaphore::new(REPAIRS_AT_ONCE)),
+            repairs: Arc::new(Semaphore::new(MAX_CONCURRENT_REPAIRS)),
         }
     }
 

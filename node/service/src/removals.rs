@@ -51,7 +51,7 @@ pub struct RemovalLog {
 }
 
 impl RemovalLog {
-    /// Opens the log in a folder. Returns it with the function that writes to it, in the
+    /// Opens the log in a directory. Returns it with the function that writes to it, in the
     /// background. To be called within a Tokio runtime.
     #[must_use]
     pub fn open(dir: PathBuf) -> (Self, RemovedRefsSink) {

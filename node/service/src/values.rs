@@ -201,7 +201,7 @@ impl Values {
         Ok(is_there)
     }
 
-    /// Refuses a value that is too large, before it is sent.
+    /// Rejects a value that is too large, before it is sent.
     pub fn check_size(&self, bytes: u64) -> Result<(), Error> {
         match bytes > self.max_bytes {
             true => Err(Error::TooLarge(self.max_bytes)),

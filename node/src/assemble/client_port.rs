@@ -35,7 +35,7 @@ pub struct ClientPortParts {
     pub suspects: mpsc::Sender<Suspect>,
     /// Says how much the store of this node holds.
     pub usage: UsageSource,
-    /// Says whether a node of the cluster refuses uploads.
+    /// Says whether a node of the cluster rejects uploads.
     pub refusals: RejectionSource,
     pub outside: OutsideParts,
     pub config: ApiConfig,

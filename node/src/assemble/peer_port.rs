@@ -47,7 +47,7 @@ async fn check_node(joins: State<Joins>, request: Request, next: Next) -> Respon
     match authorize(&request) {
         Ok(()) if request.uri().path().starts_with(JOINING) => limit(joins, request, next).await,
         Ok(()) => next.run(request).await,
-        Err(refusal) => refusal.into_http(),
+        Err(rejection) => rejection.into_http(),
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(7);
     /// Let in: no service is there that could answer.
     const LET_IN: Option<Code> = Some(Code::Unimplemented);
-    /// Refused by the handshake.
+    /// Rejected by the handshake.
     const NO_CONNECTION: Option<Code> = None;
 
     fn node(mode: PeerTlsMode, ca: &ClusterCa, id: u64) -> Arc<NodeTls> {
@@ -143,7 +143,7 @@ mod tests {
         let join = JoiningClient::new(channel)
             .join(JoinRequest::default())
             .await;
-        // A client learns that its certificate is refused when it reads.
+        // A client learns that its certificate is rejected when it reads.
         let code = |status: Status| match status.code() {
             Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled => NO_CONNECTION,
             code => Some(code),
@@ -206,8 +206,8 @@ mod tests {
         for mode in [Required, Preferred, Off] {
             let (address, _server) = serve(node(mode, &ca, 1)).await;
             for (who, dial, from, expected) in &cases {
-                let answers = ask(address, dial, *from).await;
-                assert_eq!(answers, *expected, "{who}, {mode:?}");
+                let responses = ask(address, dial, *from).await;
+                assert_eq!(responses, *expected, "{who}, {mode:?}");
             }
             let expected = match mode {
                 // The answer says that this port speaks TLS.
@@ -264,10 +264,10 @@ mod tests {
         let begun = tokio::time::Instant::now();
         let calls = (0..200).map(async |_| {
             let request = http::Request::post(&path).body(tonic::body::Body::empty());
-            let answer = tower::ServiceExt::oneshot(routes.clone(), request.unwrap());
+            let response = tower::ServiceExt::oneshot(routes.clone(), request.unwrap());
             let minute = std::time::Duration::from_secs(60);
-            let answer = tokio::time::timeout(minute, answer).await;
-            assert_eq!(answer.unwrap().unwrap().headers()["grpc-status"], "14");
+            let response = tokio::time::timeout(minute, response).await;
+            assert_eq!(response.unwrap().unwrap().headers()["grpc-status"], "14");
             begun.elapsed()
         });
         let waits = futures::future::join_all(calls).await;

@@ -102,8 +102,8 @@ impl RaftLifecycle {
                 }
                 barred @ (Barred::Outdated { .. } | Barred::Superseded { .. }) => {
                     // The next start may meet only nodes that do not know better.
-                    let refusal = |boots: &mut Boots| boots.set_catch_up(Some(CatchUp::Refused));
-                    if let Err(error) = self.record(refusal).await {
+                    let rejection = |boots: &mut Boots| boots.set_catch_up(Some(CatchUp::Refused));
+                    if let Err(error) = self.record(rejection).await {
                         error!(%error, "cannot record the rejection; do not start this node again");
                     }
                     return barred.into();
@@ -221,7 +221,7 @@ pub(super) fn member(config: &Config) -> Member {
     }
 }
 
-/// Announces this start and this node's addresses to the cluster. If that is refused, the
+/// Announces this start and this node's addresses to the cluster. If that is rejected, the
 /// node may not take part.
 async fn announce(
     consensus: &RaftConsensus,
@@ -239,7 +239,7 @@ async fn announce(
     };
     // Not after a barrier: where the leader does not know this node's address
     // yet, nothing new is applied here before it has been told.
-    let refusal = loop {
+    let rejection = loop {
         match consensus.propose(command.clone()).await {
             Ok(Response::Done { .. }) => break None,
             Ok(Response::Refused { reason }) => break Some(reason),
@@ -247,7 +247,7 @@ async fn announce(
         }
         tokio::time::sleep(ANNOUNCE_RETRY).await;
     };
-    if let Some(why) = refusal {
+    if let Some(why) = rejection {
         if consensus.state().borrow().removed.contains(&me) {
             return Err(Barred::Removed { node: me });
         }

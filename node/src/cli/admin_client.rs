@@ -20,7 +20,7 @@ pub(super) async fn connect(node: &NodeArgs) -> anyhow::Result<Client> {
 
 /// Fetches the status document from a node: as JSON, and parsed.
 pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterStatus)> {
-    let StatusResponse { json, .. } = ask_status(node).await?;
+    let StatusResponse { json, .. } = query_status(node).await?;
     let status = parse(node, &json)?;
     Ok((json, status))
 }
@@ -30,7 +30,7 @@ pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterSt
 pub(super) async fn status_and_ca(
     node: &NodeArgs,
 ) -> anyhow::Result<(ClusterStatus, Option<(String, IssuedNames)>)> {
-    let response = ask_status(node).await?;
+    let response = query_status(node).await?;
     let cas = [
         (response.client_ca, IssuedNames::All),
         (response.inside_ca, IssuedNames::Only(response.inside_names)),
@@ -41,7 +41,7 @@ pub(super) async fn status_and_ca(
 
 /// Cluster time as a Unix second; this machine's if the node's release does not report it.
 pub(super) async fn cluster_time(node: &NodeArgs) -> anyhow::Result<u64> {
-    Ok(match ask_status(node).await?.cluster_time {
+    Ok(match query_status(node).await?.cluster_time {
         0 => unix_now(),
         time => time,
     })
@@ -55,10 +55,10 @@ pub(super) fn parse<T: DeserializeOwned>(node: &NodeArgs, json: &str) -> anyhow:
     })
 }
 
-async fn ask_status(node: &NodeArgs) -> anyhow::Result<StatusResponse> {
+async fn query_status(node: &NodeArgs) -> anyhow::Result<StatusResponse> {
     let mut admin = connect(node).await?;
-    let answer = admin.status(StatusRequest {}).await.map_err(explain)?;
-    Ok(answer.into_inner())
+    let response = admin.status(StatusRequest {}).await.map_err(explain)?;
+    Ok(response.into_inner())
 }
 
 /// Converts a gRPC status into an error for people: its message, or else its code.

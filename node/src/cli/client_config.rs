@@ -120,7 +120,7 @@ impl ClientConfig {
                 issued: None,
                 anonymous: Some(Permission::Push),
             },
-            _ => block_on(self.ask_cluster())??,
+            _ => block_on(self.query_cluster())??,
         };
         let client = self.client(cluster)?;
         let output = self.tool().output(&client);
@@ -162,7 +162,7 @@ impl ClientConfig {
         Ok(())
     }
 
-    async fn ask_cluster(&self) -> anyhow::Result<Cluster> {
+    async fn query_cluster(&self) -> anyhow::Result<Cluster> {
         let (status, ca) = admin_client::status_and_ca(&self.node).await?;
         let row = status.nodes.iter().find(|row| row.name == status.seen_by);
         let node = &self.node.node;

@@ -37,7 +37,7 @@ use super::{
 pub(super) const REFS: &str = "refs.jsonl";
 
 /// Blobs that are asked for at once.
-const BLOBS_AT_ONCE: usize = 1_000;
+const BLOB_BATCH_SIZE: usize = 1_000;
 
 /// Copies the selected refs into a directory.
 pub(super) async fn run(
@@ -161,7 +161,7 @@ impl Export {
             if needed.is_empty() {
                 return Ok(found);
             }
-            for blobs in needed.chunks(BLOBS_AT_ONCE) {
+            for blobs in needed.chunks(BLOB_BATCH_SIZE) {
                 self.fetch(blobs).await?;
             }
         }
@@ -191,8 +191,8 @@ impl Export {
         let request = ReadBlobsRequest {
             blobs: missing.iter().map(Digest::key).collect(),
         };
-        let answer = self.admin.read_blobs(request).await;
-        let mut parts = answer.map_err(admin_client::explain)?.into_inner();
+        let response = self.admin.read_blobs(request).await;
+        let mut parts = response.map_err(admin_client::explain)?.into_inner();
         for blob in missing {
             let path = self.objects.path(&blob);
             let directory = path.parent().context("a blob is in a directory")?;

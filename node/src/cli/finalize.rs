@@ -30,9 +30,9 @@ impl Finalize {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.finalize(FinalizeRequest {}).await;
-            let answer = answer.map_err(admin_client::explain)?;
-            self.output.confirm(&answer.into_inner().message);
+            let response = admin.finalize(FinalizeRequest {}).await;
+            let response = response.map_err(admin_client::explain)?;
+            self.output.confirm(&response.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }

@@ -217,7 +217,7 @@ async fn register(
     let began = Instant::now();
     let mut line = ProgressLine::default();
     loop {
-        let (address, error) = match ask_all(invitation, &request).await? {
+        let (address, error) = match query_all(invitation, &request).await? {
             Ok(joined) => {
                 line.end();
                 return Ok(joined);
@@ -240,7 +240,7 @@ async fn register(
 
 /// Asks all nodes at once, since some of them may be silent; returns the first that takes the
 /// node in, or else an error, a refusal if there is one.
-async fn ask_all(
+async fn query_all(
     invitation: &Invitation,
     request: &JoinRequest,
 ) -> anyhow::Result<Result<Joined, (String, JoinError)>> {
@@ -252,10 +252,10 @@ async fn ask_all(
         })
         .collect();
     let mut failed = None;
-    while let Some(answer) = asked.next().await {
-        match answer {
+    while let Some(response) = asked.next().await {
+        match response {
             Ok(joined) => return Ok(Ok(joined)),
-            Err(refused @ (_, JoinError::Refused(_))) => failed = Some(refused),
+            Err(rejected @ (_, JoinError::Refused(_))) => failed = Some(rejected),
             Err(unavailable) => failed = failed.or(Some(unavailable)),
         }
     }

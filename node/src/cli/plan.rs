@@ -70,8 +70,8 @@ impl Plan {
         let request = request(self.change);
         let json = block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.plan(request).await.map_err(admin_client::explain)?;
-            anyhow::Ok(answer.into_inner().json)
+            let response = admin.plan(request).await.map_err(admin_client::explain)?;
+            anyhow::Ok(response.into_inner().json)
         })??;
         if self.json {
             say(json);

@@ -69,9 +69,9 @@ async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let mut channel = node.connect().await?;
     let request = Request::get(path).body(Body::empty())?;
     let channel = ServiceExt::<Request<Body>>::ready(&mut channel).await?;
-    let answer = channel.call(request).await?;
-    let status = answer.status();
-    let text = answer.into_body().collect().await?.to_bytes();
+    let response = channel.call(request).await?;
+    let status = response.status();
+    let text = response.into_body().collect().await?.to_bytes();
     let text = String::from_utf8_lossy(&text);
     match status {
         StatusCode::OK => Ok(()),

@@ -184,15 +184,15 @@ impl Plan {
         let planned = admin.plan_retention(PlanRetentionRequest { rules }).await;
         let mut planned = planned.map_err(admin_client::explain)?.into_inner();
         let mut progress = ProgressLine::default();
-        while let Some(answer) = planned.message().await.map_err(admin_client::explain)? {
-            if answer.json.is_empty() {
-                progress.show(&format!("{} refs", answer.refs));
+        while let Some(response) = planned.message().await.map_err(admin_client::explain)? {
+            if response.json.is_empty() {
+                progress.show(&format!("{} refs", response.refs));
                 continue;
             }
             progress.end();
-            let plan: RetentionPlan = admin_client::parse(&self.node, &answer.json)?;
+            let plan: RetentionPlan = admin_client::parse(&self.node, &response.json)?;
             match self.json {
-                true => say(answer.json),
+                true => say(response.json),
                 false => say(plan.to_text().trim_end()),
             }
             for row in plan.usage.rules.iter().filter(|row| row.refs == 0) {

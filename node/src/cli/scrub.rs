@@ -65,8 +65,8 @@ impl Scrub {
                 node: self.member.clone().unwrap_or_default(),
             };
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.scrub(request).await.map_err(admin_client::explain)?;
-            note(&answer.into_inner().message);
+            let response = admin.scrub(request).await.map_err(admin_client::explain)?;
+            note(&response.into_inner().message);
             if self.wait {
                 match self.wait(&before).await? {
                     Some(status) => after = status,

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Longest wait at the exit for blocking work that is left, which may hang on a disk.
-const BLOCKING_WORK_LIMIT: Duration = Duration::from_secs(2);
+const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tasks that a busy thread runs before it polls the sockets again. One that encrypts a turn of a large
 /// transfer takes half a millisecond, so Tokio's default of 61 would delay small requests.
@@ -68,7 +68,7 @@ impl Serve {
         }
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();
-        runtime.shutdown_timeout(BLOCKING_WORK_LIMIT);
+        runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
         // The caller would print the error directly, and wait for a blocked standard error.
         telemetry::finish_log(served.as_ref().err());
         Ok(served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))

@@ -83,9 +83,9 @@ impl Set {
         };
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.settle(request).await;
-            let answer = answer.map_err(admin_client::explain)?;
-            self.output.confirm(&answer.into_inner().message);
+            let response = admin.settle(request).await;
+            let response = response.map_err(admin_client::explain)?;
+            self.output.confirm(&response.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }

@@ -151,8 +151,8 @@ impl Tail {
             errors: self.errors,
             without_probes: !self.probes,
         };
-        let answer = admin_client::connect(node).await?.tail(filter).await;
-        Ok(answer.map_err(admin_client::explain)?.into_inner())
+        let response = admin_client::connect(node).await?.tail(filter).await;
+        Ok(response.map_err(admin_client::explain)?.into_inner())
     }
 
     fn line(&self, node: &str, row: RequestRow) -> String {

@@ -150,8 +150,8 @@ impl Config {
         overrides: impl Iterator<Item = Override>,
     ) -> Result<Self, ConfigError> {
         let (config, mut faults) = read::parse(place, text);
-        let (mut config, refused) = read::apply_overrides(config, overrides);
-        faults.extend(refused);
+        let (mut config, rejected) = read::apply_overrides(config, overrides);
+        faults.extend(rejected);
         let warnings = correct::correct(&mut config, env::home_dir().as_deref()).into_iter();
         let warnings = warnings.map(|(key, message)| Fault::new(place, key, message));
         config.warnings = warnings.collect();

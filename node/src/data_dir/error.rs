@@ -60,7 +60,7 @@ pub enum DataDirError {
     )]
     OtherOwner {
         path: PathBuf,
-        /// The folder to hand over: the other files in it mostly have that owner, too.
+        /// The directory to hand over: the other files in it mostly have that owner, too.
         folder: PathBuf,
         owner: u32,
         user: u32,
@@ -108,14 +108,14 @@ pub(super) fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDi
 
 /// The error for a path of another user; none if it is this one's, or missing.
 pub(super) fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataDirError> {
-    // A file in a folder that only its owner may search cannot be looked at.
+    // A file in a directory that only its owner may search cannot be looked at.
     let is_hidden = |path: &&Path| {
         let error = fs::metadata(path).err().map(|error| error.kind());
         error == Some(io::ErrorKind::PermissionDenied)
     };
     let path = path.ancestors().find(|path| !is_hidden(path))?;
     let owner = fs::metadata(path).ok()?.uid();
-    // What hides the path may be above the folder.
+    // What hides the path may be above the directory.
     let folder = if path.starts_with(folder) {
         folder
     } else {

@@ -31,7 +31,7 @@ static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
 static QUEUE: LogQueue = LogQueue::new();
 
 /// Longest wait for standard error before the process ends.
-const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Log lines that were dropped since the start, because standard error was blocked or failed.
 #[must_use]
@@ -69,9 +69,9 @@ pub(super) fn write_line(text: &str) {
     QUEUE.push(format!("{text}\n").as_bytes());
 }
 
-/// Waits until the queued lines are written, for [`FLUSH_LIMIT`] at most.
+/// Waits until the queued lines are written, for [`FLUSH_TIMEOUT`] at most.
 pub(super) fn flush() {
-    QUEUE.flush(FLUSH_LIMIT);
+    QUEUE.flush(FLUSH_TIMEOUT);
 }
 
 /// The log as configured. The variable `WEIR_LOG` replaces the configured filter.

@@ -39,7 +39,7 @@ use crate::config::TraceConfig;
 const EXPORT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Time for the last spans when the process stops.
-const STOP_LIMIT: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The running export.
 pub(super) struct Traces {
@@ -93,7 +93,7 @@ impl Traces {
 
     pub(super) fn stop(self) {
         // Spans that are not sent in time are lost.
-        let _ = self.provider.shutdown_with_timeout(STOP_LIMIT);
+        let _ = self.provider.shutdown_with_timeout(STOP_TIMEOUT);
     }
 }
 

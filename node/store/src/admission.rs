@@ -159,7 +159,7 @@ impl Admission {
         self.volume.refuse(Some(bytes), why)
     }
 
-    /// Explains a refusal that a larger `store.capacity` would not prevent.
+    /// Explains a rejection that a larger `store.capacity` would not prevent.
     fn disk_is_full(&self, size: &str, DiskSpace { total, free }: DiskSpace) -> String {
         let own = self.volume.used();
         let others = total.saturating_sub(free).saturating_sub(own);

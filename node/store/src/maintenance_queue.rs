@@ -76,13 +76,13 @@ impl MaintenanceQueue {
     /// Has a sealed segment rewritten; blocks until it is gone. On this thread that cannot race
     /// with an eviction or a checkpoint.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
-        let (answer, answered) = oneshot::channel();
+        let (response, answered) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
             if requests.stopped {
                 return Err(closed());
             }
-            requests.rewrites.push((number, answer));
+            requests.rewrites.push((number, response));
             requests.due = true;
             self.changed.notify_one();
         }

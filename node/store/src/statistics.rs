@@ -6,7 +6,7 @@ use weir_core::report::Usage;
 const MINUTES: usize = 60;
 const HOURS: usize = 24;
 /// Shortest time that allows a forecast.
-const LEAST_SECONDS: u64 = 60;
+const MIN_SECONDS: u64 = 60;
 
 /// Counters of written and evicted bytes. Times are store time.
 pub(crate) struct Statistics {
@@ -73,7 +73,7 @@ impl Statistics {
         let evicted = counters.evicted.sum(now);
         let evicted_day = counters.evicted_day.sum(now);
         let seconds = u64::from(now.saturating_sub(counters.opened));
-        let seconds = seconds.clamp(LEAST_SECONDS, 60 * MINUTES as u64);
+        let seconds = seconds.clamp(MIN_SECONDS, 60 * MINUTES as u64);
         let full_in = match high_water.saturating_sub(used) {
             _ if evicted > 0 => Some(0),
             0 => Some(0),

@@ -4,7 +4,7 @@
 //! - The first failed write or sync fences the volume: nothing is written to it
 //!   any more, reads go on. The tempting alternative, to sync again, reports
 //!   success for pages that the kernel has already dropped.
-//! - A lack of space is no fault: it refuses the write that asked for the space.
+//! - A lack of space is no fault: it rejects the write that asked for the space.
 //! - A disk that hangs stalls the volume: writes are rejected until it responds.
 //! - Everything is done in the directory that was opened. If its path leads
 //!   elsewhere one day, the volume is fenced.
@@ -35,8 +35,8 @@ use crate::{
     stall::{StallDetector, WatchedDisk},
 };
 
-/// Age up to which a refused write counts as the state of the volume.
-const REFUSAL: Duration = Duration::from_secs(20);
+/// Age up to which a rejected write counts as the state of the volume.
+const REJECTION_AGE: Duration = Duration::from_secs(20);
 
 /// Volume under a store.
 pub(crate) struct Volume {
@@ -58,7 +58,7 @@ pub(crate) struct Volume {
     short_disk: Mutex<Option<DiskSpace>>,
     /// Bytes written to segments and files, or reserved for writes under way.
     used: AtomicU64,
-    /// The last write that was refused for lack of space. A blocking mutex: held to read
+    /// The last write that was rejected for lack of space. A blocking mutex: held to read
     /// or replace it.
     refused: Mutex<Option<Rejection>>,
     fenced: OnceLock<String>,
@@ -151,13 +151,13 @@ impl Volume {
         self.closed.load(SeqCst)
     }
 
-    /// Refuses writes from here on.
+    /// Rejects writes from here on.
     pub(crate) fn close(&self) {
         self.closed.store(true, SeqCst);
     }
 
     /// Turns the I/O error of a write into an [`Error`]. A lack of space, or of
-    /// file handles, refuses this write only; anything else fences the volume for
+    /// file handles, rejects this write only; anything else fences the volume for
     /// good.
     pub(crate) fn failed(&self, doing: &str, error: &io::Error) -> Error {
         if is_process_limit(error) {
@@ -171,7 +171,7 @@ impl Volume {
         self.fence(doing, error)
     }
 
-    /// Refuses a write for lack of space and remembers it for the status report.
+    /// Rejects a write for lack of space and remembers it for the status report.
     /// `bytes` is the space it asked for, if that is known.
     pub(crate) fn refuse(&self, bytes: Option<u64>, why: String) -> Error {
         let refusal = Rejection {
@@ -183,22 +183,22 @@ impl Volume {
         Error::Exhausted(why)
     }
 
-    /// Lets a refusal that is shown now last its time, whatever space there is meanwhile.
-    pub(crate) fn go_on_refusing(&self) {
+    /// Lets a rejection that is shown now last its time, whatever space there is meanwhile.
+    pub(crate) fn keep_rejecting(&self) {
         let mut refused = self.refused.lock();
         if let Some(bytes) = refused.as_mut().and_then(|refusal| refusal.bytes.as_mut()) {
             *bytes = u64::MAX;
         }
     }
 
-    /// Reason why writes are refused now: one was refused a moment ago, and there
+    /// Reason why writes are rejected now: one was rejected a moment ago, and there
     /// is still no space for it.
     pub(crate) fn refuses(&self) -> Option<String> {
         let refused = self.refused.lock();
         let refusal = refused.as_ref()?;
         let has_space = |bytes| self.used().saturating_add(bytes) <= self.limit();
         let refuses = !refusal.bytes.is_some_and(has_space);
-        (refusal.at.elapsed() < REFUSAL && refuses).then(|| refusal.why.clone())
+        (refusal.at.elapsed() < REJECTION_AGE && refuses).then(|| refusal.why.clone())
     }
 
     /// Forgets that the disk was full: it has taken a new file with all its bytes.

@@ -143,8 +143,8 @@ async fn a_result_whose_directory_is_absent_is_refused() {
         }),
         ..UpdateActionResultRequest::default()
     };
-    let refused = client(&server).update_action_result(request).await;
-    assert_eq!(code(refused), Code::FailedPrecondition);
+    let rejected = client(&server).update_action_result(request).await;
+    assert_eq!(code(rejected), Code::FailedPrecondition);
 }
 
 #[tokio::test]
@@ -180,8 +180,8 @@ async fn inline_contents_can_be_read_by_their_digests() {
         action_result: Some(result),
         ..UpdateActionResultRequest::default()
     };
-    let refused = client(&server).update_action_result(mismatch).await;
-    assert_eq!(code(refused), Code::InvalidArgument);
+    let rejected = client(&server).update_action_result(mismatch).await;
+    assert_eq!(code(rejected), Code::InvalidArgument);
 }
 
 /// Else one blob could be in an answer any number of times.
@@ -212,8 +212,8 @@ async fn an_update_without_a_result_is_no_empty_result() {
         action_digest: Some(wire(action)),
         ..UpdateActionResultRequest::default()
     };
-    let refused = client(&server).update_action_result(request).await;
-    assert_eq!(code(refused), Code::InvalidArgument);
+    let rejected = client(&server).update_action_result(request).await;
+    assert_eq!(code(rejected), Code::InvalidArgument);
     let found = client(&server).get_action_result(asked(action)).await;
     assert_eq!(code(found), Code::NotFound);
     update(&server, action, &ActionResult::default()).await;

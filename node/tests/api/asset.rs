@@ -178,34 +178,34 @@ async fn what_was_pushed_is_found_under_each_uri() {
     );
 }
 
-/// BuildStream skips an upload that is refused for want of room, pushes the ref
+/// BuildStream skips an upload that is rejected for want of room, pushes the ref
 /// all the same, and ends the build if that fails.
 #[tokio::test]
 async fn a_push_of_what_was_refused_is_answered_and_not_kept() {
     let server = Server::start().await;
     let held = server.put(sample(1, 1_000)).await;
-    let refused = Digest::of(&sample(2, 1_000));
+    let rejected = Digest::of(&sample(2, 1_000));
     let with_references = |digest| PushBlobRequest {
         references_blobs: vec![wire(held)],
         ..push(&["strong"], digest)
     };
-    for request in [push(&["strong"], refused), with_references(refused)] {
+    for request in [push(&["strong"], rejected), with_references(rejected)] {
         // While there is room it was the client that forgot to upload.
         server.store.inner.set_limit(None);
         let status = pusher(&server).push_blob(request.clone()).await;
         assert_eq!(code(status), Code::NotFound);
         server.store.inner.set_limit(Some(1_000));
-        let answer = pusher(&server).push_blob(request).await.unwrap();
-        assert!(answer.metadata().contains_key("weir-not-kept"));
+        let response = pusher(&server).push_blob(request).await.unwrap();
+        assert!(response.metadata().contains_key("weir-not-kept"));
         assert_eq!(code(fetch(&server, &["strong"]).await), Code::NotFound);
     }
     // What needs no room is kept.
-    let answer = pusher(&server).push_blob(push(&["strong"], held)).await;
-    assert!(!answer.unwrap().metadata().contains_key("weir-not-kept"));
+    let response = pusher(&server).push_blob(push(&["strong"], held)).await;
+    assert!(!response.unwrap().metadata().contains_key("weir-not-kept"));
     fetch(&server, &["strong"]).await.unwrap();
 }
 
-/// After a large blob was refused, BuildStream does not even upload the small one that it pushes.
+/// After a large blob was rejected, BuildStream does not even upload the small one that it pushes.
 #[tokio::test]
 async fn a_push_of_what_would_fit_is_answered_while_a_node_refuses_uploads() {
     let server = Server::start().await;
@@ -213,11 +213,11 @@ async fn a_push_of_what_would_fit_is_answered_while_a_node_refuses_uploads() {
         .is_refusing
         .store(true, std::sync::atomic::Ordering::Relaxed);
     let skipped = Digest::of(&sample(2, 600));
-    let answer = pusher(&server).push_blob(push(&["a"], skipped)).await;
-    assert!(answer.unwrap().metadata().contains_key("weir-not-kept"));
+    let response = pusher(&server).push_blob(push(&["a"], skipped)).await;
+    assert!(response.unwrap().metadata().contains_key("weir-not-kept"));
     let held = server.put(sample(1, 600)).await;
-    let answer = pusher(&server).push_blob(push(&["a"], held)).await;
-    assert!(!answer.unwrap().metadata().contains_key("weir-not-kept"));
+    let response = pusher(&server).push_blob(push(&["a"], held)).await;
+    assert!(!response.unwrap().metadata().contains_key("weir-not-kept"));
 }
 
 #[tokio::test]

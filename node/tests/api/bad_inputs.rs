@@ -33,7 +33,7 @@ pub(crate) async fn server() -> Server {
     Server::with(config, Settings::default()).await
 }
 
-/// Runs calls that must be refused with one code and leave nothing behind.
+/// Runs calls that must be rejected with one code and leave nothing behind.
 pub(crate) async fn check<C, F>(server: &Server, cases: Vec<(&str, C)>, expected: Code, call: F)
 where
     F: AsyncFn(C) -> Result<(), Status>,
@@ -412,6 +412,6 @@ async fn a_second_message_in_a_unary_call() {
     let codec = ProstCodec::<_, reapi::FindMissingBlobsResponse>::default();
     let mut client = Grpc::new(server.channel.clone());
     client.ready().await.unwrap();
-    let answer = client.client_streaming(request, path.parse().unwrap(), codec);
-    assert_eq!(code(answer.await), Code::InvalidArgument);
+    let response = client.client_streaming(request, path.parse().unwrap(), codec);
+    assert_eq!(code(response.await), Code::InvalidArgument);
 }

@@ -49,8 +49,8 @@ pub(crate) fn messages(
 }
 
 pub(crate) async fn write(server: &Server, messages: Vec<WriteRequest>) -> Result<i64, Status> {
-    let answer = client(server).write(tokio_stream::iter(messages)).await?;
-    Ok(answer.into_inner().committed_size)
+    let response = client(server).write(tokio_stream::iter(messages)).await?;
+    Ok(response.into_inner().committed_size)
 }
 
 pub(crate) async fn read(
@@ -66,9 +66,9 @@ pub(crate) async fn read(
     };
     let mut stream = client(server).read(request).await?.into_inner();
     let mut all = Vec::new();
-    while let Some(answer) = stream.message().await? {
-        assert!(answer.data.len() <= 2 << 20);
-        all.extend_from_slice(&answer.data);
+    while let Some(response) = stream.message().await? {
+        assert!(response.data.len() <= 2 << 20);
+        all.extend_from_slice(&response.data);
     }
     Ok(all)
 }
@@ -77,12 +77,12 @@ pub(crate) async fn status(server: &Server, name: &str) -> (i64, bool) {
     let request = QueryWriteStatusRequest {
         resource_name: name.into(),
     };
-    let answer = client(server)
+    let response = client(server)
         .query_write_status(request)
         .await
         .unwrap()
         .into_inner();
-    (answer.committed_size, answer.complete)
+    (response.committed_size, response.complete)
 }
 
 #[tokio::test]
@@ -169,11 +169,11 @@ async fn a_present_blob_is_answered_before_it_is_sent() {
         .send(message(&upload_name(digest), 0, bytes.slice(..10), false))
         .await
         .unwrap();
-    let answer = client(&server)
+    let response = client(&server)
         .write(ReceiverStream::new(receiver))
         .await
         .unwrap();
-    assert_eq!(answer.into_inner().committed_size, 3_000_000);
+    assert_eq!(response.into_inner().committed_size, 3_000_000);
     drop(sender);
 }
 
@@ -192,11 +192,11 @@ async fn a_client_may_be_read_to_its_end_before_the_early_answer() {
             sender.send(message).await.expect("the server reads on");
         }
     });
-    let answer = client(&server)
+    let response = client(&server)
         .write(ReceiverStream::new(receiver))
         .await
         .unwrap();
-    assert_eq!(answer.into_inner().committed_size, 3_000_000);
+    assert_eq!(response.into_inner().committed_size, 3_000_000);
     sending.await.unwrap();
 }
 

@@ -41,13 +41,13 @@ async fn a_call_counts_for_its_caller_until_its_answer_has_ended() {
     let mut downloads = Vec::new();
     for caller in [Some("Bearer one"), Some("Bearer two"), None] {
         downloads.extend([read(caller).await.unwrap(), read(caller).await.unwrap()]);
-        let refused = read(caller).await.unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted);
+        let rejected = read(caller).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::ResourceExhausted);
         assert!(
-            refused.message().contains("api.calls_per_caller"),
-            "{refused}"
+            rejected.message().contains("api.calls_per_caller"),
+            "{rejected}"
         );
-        assert!(!refused.details().is_empty(), "no time to try again");
+        assert!(!rejected.details().is_empty(), "no time to try again");
     }
     let by_http = || server.http(Request::get("/").header(AUTHORIZATION, "Bearer one"), "");
     assert_eq!(by_http().await.status(), 503);

@@ -25,13 +25,13 @@ fn upload(digest: Digest, data: Bytes) -> Request {
 async fn capabilities_are_those_of_a_cache() {
     let server = Server::start().await;
     let mut client = CapabilitiesClient::new(server.channel.clone());
-    let answer = client.get_capabilities(weir_proto::reapi::GetCapabilitiesRequest::default());
-    let answer = answer.await.unwrap().into_inner();
-    let low = answer.low_api_version.unwrap();
+    let response = client.get_capabilities(weir_proto::reapi::GetCapabilitiesRequest::default());
+    let response = response.await.unwrap().into_inner();
+    let low = response.low_api_version.unwrap();
     assert_eq!((low.major, low.minor), (2, 0));
-    assert_eq!(answer.high_api_version.unwrap().major, 2);
-    assert_eq!(answer.execution_capabilities, None);
-    let cache = answer.cache_capabilities.unwrap();
+    assert_eq!(response.high_api_version.unwrap().major, 2);
+    assert_eq!(response.execution_capabilities, None);
+    let cache = response.cache_capabilities.unwrap();
     assert_eq!(cache.digest_functions, [1, 9]);
     assert!((1..4 << 20).contains(&cache.max_batch_total_size_bytes));
     assert_eq!(cache.max_cas_blob_size_bytes, 64 << 30);
@@ -46,7 +46,7 @@ async fn find_missing_names_the_absent_each_time_it_is_asked() {
     let present = server.put(sample(1, 100)).await;
     let absent = Digest::of(b"absent");
     let asked = [absent, present, Digest::EMPTY, absent, present];
-    let answer = client(&server)
+    let response = client(&server)
         .find_missing_blobs(FindMissingBlobsRequest {
             instance_name: "main/x86".into(),
             blob_digests: asked.map(wire).to_vec(),
@@ -55,7 +55,7 @@ async fn find_missing_names_the_absent_each_time_it_is_asked() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(answer.missing_blob_digests, [wire(absent), wire(absent)]);
+    assert_eq!(response.missing_blob_digests, [wire(absent), wire(absent)]);
     let mut client = client(&server);
     let nothing = client.find_missing_blobs(FindMissingBlobsRequest::default());
     assert!(
@@ -78,8 +78,8 @@ async fn find_missing_takes_more_than_the_usual_message() {
         blob_digests: absent.clone(),
         ..Default::default()
     };
-    let answer = client(&server).find_missing_blobs(request).await.unwrap();
-    assert!(answer.into_inner().missing_blob_digests == absent);
+    let response = client(&server).find_missing_blobs(request).await.unwrap();
+    assert!(response.into_inner().missing_blob_digests == absent);
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn batches_are_stored_and_read_blob_by_blob() {
         let bytes = sample(seed, size);
         let good = Digest::of(&bytes);
         let bad = Digest::of(&sample(seed + 100, size.max(1)));
-        let answer = client(&server)
+        let response = client(&server)
             .batch_update_blobs(BatchUpdateBlobsRequest {
                 requests: vec![
                     upload(bad, bytes.clone()),
@@ -107,34 +107,34 @@ async fn batches_are_stored_and_read_blob_by_blob() {
             .await
             .unwrap()
             .into_inner();
-        let codes: Vec<_> = answer
+        let codes: Vec<_> = response
             .responses
             .iter()
             .map(|r| r.status.clone().unwrap().code)
             .collect();
         assert_eq!(codes, [3, 0, 3, 3], "{size} bytes");
-        assert_eq!(answer.responses[1].digest, Some(wire(good)));
+        assert_eq!(response.responses[1].digest, Some(wire(good)));
 
         let mut reader = client(&server);
-        let answer = reader.batch_read_blobs(BatchReadBlobsRequest {
+        let response = reader.batch_read_blobs(BatchReadBlobsRequest {
             digests: vec![wire(bad), wire(good), Default::default()],
             ..Default::default()
         });
-        let answer = match answer.await {
-            Ok(answer) => answer.into_inner(),
+        let response = match response.await {
+            Ok(response) => response.into_inner(),
             Err(status) => {
                 // Asked for twice 3 MiB.
                 assert_eq!((size, status.code()), (3 << 20, Code::InvalidArgument));
                 continue;
             }
         };
-        let codes: Vec<_> = answer
+        let codes: Vec<_> = response
             .responses
             .iter()
             .map(|r| r.status.clone().unwrap().code)
             .collect();
         assert_eq!(codes, [5, 0, 3], "{size} bytes");
-        assert!(answer.responses[1].data == bytes);
+        assert!(response.responses[1].data == bytes);
     }
     let stored = server.store.inner.digests();
     assert_eq!(stored.len(), sizes.len() - 1);
@@ -144,10 +144,10 @@ async fn batches_are_stored_and_read_blob_by_blob() {
 async fn empty_batches_are_how_old_clients_probe() {
     let server = Server::start().await;
     let mut client = client(&server);
-    let answer = client.batch_read_blobs(BatchReadBlobsRequest::default());
-    assert!(answer.await.unwrap().into_inner().responses.is_empty());
-    let answer = client.batch_update_blobs(BatchUpdateBlobsRequest::default());
-    assert!(answer.await.unwrap().into_inner().responses.is_empty());
+    let response = client.batch_read_blobs(BatchReadBlobsRequest::default());
+    assert!(response.await.unwrap().into_inner().responses.is_empty());
+    let response = client.batch_update_blobs(BatchUpdateBlobsRequest::default());
+    assert!(response.await.unwrap().into_inner().responses.is_empty());
 }
 
 #[tokio::test]
@@ -161,14 +161,14 @@ async fn many_tiny_blobs_fit_into_a_response_of_4_mib() {
         ..Default::default()
     };
     for (digest, expected) in [(blob, 0), (absent, Code::NotFound as i32)] {
-        let answer = plain.batch_read_blobs(request(digest, 26_000)).await;
-        let responses = answer.unwrap().into_inner().responses;
+        let response = plain.batch_read_blobs(request(digest, 26_000)).await;
+        let responses = response.unwrap().into_inner().responses;
         assert_eq!(responses.len(), 26_000);
         let codes = responses.into_iter().map(|r| r.status.unwrap().code);
         assert!(codes.into_iter().all(|code| code == expected));
     }
-    let refused = plain.batch_read_blobs(request(blob, 60_000)).await;
-    assert_eq!(code(refused), Code::InvalidArgument);
+    let rejected = plain.batch_read_blobs(request(blob, 60_000)).await;
+    assert_eq!(code(rejected), Code::InvalidArgument);
 }
 
 /// The status of each blob when one of `size` bytes is read as often as `total` bytes allow.
@@ -178,8 +178,8 @@ async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
         digests: vec![wire(blob); total / size],
         ..Default::default()
     };
-    let answer = client(server).batch_read_blobs(request).await;
-    let responses = answer.unwrap().into_inner().responses;
+    let response = client(server).batch_read_blobs(request).await;
+    let responses = response.unwrap().into_inner().responses;
     assert_eq!(responses.len(), total / size);
     let codes = responses.into_iter().map(|r| r.status.unwrap().code);
     codes.collect()
@@ -224,12 +224,12 @@ async fn too_few_nodes_is_unavailable() {
         requests: vec![upload(digest, bytes)],
         ..Default::default()
     };
-    let answer = client(&server)
+    let response = client(&server)
         .batch_update_blobs(request)
         .await
         .unwrap()
         .into_inner();
-    let status = answer.responses[0].status.clone().unwrap();
+    let status = response.responses[0].status.clone().unwrap();
     assert_eq!(status.code, Code::Unavailable as i32);
     assert!(
         status.message.contains("node 0000000000000007"),
@@ -248,8 +248,8 @@ async fn the_refusal_of_many_tiny_blobs_is_no_more_than_clients_take() {
         ..Default::default()
     };
     let mut plain = Client::new(server.channel.clone());
-    let answer = plain.batch_update_blobs(request).await;
-    let responses = answer.unwrap().into_inner().responses;
+    let response = plain.batch_update_blobs(request).await;
+    let responses = response.unwrap().into_inner().responses;
     let mut codes = responses.into_iter().map(|r| r.status.unwrap().code);
     assert!(codes.all(|code| code == Code::Unavailable as i32));
 }

@@ -1,4 +1,4 @@
-//! Refs and their closures: a ref is refused, hidden or shown as a whole.
+//! Refs and their closures: a ref is rejected, hidden or shown as a whole.
 
 use bytes::Bytes;
 use prost::Message;
@@ -28,23 +28,29 @@ use crate::{
 async fn a_push_whose_blob_is_absent_is_refused_by_name() {
     let server = Server::start().await;
     let absent = Digest::of(b"absent");
-    let refused = pusher(&server)
+    let rejected = pusher(&server)
         .push_blob(push(&["x"], absent))
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
-    assert!(refused.message().contains(&absent.to_string()), "{refused}");
-    let refused = pusher(&server)
+    assert_eq!(rejected.code(), Code::NotFound);
+    assert!(
+        rejected.message().contains(&absent.to_string()),
+        "{rejected}"
+    );
+    let rejected = pusher(&server)
         .push_directory(push_directory(&["x"], absent))
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
-    assert!(refused.message().contains(&absent.to_string()), "{refused}");
+    assert_eq!(rejected.code(), Code::NotFound);
+    assert!(
+        rejected.message().contains(&absent.to_string()),
+        "{rejected}"
+    );
     let no_directory = server.put(Bytes::from_static(b"#!/bin/sh")).await;
-    let refused = pusher(&server)
+    let rejected = pusher(&server)
         .push_directory(push_directory(&["x"], no_directory))
         .await;
-    assert_eq!(code(refused), Code::InvalidArgument);
+    assert_eq!(code(rejected), Code::InvalidArgument);
     assert_eq!(code(fetch(&server, &["x"]).await), Code::NotFound);
     assert!(server.store.inner.digests() == [no_directory]);
 }
@@ -253,11 +259,11 @@ async fn closures_are_bounded() {
         deep = server.put(directory(&[], &[deep])).await;
     }
     for digest in [wide, deep] {
-        let refused = pusher(&server)
+        let rejected = pusher(&server)
             .push_directory(push_directory(&["x"], digest))
             .await
             .unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        assert!(refused.message().contains("api.closure_"), "{refused}");
+        assert_eq!(rejected.code(), Code::InvalidArgument);
+        assert!(rejected.message().contains("api.closure_"), "{rejected}");
     }
 }

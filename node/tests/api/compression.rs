@@ -131,8 +131,8 @@ async fn an_offset_counts_uncompressed_bytes() {
         (-1, 0, Code::OutOfRange),
         (0, 5, Code::InvalidArgument),
     ] {
-        let refused = read(&server, &name, offset, limit).await;
-        assert_eq!(code(refused), expected);
+        let rejected = read(&server, &name, offset, limit).await;
+        assert_eq!(code(rejected), expected);
     }
     let absent = read_compressed(&server, Digest::of(b"absent"), 0).await;
     assert_eq!(code(absent), Code::NotFound);
@@ -178,8 +178,8 @@ async fn what_does_not_fit_the_digest_is_refused() {
         ),
         ("gzip", Bytes::from_static(b"\x1f\x8b\x08\0\0\0\0\0\0\x03")),
     ] {
-        let refused = upload(&server, digest, &input, 1 << 20).await;
-        assert_eq!(code(refused), Code::InvalidArgument, "{what}");
+        let rejected = upload(&server, digest, &input, 1 << 20).await;
+        assert_eq!(code(rejected), Code::InvalidArgument, "{what}");
         assert_untouched(&server).await;
     }
     assert!(upload(&server, digest, &good, 1 << 20).await.is_ok());
@@ -192,8 +192,8 @@ async fn a_frame_that_is_cut_anywhere_is_refused() {
     let digest = Digest::of(&bytes);
     let input = compress(&bytes);
     for end in 0..input.len() {
-        let refused = upload(&server, digest, &input.slice(..end), 200).await;
-        assert_eq!(code(refused), Code::InvalidArgument, "{end}");
+        let rejected = upload(&server, digest, &input.slice(..end), 200).await;
+        assert_eq!(code(rejected), Code::InvalidArgument, "{end}");
     }
     assert_untouched(&server).await;
 }
@@ -269,8 +269,8 @@ async fn batches_have_compressed_blobs_among_others() {
         requests,
         ..Default::default()
     };
-    let answer = cas(&server).batch_update_blobs(request).await.unwrap();
-    let answers = answer.into_inner().responses.into_iter();
+    let response = cas(&server).batch_update_blobs(request).await.unwrap();
+    let answers = response.into_inner().responses.into_iter();
     let codes: Vec<_> = answers.map(|it| it.status.unwrap().code).collect();
     assert_eq!(codes, [0, 0, 0, 0, 3, 3, 3, 3, 3]);
 
@@ -282,16 +282,16 @@ async fn batches_have_compressed_blobs_among_others() {
             acceptable_compressors: acceptable.clone(),
             ..Default::default()
         };
-        let answer = cas(&server).batch_read_blobs(request).await.unwrap();
-        let mut answers = answer.into_inner().responses;
+        let response = cas(&server).batch_read_blobs(request).await.unwrap();
+        let mut answers = response.into_inner().responses;
         assert_eq!(answers.remove(1).status.unwrap().code, 5);
-        for (answer, blob) in answers.into_iter().zip(&blobs) {
+        for (response, blob) in answers.into_iter().zip(&blobs) {
             // The smallest does not become smaller.
             let is_compressed = acceptable.contains(&ZSTD) && blob.len() > 20;
-            assert_eq!(answer.compressor, i32::from(is_compressed) * ZSTD);
+            assert_eq!(response.compressor, i32::from(is_compressed) * ZSTD);
             let data = match is_compressed {
-                true => zstd::decode_all(&*answer.data).unwrap().into(),
-                false => answer.data,
+                true => zstd::decode_all(&*response.data).unwrap().into(),
+                false => response.data,
             };
             assert!(data == *blob);
         }
@@ -314,8 +314,8 @@ async fn a_batch_that_grows_over_the_limit_is_refused() {
         ],
         ..Default::default()
     };
-    let refused = cas(&server).batch_update_blobs(request(2)).await;
-    assert_eq!(code(refused), Code::InvalidArgument);
+    let rejected = cas(&server).batch_update_blobs(request(2)).await;
+    assert_eq!(code(rejected), Code::InvalidArgument);
     assert_untouched(&server).await;
     let stored = cas(&server).batch_update_blobs(request(1)).await.unwrap();
     assert_eq!(
@@ -338,8 +338,8 @@ async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
         };
         let server = Server::with(config, Settings::default()).await;
         let mut client = CapabilitiesClient::new(server.channel.clone());
-        let answer = client.get_capabilities(GetCapabilitiesRequest::default());
-        let cache = answer.await.unwrap().into_inner().cache_capabilities;
+        let response = client.get_capabilities(GetCapabilitiesRequest::default());
+        let cache = response.await.unwrap().into_inner().cache_capabilities;
         let cache = cache.unwrap();
         let expected = if is_on { vec![ZSTD] } else { vec![] };
         assert_eq!(cache.supported_compressors, expected);
@@ -356,11 +356,11 @@ async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
             acceptable_compressors: vec![ZSTD],
             ..Default::default()
         };
-        let answer = cas(&server).batch_read_blobs(request).await.unwrap();
-        let answer = answer.into_inner().responses.remove(0);
-        assert_eq!(answer.compressor, i32::from(is_on) * ZSTD);
+        let response = cas(&server).batch_read_blobs(request).await.unwrap();
+        let response = response.into_inner().responses.remove(0);
+        assert_eq!(response.compressor, i32::from(is_on) * ZSTD);
         let get = Request::get(format!("/cas/{}", digest.hash_hex()));
-        let answer = server.http(get.header("accept-encoding", "zstd"), "").await;
-        assert_eq!(answer.headers().contains_key("content-encoding"), is_on);
+        let response = server.http(get.header("accept-encoding", "zstd"), "").await;
+        assert_eq!(response.headers().contains_key("content-encoding"), is_on);
     }
 }

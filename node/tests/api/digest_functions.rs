@@ -60,9 +60,14 @@ async fn upload(server: &Server, function: i32, digest: Digest, data: &[u8]) -> 
         ..Default::default()
     };
     let mut client = Cas::new(server.channel.clone());
-    let answer = client.batch_update_blobs(request).await.unwrap();
-    let answer = answer.into_inner();
-    Code::from(answer.responses[0].status.as_ref().map_or(0, |it| it.code))
+    let response = client.batch_update_blobs(request).await.unwrap();
+    let response = response.into_inner();
+    Code::from(
+        response.responses[0]
+            .status
+            .as_ref()
+            .map_or(0, |it| it.code),
+    )
 }
 
 #[tokio::test]

@@ -21,8 +21,8 @@ async fn every_service_is_serving() {
         let request = HealthCheckRequest {
             service: service.into(),
         };
-        let answer = health.check(request).await.unwrap().into_inner();
-        assert_eq!(answer.status, 1, "{service}");
+        let response = health.check(request).await.unwrap().into_inner();
+        assert_eq!(response.status, 1, "{service}");
     }
 }
 
@@ -32,17 +32,17 @@ pub(crate) async fn ask(server: &Server, request: MessageRequest) -> MessageResp
         host: String::new(),
         message_request: Some(request),
     };
-    let answers = client
+    let responses = client
         .server_reflection_info(tokio_stream::iter([request]))
         .await;
-    let answer = answers
+    let response = responses
         .unwrap()
         .into_inner()
         .message()
         .await
         .unwrap()
         .unwrap();
-    answer.message_response.unwrap()
+    response.message_response.unwrap()
 }
 
 #[tokio::test]
@@ -91,10 +91,10 @@ async fn services_between_nodes_are_not_here() {
         grpc.ready().await.unwrap();
         let codec = tonic_prost::ProstCodec::<GetActionResultRequest, ActionResult>::default();
         let request = tonic::Request::new(GetActionResultRequest::default());
-        let refused = grpc
+        let rejected = grpc
             .unary(request, path.parse().unwrap(), codec)
             .await
             .unwrap_err();
-        assert_eq!(refused.code(), Code::Unimplemented, "{path}");
+        assert_eq!(rejected.code(), Code::Unimplemented, "{path}");
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     support::sample,
 };
 
-/// Instance names that must be refused everywhere.
+/// Instance names that must be rejected everywhere.
 fn hostile_instances() -> Vec<String> {
     let mut names = Vec::new();
     let reserved = [
@@ -100,9 +100,9 @@ async fn hostile_names() {
             .map(|name| ("instance", name.clone()))
             .collect()
     };
-    let refused = Code::InvalidArgument;
+    let rejected = Code::InvalidArgument;
     let cas = Cas::new(server.channel.clone());
-    check(&server, cases(), refused, async |instance_name| {
+    check(&server, cases(), rejected, async |instance_name| {
         let request = GetCapabilitiesRequest { instance_name };
         CapabilitiesClient::new(server.channel.clone())
             .get_capabilities(request)
@@ -110,7 +110,7 @@ async fn hostile_names() {
             .map(drop)
     })
     .await;
-    check(&server, cases(), refused, async |instance_name| {
+    check(&server, cases(), rejected, async |instance_name| {
         let request = FindMissingBlobsRequest {
             instance_name,
             ..Default::default()
@@ -118,7 +118,7 @@ async fn hostile_names() {
         cas.clone().find_missing_blobs(request).await.map(drop)
     })
     .await;
-    check(&server, cases(), refused, async |instance_name| {
+    check(&server, cases(), rejected, async |instance_name| {
         let request = FetchBlobRequest {
             instance_name,
             uris: vec!["urn:x".into()],
@@ -141,17 +141,17 @@ async fn hostile_names() {
         resources.push(("read", format!("{name}/blobs/x/{digest}")));
     }
     assert!(resources.len() >= 300, "{}", resources.len());
-    check(&server, resources.clone(), refused, async |name| {
+    check(&server, resources.clone(), rejected, async |name| {
         read(&server, &name, 0, 0).await.map(drop)
     })
     .await;
-    check(&server, resources.clone(), refused, async |name| {
+    check(&server, resources.clone(), rejected, async |name| {
         write(&server, vec![message(&name, 0, bytes.clone(), true)])
             .await
             .map(drop)
     })
     .await;
-    check(&server, resources, refused, async |resource_name| {
+    check(&server, resources, rejected, async |resource_name| {
         let request = QueryWriteStatusRequest { resource_name };
         client(&server).query_write_status(request).await.map(drop)
     })

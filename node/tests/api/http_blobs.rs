@@ -1,5 +1,5 @@
 //! Protects: blobs over HTTP are those of gRPC, come with all headers that clients and caches
-//! need, and every refusal has its status and says why.
+//! need, and every rejection has its status and says why.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -75,9 +75,9 @@ async fn blobs_go_in_and_out_by_either_protocol() {
         assert!(*got.body() == bytes, "{length} bytes");
         let head = server.http(Request::head(&path), "").await;
         assert_eq!(head.status(), 200);
-        for answer in [&got, &head] {
-            assert_eq!(header(answer, "content-length"), length.to_string());
-            assert_eq!(header(answer, "transfer-encoding"), "");
+        for response in [&got, &head] {
+            assert_eq!(header(response, "content-length"), length.to_string());
+            assert_eq!(header(response, "transfer-encoding"), "");
         }
     }
     assert_eq!(server.store.live_uploads(), 0);
@@ -105,31 +105,37 @@ async fn parts_and_caches_get_what_they_ask_for() {
         ("pages=1-2", None),
     ] {
         let request = Request::get(&path).header("range", range);
-        let answer = server.http(request, "").await;
+        let response = server.http(request, "").await;
         match part {
-            None => assert!(answer.status() == 200 && *answer.body() == bytes, "{range}"),
+            None => assert!(
+                response.status() == 200 && *response.body() == bytes,
+                "{range}"
+            ),
             Some(part) => {
-                assert_eq!(answer.status(), 206, "{range}");
+                assert_eq!(response.status(), 206, "{range}");
                 let told = format!("bytes {}-{}/{size}", part.start, part.end - 1);
-                assert_eq!(header(&answer, "content-range"), told);
-                assert!(answer.body()[..] == bytes[part], "{range}");
+                assert_eq!(header(&response, "content-range"), told);
+                assert!(response.body()[..] == bytes[part], "{range}");
             }
         }
     }
     let beyond = Request::get(&path).header("range", format!("bytes={size}-"));
-    let refused = server.http(beyond, "").await;
-    assert_eq!(refusal(&refused), 416);
-    assert_eq!(header(&refused, "content-range"), format!("bytes */{size}"));
+    let rejected = server.http(beyond, "").await;
+    assert_eq!(refusal(&rejected), 416);
+    assert_eq!(
+        header(&rejected, "content-range"),
+        format!("bytes */{size}")
+    );
 
-    let answer = server.http(Request::get(&path), "").await;
-    assert_eq!(header(&answer, "etag"), tag);
+    let response = server.http(Request::get(&path), "").await;
+    assert_eq!(header(&response, "etag"), tag);
     let kept = "public, max-age=31536000, immutable";
-    assert_eq!(header(&answer, "cache-control"), kept);
+    assert_eq!(header(&response, "cache-control"), kept);
     for (known, status) in [(&*tag, 304), ("*", 304), ("\"other\"", 200)] {
         let request = Request::get(&path).header("if-none-match", known);
-        let answer = server.http(request, "").await;
-        assert_eq!(answer.status(), status, "{known}");
-        assert_eq!(answer.body().is_empty(), status == 304);
+        let response = server.http(request, "").await;
+        assert_eq!(response.status(), status, "{known}");
+        assert_eq!(response.body().is_empty(), status == 304);
     }
     let other = Request::get(&path).header("range", "bytes=0-0");
     let other = server.http(other.header("if-range", "\"other\""), "").await;
@@ -156,18 +162,18 @@ async fn blobs_are_sent_and_taken_compressed() {
         ] {
             // The empty blob is there, whatever is sent.
             let is_there = size == 0 && expected == 400;
-            let answer = server.http(request, body.clone()).await;
+            let response = server.http(request, body.clone()).await;
             let expected = if is_there { 200 } else { expected };
-            assert_eq!(answer.status(), expected, "{size} {answer:?}");
+            assert_eq!(response.status(), expected, "{size} {response:?}");
         }
         let get = || Request::get(&path).header("accept-encoding", "gzip, zstd");
-        let answer = server.http(get(), "").await;
-        assert_eq!(header(&answer, "content-encoding"), "zstd");
-        assert_eq!(header(&answer, "vary"), "accept-encoding");
-        assert_eq!(header(&answer, "content-length"), "");
+        let response = server.http(get(), "").await;
+        assert_eq!(header(&response, "content-encoding"), "zstd");
+        assert_eq!(header(&response, "vary"), "accept-encoding");
+        assert_eq!(header(&response, "content-length"), "");
         let tag = format!("W/\"{}\"", digest.hash_hex());
-        assert_eq!(header(&answer, "etag"), tag);
-        assert!(zstd::decode_all(&**answer.body()).unwrap() == bytes);
+        assert_eq!(header(&response, "etag"), tag);
+        assert!(zstd::decode_all(&**response.body()).unwrap() == bytes);
         let known = server.http(get().header("if-none-match", tag), "").await;
         assert_eq!(known.status(), 304);
         let plain = server.http(Request::get(&path), "").await;
@@ -203,9 +209,9 @@ async fn what_cannot_be_stored_is_refused_with_the_reason() {
     server.store.inner.set_limit(None);
     server.store.lose_quorum(true);
     for request in [Request::put(&path), Request::get(&path)] {
-        let refused = server.http(request, bytes.clone()).await;
-        assert_eq!(refusal(&refused), 503);
-        assert_eq!(header(&refused, "retry-after"), "1");
+        let rejected = server.http(request, bytes.clone()).await;
+        assert_eq!(refusal(&rejected), 503);
+        assert_eq!(header(&rejected, "retry-after"), "1");
     }
     server.store.lose_quorum(false);
     assert_eq!(server.store.inner.digests(), []);
@@ -220,8 +226,8 @@ async fn a_client_that_asks_first_sends_nothing_in_vain() {
     let body = StreamBody::new(tokio_stream::pending::<Result<Frame<Bytes>, Infallible>>());
     let request = Request::put("/blobs/cas/0").header(EXPECT, "100-continue");
     let request = request.header("content-length", 1_000).body(body).unwrap();
-    let answer = tokio::time::timeout(Duration::from_secs(10), server.send(request));
-    assert_eq!(refusal(&answer.await.unwrap()), 400);
+    let response = tokio::time::timeout(Duration::from_secs(10), server.send(request));
+    assert_eq!(refusal(&response.await.unwrap()), 400);
 }
 
 #[tokio::test]
@@ -250,7 +256,7 @@ async fn other_requests_are_told_what_there_is() {
     let hash = Digest::of(b"").hash_hex();
     let cas = format!("/cas/{hash}");
     let request = |method: Method, path: &str| Request::builder().method(method).uri(path);
-    let refused: [(Builder, u16, &str); 8] = [
+    let rejected: [(Builder, u16, &str); 8] = [
         (request(Method::POST, &cas), 405, "GET, HEAD, PUT"),
         (request(Method::DELETE, &cas), 405, "GET, HEAD, PUT"),
         (request(Method::PUT, "/status"), 405, "GET, HEAD"),
@@ -260,10 +266,10 @@ async fn other_requests_are_told_what_there_is() {
         (request(Method::GET, &format!("/a%2F%2Fb{cas}")), 400, ""),
         (request(Method::GET, &format!("/blobs{cas}")), 400, ""),
     ];
-    for (request, status, allowed) in refused {
-        let answer = server.http(request, "").await;
-        assert_eq!(refusal(&answer), status);
-        assert_eq!(header(&answer, "allow"), allowed);
+    for (request, status, allowed) in rejected {
+        let response = server.http(request, "").await;
+        assert_eq!(refusal(&response), status);
+        assert_eq!(header(&response, "allow"), allowed);
     }
     let status = server.http(Request::get("/status"), "").await;
     assert_eq!(status.status(), StatusCode::OK);
@@ -294,8 +300,8 @@ async fn other_requests_are_told_what_there_is() {
     let codec = ProstCodec::<GetActionResultRequest, ActionResult>::default();
     let unknown = "/no.such.Service/Method".parse().unwrap();
     let request = tonic::Request::new(GetActionResultRequest::default());
-    let answer = client.unary(request, unknown, codec).await;
-    assert_eq!(code(answer), Code::Unimplemented);
+    let response = client.unary(request, unknown, codec).await;
+    assert_eq!(code(response), Code::Unimplemented);
 }
 
 /// A blob that clients are told of stays for a lease.
@@ -335,9 +341,9 @@ async fn a_hash_of_another_function_gets_advice() {
     ] {
         for length in [100, 2 << 20] {
             let upload = Request::put(format!("/{instance}/cas/{hash}"));
-            let refused = server.http(upload, sample(1, length)).await;
-            let text = str::from_utf8(refused.body()).unwrap();
-            assert!(refused.status() == 400 && text.contains(advice), "{text}");
+            let rejected = server.http(upload, sample(1, length)).await;
+            let text = str::from_utf8(rejected.body()).unwrap();
+            assert!(rejected.status() == 400 && text.contains(advice), "{text}");
         }
     }
 }

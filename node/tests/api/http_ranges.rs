@@ -35,10 +35,10 @@ async fn a_range_of_a_value_has_its_bytes() {
             assert!(*part.body() == bytes[expected], "{range} of {size}");
         }
         let beyond = Request::get(PATH).header("range", format!("bytes={size}-"));
-        let refused = server.http(beyond, "").await;
-        assert_eq!(refused.status(), 416);
+        let rejected = server.http(beyond, "").await;
+        assert_eq!(rejected.status(), 416);
         assert_eq!(
-            refused.headers()["content-range"],
+            rejected.headers()["content-range"],
             format!("bytes */{size}")
         );
         for ignored in ["bytes=0-1,5-6", "lines=1-2", "bytes=x"] {

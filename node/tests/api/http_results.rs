@@ -128,9 +128,9 @@ async fn what_is_no_result_is_refused() {
         (JSON, vec![0; 5 << 20].into(), 413, "use Protobuf"),
     ] {
         let request = Request::put(&path).header("content-type", kind);
-        let refused = server.http(request, body).await;
-        let text = str::from_utf8(refused.body()).unwrap();
-        assert_eq!(refused.status(), status, "{text}");
+        let rejected = server.http(request, body).await;
+        let text = str::from_utf8(rejected.body()).unwrap();
+        assert_eq!(rejected.status(), status, "{text}");
         assert!(text.contains(says), "{text}");
     }
     assert_eq!(server.store.inner.digests(), []);

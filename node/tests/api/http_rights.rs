@@ -73,15 +73,15 @@ async fn every_request_needs_its_right() {
             if !token.is_empty() {
                 request = request.header(AUTHORIZATION, format!("Bearer {token}"));
             }
-            let answer = server.http(request, body).await;
+            let response = server.http(request, body).await;
             let may = rank(token).max(rank("nothing")) >= rank(needed);
-            let cell = format!("{method} {path} by {token:?}: {answer:?}");
-            let status = answer.status().as_u16();
+            let cell = format!("{method} {path} by {token:?}: {response:?}");
+            let status = response.status().as_u16();
             match (may, token) {
                 (true, _) => assert!([200, 201, 207, 404].contains(&status), "{cell}"),
                 (false, "" | "wrong") => {
                     assert_eq!(status, 401, "{cell}");
-                    let offered: Vec<_> = answer
+                    let offered: Vec<_> = response
                         .headers()
                         .get_all("www-authenticate")
                         .iter()
@@ -114,8 +114,8 @@ async fn only_what_anybody_may_read_is_for_shared_caches() {
         let server = server(anyone).await;
         let path = format!("/cas/{}", server.put(sample(1, 100)).await.hash_hex());
         let request = Request::get(&path).header(AUTHORIZATION, "Bearer pull");
-        let answer = server.http(request, "").await;
-        let kept = answer.headers()["cache-control"].to_str().unwrap();
+        let response = server.http(request, "").await;
+        let kept = response.headers()["cache-control"].to_str().unwrap();
         assert!(kept.starts_with(expected), "{kept}");
     }
 }
@@ -129,9 +129,9 @@ async fn a_large_upload_without_a_right_gets_its_answer() {
         format!("/cas/{}", Digest::of(&bytes).hash_hex()),
         "/kv/gradle/0123".into(),
     ] {
-        let refused = server.http(Request::put(path), bytes.clone()).await;
-        assert_eq!(refused.status(), 401);
-        let text = str::from_utf8(refused.body()).unwrap();
+        let rejected = server.http(Request::put(path), bytes.clone()).await;
+        assert_eq!(rejected.status(), 401);
+        let text = str::from_utf8(rejected.body()).unwrap();
         for part in ["Bearer TOKEN", "disable uploads", "push = false"] {
             assert!(text.contains(part), "{text}");
         }

@@ -26,8 +26,8 @@ fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {
 }
 
 async fn status(server: &Server, method: &str, path: &str) -> u16 {
-    let answer = server.http(request(method, path), "").await;
-    answer.status().as_u16()
+    let response = server.http(request(method, path), "").await;
+    response.status().as_u16()
 }
 
 async fn put(server: &Server, path: &str, bytes: impl Into<Bytes>) -> u16 {
@@ -36,11 +36,11 @@ async fn put(server: &Server, path: &str, bytes: impl Into<Bytes>) -> u16 {
 }
 
 async fn get(server: &Server, path: &str) -> Option<Bytes> {
-    let answer = server.http(Request::get(path), "").await;
-    match answer.status().as_u16() {
-        200 => Some(answer.into_body()),
+    let response = server.http(Request::get(path), "").await;
+    match response.status().as_u16() {
+        200 => Some(response.into_body()),
         404 => None,
-        _ => panic!("{answer:?}"),
+        _ => panic!("{response:?}"),
     }
 }
 
@@ -65,11 +65,11 @@ async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
         let got = server.http(Request::get(path), "").await;
         assert!(*got.body() == bytes, "{length} bytes");
         let head = server.http(Request::head(path), "").await;
-        for answer in [got, head] {
-            assert_eq!(answer.status(), 200);
-            assert_eq!(header(&answer, "content-length"), length.to_string());
-            assert_eq!(header(&answer, "cache-control"), "no-store");
-            assert!(header(&answer, "last-modified").ends_with("GMT"));
+        for response in [got, head] {
+            assert_eq!(response.status(), 200);
+            assert_eq!(header(&response, "content-length"), length.to_string());
+            assert_eq!(header(&response, "cache-control"), "no-store");
+            assert!(header(&response, "last-modified").ends_with("GMT"));
         }
         for elsewhere in [
             "/kv/ccache/ab/cde",
@@ -173,12 +173,12 @@ async fn ccache_has_its_layouts() {
     }
 }
 
-/// sccache tries to read and write at its start, and makes folders before it writes.
+/// sccache tries to read and write at its start, and makes directories before it writes.
 #[tokio::test]
 async fn sccache_finds_and_makes_folders() {
     let server = Server::start().await;
-    let folder = "/kv/sccache/a/b%20%26/";
-    for path in ["/kv/sccache/", folder] {
+    let directory = "/kv/sccache/a/b%20%26/";
+    for path in ["/kv/sccache/", directory] {
         let found = server
             .http(request("PROPFIND", path).header("depth", "0"), "")
             .await;
@@ -188,7 +188,7 @@ async fn sccache_finds_and_makes_folders() {
             assert!(text.contains(part), "{text}");
         }
     }
-    assert_eq!(status(&server, "MKCOL", folder).await, 201);
+    assert_eq!(status(&server, "MKCOL", directory).await, 201);
     let path = "/kv/sccache/a/b'&";
     assert_eq!(put(&server, path, "four").await, 200);
     let found = server.http(request("PROPFIND", path), "").await;
@@ -235,12 +235,12 @@ async fn other_requests_are_told_what_there_is() {
         (Method::GET, "/kv/..%2Fa/b", 400, ""),
         (Method::GET, "/kv", 404, ""),
     ] {
-        let answer = server
+        let response = server
             .http(Request::builder().method(method).uri(path), "")
             .await;
-        assert_eq!(answer.status(), status, "{path}");
-        assert_eq!(header(&answer, "allow"), allowed);
-        assert!(answer.body().len() > 10, "{answer:?} says nothing");
+        assert_eq!(response.status(), status, "{path}");
+        assert_eq!(header(&response, "allow"), allowed);
+        assert!(response.body().len() > 10, "{response:?} says nothing");
     }
 }
 
@@ -276,9 +276,9 @@ async fn nx_gets_only_responses_that_it_accepts() {
 
     let rules = "rule = [{ who = 'anyone', may = 'nothing' }]";
     let closed = Server::with_rules(ApiConfig::default(), Settings::default(), rules).await;
-    let refused = closed.http(Request::get(path), "").await;
-    assert_eq!(refused.status(), 401);
-    assert_eq!(header(&refused, "content-type"), "text/plain");
+    let rejected = closed.http(Request::get(path), "").await;
+    assert_eq!(rejected.status(), 401);
+    assert_eq!(header(&rejected, "content-type"), "text/plain");
 }
 
 #[tokio::test]

@@ -114,20 +114,20 @@ async fn run(seed: u64) {
         let expected = &mut keys[key as usize];
         match rng.random_range(0..8) {
             0 => {
-                let answer = cluster.ask(node, "DELETE", key, Bytes::new()).await;
-                expected.write(answer.status().as_u16(), None);
+                let response = cluster.ask(node, "DELETE", key, Bytes::new()).await;
+                expected.write(response.status().as_u16(), None);
             }
             1..4 => {
-                let answer = cluster.ask(node, "PUT", key, bytes_of(value)).await;
-                expected.write(answer.status().as_u16(), Some(value));
+                let response = cluster.ask(node, "PUT", key, bytes_of(value)).await;
+                expected.write(response.status().as_u16(), Some(value));
             }
             _ => {
-                let answer = cluster.ask(node, "GET", key, Bytes::new()).await;
-                match answer.status().as_u16() {
-                    200 => expected.check(answer.body()),
+                let response = cluster.ask(node, "GET", key, Bytes::new()).await;
+                match response.status().as_u16() {
+                    200 => expected.check(response.body()),
                     status => assert_eq!(status, 404, "seed {seed}"),
                 }
-                hits += u64::from(answer.status() == 200);
+                hits += u64::from(response.status() == 200);
             }
         }
     }
@@ -135,13 +135,13 @@ async fn run(seed: u64) {
     cluster.peers.heal();
     for (key, expected) in (0..).zip(&mut keys) {
         let last = 1_000 + key;
-        let answer = cluster.ask(0, "PUT", key, bytes_of(last)).await;
-        assert_eq!(answer.status(), 200, "seed {seed}");
+        let response = cluster.ask(0, "PUT", key, bytes_of(last)).await;
+        assert_eq!(response.status(), 200, "seed {seed}");
         expected.write(200, Some(last));
         for node in 0..NODES {
-            let answer = cluster.ask(node, "GET", key, Bytes::new()).await;
-            assert_eq!(answer.status(), 200, "seed {seed}");
-            expected.check(answer.body());
+            let response = cluster.ask(node, "GET", key, Bytes::new()).await;
+            assert_eq!(response.status(), 200, "seed {seed}");
+            expected.check(response.body());
         }
     }
 }

@@ -50,7 +50,7 @@ const WAYS: [&str; 6] = [
 async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
     let (instance_name, name) = (instance.to_owned(), wire(blob));
     let mut cas = Cas::new(server.channel.clone());
-    let answer = match way {
+    let response = match way {
         "GET" | "HEAD" => {
             let path = format!("/{instance}/cas/{}", blob.hash_hex());
             let request = Request::builder().method(way).uri(path);
@@ -62,8 +62,8 @@ async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
                 blob_digests: vec![name],
                 ..Default::default()
             };
-            let answer = cas.find_missing_blobs(request).await.unwrap();
-            return answer.into_inner().missing_blob_digests.is_empty();
+            let response = cas.find_missing_blobs(request).await.unwrap();
+            return response.into_inner().missing_blob_digests.is_empty();
         }
         "BatchReadBlobs" => {
             let request = BatchReadBlobsRequest {
@@ -71,8 +71,8 @@ async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
                 digests: vec![name],
                 ..Default::default()
             };
-            let answer = cas.batch_read_blobs(request).await.unwrap().into_inner();
-            let status = answer.responses[0].status.clone().unwrap();
+            let response = cas.batch_read_blobs(request).await.unwrap().into_inner();
+            let status = response.responses[0].status.clone().unwrap();
             match Code::from(status.code) {
                 Code::Ok => Ok(()),
                 code => Err(Status::new(code, status.message)),
@@ -96,14 +96,14 @@ async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
             cas.get_tree(request).await.map(drop)
         }
     };
-    if let Err(status) = &answer {
+    if let Err(status) = &response {
         assert_eq!(
             status.code(),
             Code::NotFound,
             "{way} in {instance:?}: {status}"
         );
     }
-    answer.is_ok()
+    response.is_ok()
 }
 
 async fn upload(server: &Server, instance: &str, data: Bytes) -> Digest {
@@ -119,8 +119,8 @@ async fn upload(server: &Server, instance: &str, data: Bytes) -> Digest {
         ..Default::default()
     };
     let mut cas = Cas::new(server.channel.clone());
-    let answer = cas.batch_update_blobs(request).await.unwrap().into_inner();
-    let status = answer.responses[0].status.clone().unwrap();
+    let response = cas.batch_update_blobs(request).await.unwrap().into_inner();
+    let status = response.responses[0].status.clone().unwrap();
     assert_eq!(status.code, 0, "{status:?}");
     digest
 }
@@ -193,8 +193,8 @@ async fn a_ref_needs_the_blobs_of_its_own_instance() {
     };
     let mut client = PushClient::new(server.channel.clone());
     for instance in ["", "two"] {
-        let refused = client.push_directory(push(instance)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::NotFound, "{refused}");
+        let rejected = client.push_directory(push(instance)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::NotFound, "{rejected}");
     }
     client.push_directory(push("one")).await.unwrap();
     let request = FetchDirectoryRequest {

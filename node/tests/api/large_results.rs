@@ -119,10 +119,10 @@ async fn the_size_of_a_result_is_limited_by_its_setting() {
             assert!(by_grpc.is_ok() && by_http.status() == 200, "{by_grpc:?}");
             continue;
         }
-        let refused = by_grpc.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
+        let rejected = by_grpc.unwrap_err();
+        assert_eq!(rejected.code(), Code::InvalidArgument);
         assert_eq!(by_http.status(), 413);
-        for text in [refused.message(), str::from_utf8(by_http.body()).unwrap()] {
+        for text in [rejected.message(), str::from_utf8(by_http.body()).unwrap()] {
             assert!(text.contains("api.max_result_bytes"), "{text}");
         }
     }
@@ -160,8 +160,8 @@ async fn the_size_of_a_tree_is_limited_by_its_setting() {
         size: 36 << 20,
         ..tree
     };
-    let refused = update(&server, &with_tree(larger)).await.unwrap_err();
-    let text = refused.message();
+    let rejected = update(&server, &with_tree(larger)).await.unwrap_err();
+    let text = rejected.message();
     assert!(text.contains("api.closure_directory_bytes"), "{text}");
 }
 
@@ -202,11 +202,11 @@ async fn get_tree_sends_a_directory_that_is_larger_than_a_page() {
     assert_eq!(sent, [&[root][..], &below].concat());
 
     let too_large = put_wide(&server, 7_000).await;
-    let refused = get_tree(server.channel.clone(), too_large).await;
-    let refused = refused.unwrap_err();
+    let rejected = get_tree(server.channel.clone(), too_large).await;
+    let rejected = rejected.unwrap_err();
     assert!(
-        refused.message().contains("api.max_result_bytes"),
-        "{refused}"
+        rejected.message().contains("api.max_result_bytes"),
+        "{rejected}"
     );
 }
 
@@ -217,8 +217,8 @@ async fn an_unread_large_directory_counts_against_the_memory_budget() {
     let root = put_wide(&server, 5_000).await;
     let mut idle = CasClient::new(server.narrow_channel().await);
     let unread = idle.get_tree(tree_request(root)).await.unwrap();
-    let refused = get_tree(server.channel.clone(), root).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
+    let rejected = get_tree(server.channel.clone(), root).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
     drop(unread);
     let is_sent = async || get_tree(server.channel.clone(), root).await.is_ok();
     crate::support::until("the memory is free", is_sent).await;

@@ -51,12 +51,12 @@ async fn references_are_kept_with_their_trees() {
         .await
         .unwrap();
     for key in ["p/e/1", "p/e/2"] {
-        let answer = client(&server)
+        let response = client(&server)
             .get_reference(get(key))
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(answer.digest, Some(wire(root)));
+        assert_eq!(response.digest, Some(wire(root)));
     }
     server.store.inner.remove(file);
     assert_eq!(

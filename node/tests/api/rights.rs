@@ -293,12 +293,12 @@ async fn every_method_needs_its_right_in_the_instance_that_is_named() {
             for instance in ["own", "own/below", "foreign"] {
                 let client = InterceptedService::new(server.channel.clone(), Bearer(token));
                 let before = server.store.inner.digests();
-                let answer = call(client, method, instance, root).await;
+                let response = call(client, method, instance, root).await;
                 let is_own = instance != "foreign";
                 let may = needed == "nothing" || (is_own && rank(right) >= rank(needed));
-                let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
+                let code = response.as_ref().err().map_or(Code::Ok, Status::code);
                 let is_denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
-                let cell = format!("{method} in {instance} by {token:?}: {answer:?}");
+                let cell = format!("{method} in {instance} by {token:?}: {response:?}");
                 assert_eq!(is_denied, !may, "{cell}");
                 // Whoever has proven who it is needs no other credentials.
                 if is_denied {

@@ -48,7 +48,7 @@ pub(crate) struct Server {
     pub(crate) channel: Channel,
     pub(crate) store: ProbedStore,
     pub(crate) consensus: Arc<MemoryConsensus>,
-    /// `true` while some node of the cluster refuses uploads.
+    /// `true` while some node of the cluster rejects uploads.
     pub(crate) is_refusing: Arc<AtomicBool>,
     pub(crate) endpoint: Endpoint,
 }
@@ -155,8 +155,8 @@ where
     tokio::spawn(connection);
     let host = host.as_str().parse().expect("a good header");
     request.headers_mut().insert(HOST, host);
-    let answer = client.send_request(request).await.expect("answered");
-    let (head, body) = answer.into_parts();
+    let response = client.send_request(request).await.expect("answered");
+    let (head, body) = response.into_parts();
     let body = body.collect().await.expect("answered to the end");
     Response::from_parts(head, body.to_bytes())
 }

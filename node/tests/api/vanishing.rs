@@ -129,9 +129,9 @@ async fn a_client_that_falls_silent_is_cut_off() {
         false,
     );
     sender.send(first).await.unwrap();
-    let answer: Result<tonic::Response<WriteResponse>, _> =
+    let response: Result<tonic::Response<WriteResponse>, _> =
         client(&server).write(ReceiverStream::new(receiver)).await;
-    assert_eq!(code(answer), Code::Aborted);
+    assert_eq!(code(response), Code::Aborted);
     until("it is given up", || async {
         server.store.live_uploads() == 0
     })

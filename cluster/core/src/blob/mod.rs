@@ -242,12 +242,12 @@ pub async fn collect(mut stream: BlobStream) -> Result<Bytes, Error> {
 
 /// Tells a batch that failed as a whole from one whose blobs failed: the node did not
 /// answer, or the epoch of the batch was over. Neither is ever said of a single blob.
-pub fn batch_outcome<T>(answers: Vec<Result<T, Error>>) -> Result<Vec<Result<T, Error>>, Error> {
-    match answers.first() {
+pub fn batch_outcome<T>(responses: Vec<Result<T, Error>>) -> Result<Vec<Result<T, Error>>, Error> {
+    match responses.first() {
         Some(Err(error @ (Error::Unreachable { .. } | Error::StaleEpoch { .. }))) => {
             Err(error.clone())
         }
-        _ => Ok(answers),
+        _ => Ok(responses),
     }
 }
 
@@ -260,8 +260,8 @@ pub async fn put_bytes(store: &dyn BlobStore, bytes: Bytes) -> Result<Digest, Er
 pub async fn put_blob(store: &dyn BlobStore, blob: Verified) -> Result<Digest, Error> {
     let digest = blob.digest();
     if digest.size <= SMALL_BLOB_BYTES {
-        for answer in store.put_batch(vec![blob]).await {
-            answer?;
+        for response in store.put_batch(vec![blob]).await {
+            response?;
         }
         return Ok(digest);
     }

@@ -59,7 +59,7 @@ impl Stage {
         }
     }
 
-    /// Takes the next bytes; refuses those beyond the size of the digest
+    /// Takes the next bytes; rejects those beyond the size of the digest
     /// before anything is done with them.
     pub fn update(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let received = self.received + bytes.len() as u64;

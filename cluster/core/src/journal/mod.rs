@@ -2,7 +2,7 @@
 //!
 //! [`disk`] is the thin layer under everything that writes files.
 //!
-//! A [`Journal`] is a folder of segments, `<sequence>.segment`, each longer
+//! A [`Journal`] is a directory of segments, `<sequence>.segment`, each longer
 //! than its records by a stretch of zeros, so that a sync rarely has to write
 //! the file's length as well:
 //!
@@ -80,10 +80,10 @@ const QUEUE_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 /// Bytes that a queued record takes besides its payload.
 const QUEUED_RECORD_BYTES: usize = 256;
 
-/// Folder and segment size of a journal.
+/// Directory and segment size of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
-    /// The folder; created if missing.
+    /// The directory; created if missing.
     pub dir: PathBuf,
     /// A segment that has reached this many bytes is followed by a new one, if
     /// the disk has room for another file.
@@ -203,7 +203,7 @@ struct JournalState {
 }
 
 impl Journal {
-    /// Opens the journal, begins one if the folder has none, and hands every
+    /// Opens the journal, begins one if the directory has none, and hands every
     /// record in the order of appending to `replay`. Blocks.
     ///
     /// Everything replayed is durable when this returns.

@@ -31,7 +31,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// The file it is in, of a journal in that folder.
+    /// The file it is in, of a journal in that directory.
     #[must_use]
     pub fn file(self, dir: &Path) -> PathBuf {
         segment::path(dir, self.segment)

@@ -75,7 +75,7 @@ struct Last {
 }
 
 impl Recovery<'_> {
-    /// The segments in order; creates the folder if it is missing.
+    /// The segments in order; creates the directory if it is missing.
     fn find_segments(&self) -> Result<Vec<u64>, JournalError> {
         let entries = match self.disk.list(self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

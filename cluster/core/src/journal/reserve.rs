@@ -151,7 +151,7 @@ impl Reserve {
     }
 
     /// Runs `act`, releasing step after step while the disk is full.
-    fn make_room<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn free_space<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match retry_open_limit(&act) {
                 Err(error) if is_full(&error) && self.release_step() => {}
@@ -203,14 +203,14 @@ impl Disk for ReservedDisk {
         // Released bytes make no room for another file.
         let created = match disk.free_files() {
             Ok(0) => retry_open_limit(|| disk.create(path)),
-            _ => self.reserve.make_room(|| disk.create(path)),
+            _ => self.reserve.free_space(|| disk.create(path)),
         };
         created.map(|file| self.file(file))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.reserve
-            .make_room(|| self.reserve.disk.rename(from, to))
+            .free_space(|| self.reserve.disk.rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -219,7 +219,7 @@ impl Disk for ReservedDisk {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         self.reserve
-            .make_room(|| self.reserve.disk.create_dir(path))
+            .free_space(|| self.reserve.disk.create_dir(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
@@ -257,12 +257,12 @@ impl DiskFile for ReservedFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.reserve.make_room(|| self.file.write_at(data, offset))
+        self.reserve.free_space(|| self.file.write_at(data, offset))
     }
 
     fn write_parts_at(&self, parts: &[io::IoSlice<'_>], offset: u64) -> io::Result<()> {
         let write = || self.file.write_parts_at(parts, offset);
-        self.reserve.make_room(write)
+        self.reserve.free_space(write)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -270,11 +270,11 @@ impl DiskFile for ReservedFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.reserve.make_room(|| self.file.allocate(len))
+        self.reserve.free_space(|| self.file.allocate(len))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.reserve.make_room(|| self.file.set_len(len))
+        self.reserve.free_space(|| self.file.set_len(len))
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -108,7 +108,7 @@ pub(super) fn encode_marks(sequence: u64, offset: u64, batch: u64, marks: &Marks
     out
 }
 
-/// Creates a folder that is durable, with those above it.
+/// Creates a directory that is durable, with those above it.
 pub(super) fn create_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir(dir)?;
     for above in dir.ancestors().skip(1) {

@@ -26,7 +26,7 @@ const BATCH_BYTES: usize = 4 << 20;
 const OVERLONG_BYTES: u64 = 4 << 20;
 
 /// Most commands taken from the queue at once.
-const COMMANDS_AT_ONCE: usize = 1024;
+const COMMAND_BATCH_SIZE: usize = 1024;
 
 pub(super) enum Command {
     Append {
@@ -90,7 +90,7 @@ impl Writer {
     async fn run_simulated(mut self, mut queue: mpsc::UnboundedReceiver<Command>) {
         use rand::Rng;
         let mut commands = Vec::new();
-        while queue.recv_many(&mut commands, COMMANDS_AT_ONCE).await > 0 {
+        while queue.recv_many(&mut commands, COMMAND_BATCH_SIZE).await > 0 {
             for command in commands.drain(..) {
                 self.perform(command);
             }
@@ -105,7 +105,7 @@ impl Writer {
 
     fn run(mut self, mut queue: mpsc::UnboundedReceiver<Command>) {
         let mut commands = Vec::new();
-        while queue.blocking_recv_many(&mut commands, COMMANDS_AT_ONCE) > 0 {
+        while queue.blocking_recv_many(&mut commands, COMMAND_BATCH_SIZE) > 0 {
             for command in commands.drain(..) {
                 self.perform(command);
             }

@@ -28,7 +28,7 @@ pub struct Report {
     pub census: Option<Census>,
     pub capacity_bytes: u64,
     pub volume: VolumeState,
-    /// Reason why the volume refuses uploads or is out of use; empty if it does
+    /// Reason why the volume rejects uploads or is out of use; empty if it does
     /// neither.
     pub why: String,
     /// Age of the oldest write or sync that has not returned; 0 if there is none.
@@ -153,7 +153,7 @@ pub enum VolumeState {
     /// It takes blobs, evicting others if it is full.
     #[default]
     Ok,
-    /// It has just refused some, since nothing may be evicted for them.
+    /// It has just rejected some, since nothing may be evicted for them.
     Refusing,
     /// It failed a write, or has gone, and is out of use.
     Fenced,

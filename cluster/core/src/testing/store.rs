@@ -32,7 +32,7 @@ struct Content {
     frames: BTreeMap<Digest, Vec<Frame>>,
     changes: u64,
     bytes: u64,
-    /// Beyond it uploads are refused, see [`MemoryStore::set_limit`].
+    /// Beyond it uploads are rejected, see [`MemoryStore::set_limit`].
     limit_bytes: Option<u64>,
     /// Blobs idle for longer are declined, see [`MemoryStore::set_horizon`].
     horizon_seconds: Option<u32>,
@@ -135,7 +135,7 @@ impl MemoryStore {
             .unwrap_or(0)
     }
 
-    /// Refuses blobs beyond so many bytes, as a store full of leased blobs does.
+    /// Rejects blobs beyond so many bytes, as a store full of leased blobs does.
     pub fn set_limit(&self, bytes: Option<u64>) {
         self.content.lock().limit_bytes = bytes;
     }

@@ -2,7 +2,7 @@
 //!
 //! Every name of a blob has its keyspace, in memory, on disk, between nodes and in Raft's
 //! state. Action results and other digest functions will need no new format, and a version
-//! that does not know them refuses them instead of taking them for shared blobs.
+//! that does not know them rejects them instead of taking them for shared blobs.
 
 use std::fmt::Write;
 
@@ -66,7 +66,7 @@ pub struct Keyspace {
     pub namespace: u32,
 }
 
-/// Refusal of a keyspace that this version does not know: a newer one wrote it.
+/// Rejection of a keyspace that this version does not know: a newer one wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "blobs of kind {kind} with digest function {function} in namespace {namespace} are not known \

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// Round-trip time that is assumed at least: on a busy machine, the two ends take that long to
 /// get a CPU.
-const LEAST_ROUND_TRIP_MICROS: u32 = 1_000;
+const MIN_ROUND_TRIP_MICROS: u32 = 1_000;
 
 pub(super) struct Receiving {
     pub(super) window: AtomicU32,
@@ -51,7 +51,7 @@ impl Receiving {
 
     pub(super) fn round_trip(&self) -> Duration {
         let micros = self.round_trip_micros.load(Relaxed);
-        Duration::from_micros(micros.max(LEAST_ROUND_TRIP_MICROS).into())
+        Duration::from_micros(micros.max(MIN_ROUND_TRIP_MICROS).into())
     }
 
     pub(super) fn record_round_trip(&self, time: Duration) {

@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Deadline for the client's preface.
-const PREFACE_LIMIT: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest frame of a response: one write to the socket. Nothing can overtake a frame, and gRPC's C
 /// library allows them to have megabytes, but closes a connection whose ping waits for a minute.
@@ -49,7 +49,7 @@ pub async fn serve(
         .max_frame_size(FRAME_BYTES)
         .max_header_list_size(HEADER_BYTES)
         .handshake(BatchedWrites::new(stream));
-    let mut connection = timeout(PREFACE_LIMIT, handshake).await??;
+    let mut connection = timeout(PREFACE_TIMEOUT, handshake).await??;
     let receiving = Receiving::new(settings.stream_window).into();
     let mut keepalive = Keepalive::new(settings, connection.ping_pong());
     let mut tuner = Tuner::new(settings);

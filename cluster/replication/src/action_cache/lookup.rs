@@ -14,7 +14,7 @@ use crate::{
 
 /// Wait of an update for the owners beyond a quorum. One of them may have a record that the
 /// others have evicted: numbered without it, the update would lose to it.
-const REST_TIMEOUT: Duration = Duration::from_millis(100);
+const REMAINING_OWNERS_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Response = (NodeId, Result<Option<Verified>, Error>);
 
@@ -37,7 +37,7 @@ impl ActionCache {
         is_update: bool,
     ) -> Result<NewestRecord, Error> {
         let (parts, epoch) = (&self.parts, view.epoch());
-        let ask = |node| Arc::clone(parts).ask_owner(node, epoch, space, action);
+        let ask = |node| Arc::clone(parts).query_owner(node, epoch, space, action);
         let (mut pending, mut spares) = match is_update {
             true => (quorum.nodes(), Vec::new()),
             false => parts.choose_readers(view, quorum),
@@ -73,7 +73,7 @@ impl ActionCache {
             spares.drain(..).for_each(|node| asking.push(ask(node)));
         }
         if is_update && !asking.is_empty() {
-            let _ = timeout(REST_TIMEOUT, found.add_all(&mut asking)).await;
+            let _ = timeout(REMAINING_OWNERS_TIMEOUT, found.add_all(&mut asking)).await;
         }
         if let Some(record) = &found.newest {
             for node in spares {
@@ -97,7 +97,7 @@ impl Parts {
     }
 
     /// Asks an owner for its newest record, and notes whether it responded.
-    async fn ask_owner(
+    async fn query_owner(
         self: Arc<Self>,
         node: NodeId,
         epoch: Epoch,

@@ -189,7 +189,7 @@ impl ActionCache {
         Ok(stored)
     }
 
-    /// Refuses what was done in a cluster of fewer nodes than W, if it has grown meanwhile: by
+    /// Rejects what was done in a cluster of fewer nodes than W, if it has grown meanwhile: by
     /// then it counts on more copies.
     async fn check_growth(
         &self,

@@ -54,8 +54,8 @@ async fn the_last_record_is_returned_by_every_node() {
         }
     }
     let large = Bytes::from(vec![0; MAX_RECORD_BYTES + 1]);
-    let refused = cache(&network, 1).put(space, ACTION, large).await;
-    assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+    let rejected = cache(&network, 1).put(space, ACTION, large).await;
+    assert!(matches!(rejected, Err(Error::Invalid(_))), "{rejected:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,15 +148,15 @@ async fn silent_owners_delay_only_the_first_miss() {
     assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
 }
 
-/// A refusal says that nothing has happened, so no later read may find the record.
+/// A rejection says that nothing has happened, so no later read may find the record.
 #[tokio::test(start_paused = true)]
 async fn an_update_is_refused_only_if_no_owner_had_room() {
     let network = Network::new(&["a", "b", "c"]);
     let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
     let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
     (1..=3).for_each(|id| limit(id, Some(0)));
-    let refused = cache.put(space, ACTION, "a".into()).await;
-    assert!(matches!(refused, Err(Error::Exhausted(_))), "{refused:?}");
+    let rejected = cache.put(space, ACTION, "a".into()).await;
+    assert!(matches!(rejected, Err(Error::Exhausted(_))), "{rejected:?}");
     limit(1, None);
     assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
     let indeterminate = cache.put(space, ACTION, "b".into()).await;

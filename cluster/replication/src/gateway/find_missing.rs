@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
         self.send_first();
         for message in 0..self.messages.len() {
             if self.messages[message].to_dead {
-                self.ask_others(message);
+                self.query_others(message);
             }
         }
         let started = Instant::now();
@@ -238,7 +238,7 @@ impl<'a> Search<'a> {
                     hedged = true;
                     let silent = |index: &usize| self.messages[*index].open;
                     for message in (0..self.messages.len()).filter(silent).collect::<Vec<_>>() {
-                        self.ask_others(message);
+                        self.query_others(message);
                     }
                 }
             }
@@ -307,14 +307,14 @@ impl<'a> Search<'a> {
         self.messages[number].digests = digests;
         if failed {
             self.send_deferred();
-            self.ask_others(number);
+            self.query_others(number);
         }
         self.decide(number);
         Ok(())
     }
 
     /// Asks the next node of each undecided digest of a message, once.
-    fn ask_others(&mut self, number: usize) {
+    fn query_others(&mut self, number: usize) {
         let message = &mut self.messages[number];
         // The nodes asked in place of owners have nobody in their own place:
         // one more round at most.

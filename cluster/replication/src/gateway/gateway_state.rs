@@ -80,7 +80,7 @@ impl GatewayState {
     }
 
     /// Reports to repair that a node lacks a blob, if it is an owner.
-    pub(super) fn note_lacking(&self, node: NodeId, digest: Digest) {
+    pub(super) fn note_missing(&self, node: NodeId, digest: Digest) {
         if !self.view.borrow().owns(node, digest) {
             return;
         }

@@ -293,7 +293,7 @@ impl<P: Piece> Reader<P> {
     /// repair.
     fn won(&mut self, node: NodeId, stream: Pieces<P>) {
         for lacking in self.lacking.drain(..) {
-            self.gateway.note_lacking(lacking, self.digest);
+            self.gateway.note_missing(lacking, self.digest);
         }
         self.source = Some((node, stream));
     }

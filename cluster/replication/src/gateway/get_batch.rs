@@ -52,11 +52,11 @@ pub(super) async fn get_batch<B: WholeBlob>(
     let own = tokio::select! {
         biased;
         own = gateway.ask(gateway.me, own) => own,
-        Some(answers) = without_own(gateway, &view, digests) => return answers,
+        Some(responses) = without_own(gateway, &view, digests) => return responses,
     };
-    let mut answers = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
-    elsewhere(gateway, &view, digests, &mut answers).await;
-    answers
+    let mut responses = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
+    elsewhere(gateway, &view, digests, &mut responses).await;
+    responses
 }
 
 /// Reads all blobs from other nodes if the own store is silent; none unless they have all.
@@ -70,13 +70,13 @@ async fn without_own<B: WholeBlob>(
         sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
     }
     let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
-    let mut answers = vec![Err(Error::Unreachable { node, cause }); digests.len()];
-    elsewhere(gateway, view, digests, &mut answers).await;
-    if !answers.iter().all(Result::is_ok) {
+    let mut responses = vec![Err(Error::Unreachable { node, cause }); digests.len()];
+    elsewhere(gateway, view, digests, &mut responses).await;
+    if !responses.iter().all(Result::is_ok) {
         return None;
     }
     gateway.latencies.failed(gateway.me);
-    Some(answers)
+    Some(responses)
 }
 
 /// Asks other nodes for the blobs that this node could not read.
@@ -115,7 +115,7 @@ async fn elsewhere<B: WholeBlob>(
     if wanted.is_empty() {
         return;
     }
-    batch.ask_next(wanted);
+    batch.query_next(wanted);
     batch.run().await;
     for (answer, read) in answers.iter_mut().zip(batch.reads) {
         let left = || Err(Error::Internal("a read was left undecided".into()));
@@ -194,8 +194,8 @@ impl<B: WholeBlob> Batch<'_, B> {
             let gathered: OptionFuture<_> = self.go_on_at.map(sleep_until).into();
             tokio::select! {
                 Some(()) = gathered => self.go_on(),
-                answer = self.tasks.join_next() => match answer {
-                    Some(Ok(answer)) => self.take(answer),
+                response = self.tasks.join_next() => match response {
+                    Some(Ok(response)) => self.take(response),
                     // A task panicked, or none is left: what is open stays so.
                     Some(Err(_)) => {}
                     None => return,
@@ -213,7 +213,7 @@ impl<B: WholeBlob> Batch<'_, B> {
                 silent.extend_from_slice(&message.digests);
             }
         }
-        self.ask_next(silent);
+        self.query_next(silent);
     }
 
     fn take(&mut self, answer: NodeResponse<B>) {
@@ -236,7 +236,7 @@ impl<B: WholeBlob> Batch<'_, B> {
             match result {
                 Ok(bytes) if bytes.checked_len() == Some(digest.size) => {
                     for lacking in mem::take(&mut read.lacking) {
-                        self.gateway.note_lacking(lacking, digest);
+                        self.gateway.note_missing(lacking, digest);
                     }
                     read.decided = Some(Ok(bytes));
                     self.undecided -= 1;
@@ -268,12 +268,12 @@ impl<B: WholeBlob> Batch<'_, B> {
         // Two nodes may have answered for the same blob.
         indices.sort_unstable();
         indices.dedup();
-        self.ask_next(indices);
+        self.query_next(indices);
     }
 
     /// Asks the next candidates for each of these blobs; one without any, and with
     /// nothing under way, is decided.
-    fn ask_next(&mut self, indices: Vec<u32>) {
+    fn query_next(&mut self, indices: Vec<u32>) {
         let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for index in indices {
             let digest = self.digests[index as usize];

@@ -17,7 +17,7 @@ const MIN_HEDGE_DELAY: Duration = Duration::from_millis(50);
 /// Multiple of the usual latency that counts as silence.
 const HEDGE_DELAY_FACTOR: u32 = 8;
 /// Time for which a peer that failed is asked last. Peers themselves fail fast
-/// while they know of a refusal; this spares them even the question.
+/// while they know of a rejection; this spares them even the question.
 const FAILURE_MEMORY: Duration = Duration::from_secs(5);
 /// Peers remembered; above it everything is forgotten and learned again.
 const NODES_LIMIT: usize = 4_096;

@@ -20,7 +20,7 @@ use weir_core::{Error, NodeId, task::spawn};
 use weir_state::placement::NODE_LIMIT;
 
 use super::GatewayState;
-use crate::peer::deadline::{QUESTION_DEADLINE, STEP_DEADLINE, with_deadline};
+use crate::peer::deadline::{LOOKUP_DEADLINE, STEP_DEADLINE, with_deadline};
 
 /// Silence in a call after which the node is probed.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
@@ -124,7 +124,7 @@ impl GatewayState {
             biased;
             outcome = call => outcome,
             () = self.until_dead(node, probe_after) => {
-                let cause = format!("no response for {:?}", probe_after + QUESTION_DEADLINE);
+                let cause = format!("no response for {:?}", probe_after + LOOKUP_DEADLINE);
                 Err(Error::Unreachable { node, cause })
             }
         };
@@ -175,8 +175,8 @@ impl GatewayState {
 
     /// Asks a node for its report, which it gives from memory.
     async fn probe(&self, node: NodeId) -> bool {
-        let answer = self.peers.report(node).await;
-        let answered = !matches!(answer, Err(Error::Unreachable { .. }));
+        let response = self.peers.report(node).await;
+        let answered = !matches!(response, Err(Error::Unreachable { .. }));
         if answered {
             self.liveness.answered(node);
         }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The own store and those of peers are used in the same way, behind the same epoch fence:
-//! it refuses a copy that comes after a new epoch has begun to which it does not belong.
+//! it rejects a copy that comes after a new epoch has begun to which it does not belong.
 //! One explicit function for each verb, one file each; the policy beside them
 //! ([`quorum`], [`read_order`], [`candidates`]) is pure. Invariants:
 //!
@@ -102,7 +102,7 @@ pub const MESSAGE_BYTES: u64 = 4 << 20;
 const FINISHING_BYTES: usize = 64 << 20;
 /// Notes for repair that may wait; beyond it they are dropped, as repair compares
 /// everything in time.
-const LACKING_LIMIT: usize = 4_096;
+const MAX_MISSING_NOTES: usize = 4_096;
 
 /// The lowest layer of [`ClusterBlobs`]: whole blobs on their owners. Clones share everything.
 #[derive(Clone)]
@@ -130,7 +130,7 @@ impl Replicated {
         peers: Arc<dyn Peers>,
         view: watch::Receiver<Arc<View>>,
     ) -> Self {
-        let (lacking, notes) = mpsc::channel(LACKING_LIMIT);
+        let (lacking, notes) = mpsc::channel(MAX_MISSING_NOTES);
         Self {
             gateway: Arc::new(GatewayState {
                 me,

@@ -85,7 +85,7 @@ pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<P
         Ok(Ok(true)) => {
             let lacks = |replica: &&Replica| replica.phase == Phase::Open;
             for replica in tee.replicas.lock().copies.iter().filter(lacks) {
-                gateway.note_lacking(replica.node, digest);
+                gateway.note_missing(replica.node, digest);
             }
             Ok(Put::Present)
         }
@@ -181,7 +181,7 @@ impl Tee {
     }
 
     /// Waits until a quorum of owners keeps up.
-    async fn wait_for_room(&self) -> Result<(), Error> {
+    async fn wait_for_space(&self) -> Result<(), Error> {
         self.replicas
             .wait_for(|replicas| {
                 let status = self.status_by(replicas, |replica| match replica.phase {
@@ -220,7 +220,7 @@ impl Tee {
             return Ok(());
         }
         // If another owner has failed meanwhile, the quorum needs a straggler.
-        self.wait_for_room().await?;
+        self.wait_for_space().await?;
         let stragglers = behind(&self.replicas.lock());
         for index in stragglers {
             self.queues[index] = None;
@@ -229,7 +229,7 @@ impl Tee {
             let cause = format!("fell more than {BEHIND_LIMIT} bytes behind");
             tracing::debug!(%node, digest = ?self.digest, "straggler dropped");
             self.gateway.latencies.failed(node);
-            self.gateway.note_lacking(node, self.digest);
+            self.gateway.note_missing(node, self.digest);
             self.replicas
                 .fail_over(index, Error::Unreachable { node, cause }, true);
         }
@@ -305,7 +305,7 @@ impl Upload for Tee {
         }
         self.gateway.foreground.bump();
         for piece in self.gathered.add(buffer) {
-            self.wait_for_room().await?;
+            self.wait_for_space().await?;
             self.drop_stragglers().await?;
             self.send(&piece);
         }

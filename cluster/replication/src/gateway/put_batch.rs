@@ -51,7 +51,7 @@ pub(super) async fn put_batch(
     if view.is_alone() {
         return gateway.local.put_batch(blobs).await;
     }
-    let (decided, answer) = oneshot::channel();
+    let (decided, response) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());
     let count = blobs.len();
     let write = |blob| Write::new(&view, blob, &gateway.liveness);
@@ -70,7 +70,7 @@ pub(super) async fn put_batch(
     };
     spawn(batch.run(decided).in_current_span());
     let lost = |_| vec![Err(Error::Internal("a batch has failed".into())); count];
-    answer.await.unwrap_or_else(lost)
+    response.await.unwrap_or_else(lost)
 }
 
 /// Blobs to send to each node, by index.
@@ -180,11 +180,11 @@ impl Batch {
                 // The caller may have gone.
                 let _ = decided.send(verdicts.collect());
             }
-            let Some(answer) = self.calls.next().await else {
+            let Some(response) = self.calls.next().await else {
                 return;
             };
             let mut stay = false;
-            if let Err(Error::StaleEpoch { ours, .. }) = answer.outcome {
+            if let Err(Error::StaleEpoch { ours, .. }) = response.outcome {
                 if self.view.epoch() < ours {
                     let newer = retry.next_view(&self.gateway.view, ours);
                     if let Some(newer) = self.calls.run_during(newer).await {
@@ -193,7 +193,7 @@ impl Batch {
                 }
                 stay = self.view.epoch() >= ours;
             }
-            let again = self.take(answer, stay);
+            let again = self.take(response, stay);
             self.send(again);
         }
     }
@@ -228,7 +228,7 @@ impl Batch {
                     write.alive.retain(|alive| *alive != node);
                     write.causes.push((node, error.clone()));
                     if error.is_about_the_node() {
-                        self.gateway.note_lacking(node, digest);
+                        self.gateway.note_missing(node, digest);
                         let is_dead = |node| self.gateway.liveness.is_dead(node);
                         let (tried, alive) = (&write.tried, &write.alive);
                         let next = next_writer(&self.view, digest, tried, alive, is_dead);

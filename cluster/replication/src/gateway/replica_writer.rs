@@ -193,7 +193,7 @@ impl Replicas {
     pub(super) fn note_unfinished(&self) {
         let state = self.lock();
         for replica in state.copies.iter().filter(|replica| replica.is_under_way()) {
-            self.gateway.note_lacking(replica.node, self.digest);
+            self.gateway.note_missing(replica.node, self.digest);
         }
     }
 
@@ -319,7 +319,7 @@ impl ReplicaWriter {
             tracing::debug!(node = %self.node, digest = ?self.digest, %error, "copy failed");
             if error.is_about_the_node() {
                 self.gateway.latencies.failed(self.node);
-                self.gateway.note_lacking(self.node, self.digest);
+                self.gateway.note_missing(self.node, self.digest);
             }
             let give_up = !error.is_about_the_node() || !self.replay.is_complete();
             match self.replicas.fail_over(self.index, error, give_up) {

@@ -58,12 +58,12 @@ async fn ask(
     let others = nodes.iter().copied().filter(|node| *node != gateway.me);
     let asking = others.map(async |node| {
         let store = gateway.store(node, view.epoch());
-        let answer = gateway.ask_reader(node, store.size_of(blob)).await;
-        (node, answer)
+        let response = gateway.ask_reader(node, store.size_of(blob)).await;
+        (node, response)
     });
-    let mut answers: FuturesUnordered<_> = asking.collect();
-    while let Some((node, answer)) = answers.next().await {
-        match answer {
+    let mut responses: FuturesUnordered<_> = asking.collect();
+    while let Some((node, response)) = responses.next().await {
+        match response {
             Ok(Some(size)) => return Some(size),
             Ok(None) => {}
             Err(error) => failed.push((node, error)),

@@ -70,7 +70,7 @@ async fn has_grown(
 ) -> Result<bool, Error> {
     let is_newer = || gateway.view().epoch() > begun.epoch();
     if !is_newer() && !begun.is_alone() {
-        // They may have heard of it before this node did: then they refuse a
+        // They may have heard of it before this node did: then they reject a
         // question under the older one, and the newer is waited for.
         find_missing(gateway, digests, begun.lease()).await?;
     }

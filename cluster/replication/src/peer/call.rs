@@ -28,7 +28,7 @@ use super::{
         error::{error_of, item_error},
         frame::{frame_of, frames_of},
     },
-    deadline::{QUESTION_DEADLINE, with_deadline},
+    deadline::{LOOKUP_DEADLINE, with_deadline},
     dial::{Channel, Dial},
     identity::{RemovalNotice, is_misdirected, stamp},
     link::{Connection, Link},
@@ -132,7 +132,7 @@ impl GrpcPeers {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let asked = self.call(to, Traffic::Questions, message, send);
-        with_deadline(QUESTION_DEADLINE, to, asked).await
+        with_deadline(LOOKUP_DEADLINE, to, asked).await
     }
 
     /// Makes one call and returns when its answer begins; the caller sets the deadline.
@@ -156,7 +156,7 @@ impl GrpcPeers {
             cause: "the cluster has not been initialized".into(),
         })?;
         let mut connection = match traffic {
-            Traffic::Questions => link.for_questions(&self.dial).await?,
+            Traffic::Questions => link.for_lookups(&self.dial).await?,
             Traffic::Small => link.for_small_blobs(&self.dial).await?,
             Traffic::Bulk => link.connection(&self.dial).await?,
         };
@@ -164,7 +164,7 @@ impl GrpcPeers {
             let mut request = Request::new(message.clone());
             stamp(&mut request, cluster, self.me, to);
             let status = match send(client(&connection), request).await {
-                Ok(answer) => return Ok(answer.into_inner()),
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             self.removal_notice.listen(&status);
@@ -192,15 +192,15 @@ impl GrpcPeers {
         let opened = self.call(to, traffic, message, |mut client, request| async move {
             client.get(request).await
         });
-        let answers = with_deadline(deadline, to, opened).await?;
-        let buffers = stream::unfold(Some(answers), move |answers| async move {
-            let mut answers = answers?;
+        let responses = with_deadline(deadline, to, opened).await?;
+        let buffers = stream::unfold(Some(responses), move |responses| async move {
+            let mut responses = responses?;
             loop {
-                match with_deadline(deadline, to, next_of(to, &mut answers)).await {
-                    Ok(Some(answer)) if answer.data.is_empty() => {}
-                    Ok(Some(answer)) => {
-                        let frame = frame_of(answer.data, answer.uncompressed_bytes);
-                        return Some((Ok(frame), Some(answers)));
+                match with_deadline(deadline, to, next_of(to, &mut responses)).await {
+                    Ok(Some(response)) if response.data.is_empty() => {}
+                    Ok(Some(response)) => {
+                        let frame = frame_of(response.data, response.uncompressed_bytes);
+                        return Some((Ok(frame), Some(responses)));
                     }
                     Ok(None) => return None,
                     Err(error) => return Some((Err(error), None)),
@@ -233,10 +233,10 @@ impl GrpcPeers {
             let opened = self.call(to, traffic, message, |mut client, request| async move {
                 client.get_batch(request).await
             });
-            let mut answers = opened.await?;
+            let mut responses = opened.await?;
             let mut blobs = Vec::with_capacity(digests.len());
-            while let Some(answer) = next_of(to, &mut answers).await? {
-                for item in answer.items {
+            while let Some(response) = next_of(to, &mut responses).await? {
+                for item in response.items {
                     let Some(digest) = digests.get(blobs.len()) else {
                         return Err(miscounted(to, blobs.len() + 1, digests.len()));
                     };

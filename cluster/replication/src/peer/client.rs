@@ -70,12 +70,12 @@ impl Peers for GrpcPeers {
             digests: pack(digests).into(),
             epoch: epoch.0,
         };
-        let answer = self
+        let response = self
             .question(to, message, |mut client, request| async move {
                 client.lacking(request).await
             })
             .await?;
-        Ok(idle_of(&answer, digests.len()))
+        Ok(idle_of(&response, digests.len()))
     }
 
     async fn newest_result(
@@ -116,12 +116,12 @@ impl Peers for GrpcPeers {
     }
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {
-        let answer = self
+        let response = self
             .question(to, ReportRequest {}, |mut client, request| async move {
                 client.report(request).await
             })
             .await?;
-        Ok(report_of(answer))
+        Ok(report_of(response))
     }
 
     async fn summaries(
@@ -136,16 +136,20 @@ impl Peers for GrpcPeers {
             known: known.map(version_message),
             slots: pack_slots(slots),
         };
-        let answer = self
+        let response = self
             .question(to, message, |mut client, request| async move {
                 client.summaries(request).await
             })
             .await?;
-        if answer.unchanged {
+        if response.unchanged {
             return Ok(None);
         }
-        let version = answer.version.as_ref().map(version_of).unwrap_or_default();
-        unpack_summaries(version, &answer.filled, &answer.summaries).map(Some)
+        let version = response
+            .version
+            .as_ref()
+            .map(version_of)
+            .unwrap_or_default();
+        unpack_summaries(version, &response.filled, &response.summaries).map(Some)
     }
 
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error> {
@@ -185,12 +189,12 @@ impl Peers for GrpcPeers {
             epoch: epoch.0,
             held: pack_held(blobs),
         };
-        let answer = self
+        let response = self
             .question(to, message, |mut client, request| async move {
                 client.offer(request).await
             })
             .await?;
-        let verdicts = unpack_verdicts(&answer.verdicts)?;
+        let verdicts = unpack_verdicts(&response.verdicts)?;
         if verdicts.len() != blobs.len() {
             return Err(miscounted(to, verdicts.len(), blobs.len()));
         }

@@ -3,7 +3,7 @@
 //! A call between nodes costs far more than a small blob or a digest in it. The first call opens
 //! a group, which is sent when the tasks that are ready to run have had their turn. That is at
 //! once on a quiet node. While several callers wait for responses from the same peer, the group
-//! stays open until they have them, it is full, or [`GATHER_LIMIT`] has passed. Without that limit,
+//! stays open until they have them, it is full, or [`GATHER_TIMEOUT`] has passed. Without that limit,
 //! most calls to a distant zone would take an extra round trip.
 //!
 //! A group fails as a whole, and is cancelled when none of its callers waits any more.
@@ -23,7 +23,7 @@ pub(super) const GROUP_BYTES: u64 = 128 << 10;
 /// Callers in flight from which the next group waits for more.
 const BUSY_CALLERS: usize = 2;
 /// Longest such wait. The timer's resolution may add another millisecond.
-const GATHER_LIMIT: Duration = Duration::from_millis(1);
+const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// One answer for each item of a call, in order.
 type Responses<A> = Result<Vec<A>, Error>;
@@ -80,11 +80,11 @@ where
         if bytes > GROUP_BYTES / 2 || trace_context::is_exported(&Span::current()) {
             return send(items).await;
         }
-        let (answer, answered) = oneshot::channel();
-        if let Some((number, gathered)) = self.join(key, items, bytes, answer) {
+        let (response, answered) = oneshot::channel();
+        if let Some((number, gathered)) = self.join(key, items, bytes, response) {
             let this = Arc::clone(self);
             spawn(async move {
-                let _ = timeout(GATHER_LIMIT, gathered).await;
+                let _ = timeout(GATHER_TIMEOUT, gathered).await;
                 yield_now().await;
                 if let Some(Group { items, callers, .. }) = this.take(key, number) {
                     let _in_flight = InFlight {
@@ -178,15 +178,15 @@ async fn hand_out<A>(
     mut callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
 ) {
     let all_gone = join_all(callers.iter_mut().map(|(_, caller)| caller.closed()));
-    let mut answers = tokio::select! {
+    let mut responses = tokio::select! {
         biased;
         _ = all_gone => return,
-        answers = call => answers.map(Vec::into_iter),
+        responses = call => responses.map(Vec::into_iter),
     };
     for (count, caller) in callers {
         // Some may have gone.
-        let _ = caller.send(match &mut answers {
-            Ok(answers) => Ok(answers.take(count).collect()),
+        let _ = caller.send(match &mut responses {
+            Ok(responses) => Ok(responses.take(count).collect()),
             Err(error) => Err(error.clone()),
         });
     }
@@ -217,14 +217,14 @@ mod tests {
     #[tokio::test]
     async fn calls_of_one_key_go_together_as_far_as_they_fit() {
         let (calls, half) = (Echo::default(), GROUP_BYTES / 2);
-        let answers = join_all([
+        let responses = join_all([
             echo(&calls, 'a', &[1, 2], half),
             echo(&calls, 'b', &[3], 1),
             echo(&calls, 'a', &[4], half),
             echo(&calls, 'a', &[5], 1),
             echo(&calls, 'a', &[6], 1),
         ]);
-        let answers: Vec<_> = answers.await.into_iter().map(Result::unwrap).collect();
+        let responses: Vec<_> = responses.await.into_iter().map(Result::unwrap).collect();
         let expected: [&[_]; 5] = [
             &[(1, 3), (2, 3)],
             &[(3, 1)],
@@ -232,7 +232,7 @@ mod tests {
             &[(5, 2)],
             &[(6, 2)],
         ];
-        assert_eq!(answers, expected);
+        assert_eq!(responses, expected);
     }
 
     /// Lets the other tasks run while the paused clock stands still.
@@ -271,7 +271,7 @@ mod tests {
                 [[(2, group)], [(3, group)]]
             );
             assert_eq!(Instant::now(), started, "it waited for the timer");
-            sleep(GATHER_LIMIT).await;
+            sleep(GATHER_TIMEOUT).await;
             assert!(calls.lanes.lock().is_empty());
         }
     }
@@ -280,15 +280,15 @@ mod tests {
     async fn a_group_does_not_wait_for_a_slow_response() {
         let calls = Echo::default();
         let _occupying = occupy(&calls, BUSY_CALLERS).await;
-        let response = timeout(5 * GATHER_LIMIT, echo(&calls, 'a', &[2], 1)).await;
+        let response = timeout(5 * GATHER_TIMEOUT, echo(&calls, 'a', &[2], 1)).await;
         assert_eq!(response.unwrap().unwrap(), [(2, 1)]);
     }
 
     #[tokio::test]
     async fn a_failure_reaches_its_whole_group_and_no_later_one() {
         let calls = Echo::default();
-        let answers = join_all([echo(&calls, 'a', &[1], 1), echo(&calls, 'a', &[0], 1)]).await;
-        assert!(answers.iter().all(Result::is_err));
+        let responses = join_all([echo(&calls, 'a', &[1], 1), echo(&calls, 'a', &[0], 1)]).await;
+        assert!(responses.iter().all(Result::is_err));
         assert_eq!(echo(&calls, 'a', &[1], 1).await.unwrap(), [(1, 1)]);
     }
 

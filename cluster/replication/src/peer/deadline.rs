@@ -11,7 +11,7 @@ use weir_core::{Error, NodeId};
 
 /// Deadline of an answer from memory: a starved but living node was seen to need
 /// some seconds, and clients notice more as a hang.
-pub(crate) const QUESTION_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of each step that needs a disk: to begin, to take or give a buffer, to
 /// commit. A busy node has its callers wait, and clients usually grant twice as
 /// much. Other calls find out whether a silent node lives.

@@ -144,12 +144,12 @@ mod tests {
         let dial = Dialer::default().resolving(resolver);
         let link = Link::new(NodeId(1), "node.test:8981".into());
         let mut client = PeerClient::new(link.connection(&dial).await.unwrap().channel);
-        let answer = client.report(ReportRequest {}).await.unwrap_err();
-        assert_eq!(answer.code(), Code::Unimplemented);
+        let response = client.report(ReportRequest {}).await.unwrap_err();
+        assert_eq!(response.code(), Code::Unimplemented);
     }
 
     /// A pod that comes back has another address, and the old one answers nothing, not even a
-    /// refusal.
+    /// rejection.
     #[tokio::test]
     async fn a_call_does_not_wait_for_an_address_that_nobody_has_any_more() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -161,8 +161,8 @@ mod tests {
             serve_routes(TcpListener::from_std(listener).unwrap(), Routes::default()).await;
         });
         let mut client = PeerClient::new(plain()(address.to_string()).await.unwrap());
-        let answer = client.report(ReportRequest {}).await.unwrap_err();
-        assert_eq!(answer.code(), Code::Unimplemented);
+        let response = client.report(ReportRequest {}).await.unwrap_err();
+        assert_eq!(response.code(), Code::Unimplemented);
         server.shutdown_background();
 
         // The system drops whoever asks a full queue for a connection.
@@ -178,8 +178,8 @@ mod tests {
             waiting.push(connection);
         }
         let call = timeout(Duration::from_secs(30), client.report(ReportRequest {}));
-        let refused = call.await.expect("it waits for minutes").unwrap_err();
-        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+        let rejected = call.await.expect("it waits for minutes").unwrap_err();
+        assert_eq!(rejected.code(), Code::Unavailable, "{rejected}");
         drop((silent, waiting));
     }
 }

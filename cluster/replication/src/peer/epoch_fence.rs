@@ -1,4 +1,4 @@
-//! Epoch fence: a node refuses calls that count on an epoch which is over.
+//! Epoch fence: a node rejects calls that count on an epoch which is over.
 //!
 //! A quorum of W copies protects a blob only if they are found again. A new epoch names
 //! other owners for some blobs. They fetch what they lack from all other nodes (the
@@ -60,7 +60,7 @@ struct Fence {
 }
 
 impl Fence {
-    /// Refuses an epoch that is older than the node's.
+    /// Rejects an epoch that is older than the node's.
     fn check_epoch(&self) -> Result<(), Error> {
         let (theirs, ours) = (self.epoch, self.view.borrow().epoch());
         match theirs < ours {
@@ -88,7 +88,7 @@ impl Fence {
         view::at_least(&mut views, self.epoch, VIEW_TIMEOUT).await
     }
 
-    /// Refuses an older epoch. A newer one is served also if the node does not see it in
+    /// Rejects an older epoch. A newer one is served also if the node does not see it in
     /// time: the sender knows better.
     async fn admit(&self) -> Result<(), Error> {
         self.check_epoch()?;

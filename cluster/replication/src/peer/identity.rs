@@ -2,10 +2,10 @@
 //!
 //! Addresses are reused: a node may answer where another node, or a node of
 //! another cluster, was yesterday. Every call therefore names the cluster and
-//! the node it means, and a node that is not meant refuses it.
+//! the node it means, and a node that is not meant rejects it.
 //!
 //! Every call also names its sender. One that was removed from the cluster is
-//! refused with that reason, which it gets through [`RemovalNotice`]. A sender that is not
+//! rejected with that reason, which it gets through [`RemovalNotice`]. A sender that is not
 //! known is let through: a node that joins is known to some nodes before others.
 
 use std::{collections::BTreeSet, str::FromStr};
@@ -22,9 +22,9 @@ pub const CLUSTER_KEY: &str = "weir-cluster";
 pub const NODE_KEY: &str = "weir-node";
 /// Id of the node that sends, decimal.
 pub const FROM_KEY: &str = "weir-from";
-/// Marks a refusal because the sender was removed from the cluster.
+/// Marks a rejection because the sender was removed from the cluster.
 pub const REMOVED_KEY: &str = "weir-removed";
-/// Marks a refusal because the sender's cluster was recovered; it has the id of the new one.
+/// Marks a rejection because the sender's cluster was recovered; it has the id of the new one.
 const SUCCESSOR_KEY: &str = "weir-recovered-as";
 
 /// Adds the cluster, the recipient and the sender to a request, and the trace that it is
@@ -45,7 +45,7 @@ pub fn stamp<T>(request: &mut Request<T>, cluster: ClusterId, from: NodeId, to: 
     trace_context::add(metadata);
 }
 
-/// Refuses a request for another node or cluster with FAILED_PRECONDITION.
+/// Rejects a request for another node or cluster with FAILED_PRECONDITION.
 pub fn check(metadata: &MetadataMap, cluster: ClusterId, me: NodeId) -> Result<(), Status> {
     let named: Option<ClusterId> = value(metadata, CLUSTER_KEY);
     if named != Some(cluster) {
@@ -62,7 +62,7 @@ pub fn check(metadata: &MetadataMap, cluster: ClusterId, me: NodeId) -> Result<(
     Ok(())
 }
 
-/// Refuses a request from a removed node with FAILED_PRECONDITION.
+/// Rejects a request from a removed node with FAILED_PRECONDITION.
 pub fn check_sender(metadata: &MetadataMap, removed: &BTreeSet<NodeId>) -> Result<(), Status> {
     let is_barred = |from: &NodeId| removed.contains(from);
     let Some(from) = sender(metadata).filter(is_barred) else {
@@ -76,7 +76,7 @@ pub fn check_sender(metadata: &MetadataMap, removed: &BTreeSet<NodeId>) -> Resul
     Err(status)
 }
 
-/// The refusal for a member of a cluster that has been recovered as `successor`.
+/// The rejection for a member of a cluster that has been recovered as `successor`.
 #[must_use]
 pub fn recovered_as(successor: ClusterId) -> Status {
     let what = format!("the cluster was recovered as cluster {successor}");
@@ -87,7 +87,7 @@ pub fn recovered_as(successor: ClusterId) -> Status {
     status
 }
 
-/// The cluster that a refusal of [`recovered_as`] names.
+/// The cluster that a rejection of [`recovered_as`] names.
 #[must_use]
 pub fn successor(status: &Status) -> Option<ClusterId> {
     value(status.metadata(), SUCCESSOR_KEY)
@@ -99,7 +99,7 @@ pub fn sender(metadata: &MetadataMap) -> Option<NodeId> {
     value(metadata, FROM_KEY).map(NodeId)
 }
 
-/// `true` if a call was refused since it was for another node or cluster: the
+/// `true` if a call was rejected since it was for another node or cluster: the
 /// connection leads to the wrong node, and the address has to be looked up again.
 #[must_use]
 pub fn is_misdirected(status: &Status) -> bool {
@@ -119,7 +119,7 @@ pub struct RemovalNotice {
 }
 
 impl RemovalNotice {
-    /// Takes note if a call was refused because this node was removed.
+    /// Takes note if a call was rejected because this node was removed.
     pub fn listen(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED_KEY) {
             self.heard

@@ -19,14 +19,14 @@ use super::dial::{Channel, Dial};
 /// Connections to each peer for bulk transfers: one does not fill a long link.
 const CONNECTIONS: usize = 2;
 /// Index of one more connection, for questions, which must not queue behind any blob.
-const QUESTIONS: usize = CONNECTIONS;
+const LOOKUP_CONNECTION: usize = CONNECTIONS;
 /// Index of the connection for small blobs, which must not queue behind bulk transfers.
-const SMALL_BLOBS: usize = QUESTIONS + 1;
+const SMALL_BLOBS: usize = LOOKUP_CONNECTION + 1;
 
 /// Backoff after a failed connection, at first and at most: until it is over, calls
 /// fail at once. The most bounds how long a peer that is back goes unnoticed.
-const BACKOFF_LEAST: Duration = Duration::from_millis(100);
-const BACKOFF_MOST: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The connections to one peer.
 pub struct Link {
@@ -82,8 +82,8 @@ impl Link {
     }
 
     /// Returns the connection that never carries blobs.
-    pub(crate) async fn for_questions(&self, dial: &Dial) -> Result<Connection, Error> {
-        self.connection_at(QUESTIONS, dial).await
+    pub(crate) async fn for_lookups(&self, dial: &Dial) -> Result<Connection, Error> {
+        self.connection_at(LOOKUP_CONNECTION, dial).await
     }
 
     /// Returns the connection that carries only small blobs.
@@ -169,7 +169,7 @@ impl Link {
     fn refused(&self, cause: &str) {
         let mut refusal = self.refusal.lock();
         let growth = 1 << refusal.times.min(8);
-        let most = (BACKOFF_LEAST * growth).min(BACKOFF_MOST);
+        let most = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
         // Jitter, so that the nodes of a cluster do not all return at once.
         let backoff = most.mul_f64(entropy::rng().random_range(0.5..1.0));
         refusal.times = refusal.times.saturating_add(1);

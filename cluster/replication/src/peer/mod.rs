@@ -1,7 +1,7 @@
 //! Calls between nodes: the seam between replication and the network.
 //!
 //! The store of a peer is a [`BlobStore`] like the own one; beside it stands what only
-//! repair and operators ask. A node refuses a write under an epoch older than its own
+//! repair and operators ask. A node rejects a write under an epoch older than its own
 //! ([`Error::StaleEpoch`]), so that no write slips behind a finished handoff
 //! (`epoch_fence`).
 //!

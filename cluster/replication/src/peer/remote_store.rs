@@ -50,8 +50,8 @@ impl BlobStore for RemoteStore {
         let send = move |digests| this.look_up(digests, lease);
         let bytes = size_of_val(digests) as u64;
         let asked = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
-        let answers = (0..).zip(asked.await?);
-        let missing = answers.filter_map(|(index, is_missing)| is_missing.then_some(index));
+        let responses = (0..).zip(asked.await?);
+        let missing = responses.filter_map(|(index, is_missing)| is_missing.then_some(index));
         Ok(missing.collect())
     }
 
@@ -127,8 +127,8 @@ impl BlobStore for RemoteStore {
             let (messages, queue) = mpsc::channel(MESSAGES_AHEAD);
             let queue = ReceiverStream::new(queue);
             let ahead = request.map(|start| stream::once(ready(start)).chain(queue));
-            let answer = client.put(ahead).await?;
-            Ok(answer.map(|answers| (messages, answers)))
+            let response = client.put(ahead).await?;
+            Ok(response.map(|answers| (messages, answers)))
         };
         let begun = async {
             let traffic = Traffic::of_blobs(digest.size);
@@ -196,15 +196,15 @@ impl RemoteStore {
             |mut client, request| async move { client.find_missing(request).await },
         );
 
-        let mut answers = vec![false; digests.len()];
+        let mut responses = vec![false; digests.len()];
         for index in with_deadline(STEP_DEADLINE, self.node, asked)
             .await?
             .missing
         {
             let beyond = || miscounted(self.node, index as usize + 1, digests.len());
-            *answers.get_mut(index as usize).ok_or_else(beyond)? = true;
+            *responses.get_mut(index as usize).ok_or_else(beyond)? = true;
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// One call of PutBatch.
@@ -239,12 +239,12 @@ impl RemoteStore {
         if items.len() != digests.len() {
             return Err(miscounted(self.node, items.len(), digests.len()));
         }
-        let answers = items.into_iter().zip(digests);
-        let answers = answers.map(|(item, digest)| match item.code {
+        let responses = items.into_iter().zip(digests);
+        let responses = responses.map(|(item, digest)| match item.code {
             0 => Ok(()),
             code => Err(item_error(self.node, digest, code, item.message)),
         });
-        Ok(answers.collect())
+        Ok(responses.collect())
     }
 }
 

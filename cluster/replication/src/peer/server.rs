@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - a request that names another cluster or node, or comes from a node that
-//!   was removed, is refused before anything else is read;
+//!   was removed, is rejected before anything else is read;
 //! - no write slips behind a finished handoff: all go through the epoch fence
 //!   (`epoch_fence`);
 //! - bytes are verified here, whoever sent them, and decompressed only to their declared size;
@@ -162,7 +162,7 @@ impl PeerService {
             )));
         }
         self.foreground.bump();
-        let mut answers: Vec<Result<(), Error>> = Vec::with_capacity(digests.len());
+        let mut responses: Vec<Result<(), Error>> = Vec::with_capacity(digests.len());
         let mut good = Vec::with_capacity(digests.len());
         let checked = if request.frames.is_empty() {
             verify(digests, request.data).await?
@@ -172,19 +172,19 @@ impl PeerService {
             verify_frames(digests, blobs.collect()).await?
         };
         for checked in checked {
-            answers.push(checked.map(|blob| good.push(blob)));
+            responses.push(checked.map(|blob| good.push(blob)));
         }
         let stored = self.store(request.epoch).put_batch(good).await;
         let mut stored = batch_outcome(stored)?.into_iter();
-        for answer in answers.iter_mut().filter(|answer| answer.is_ok()) {
+        for response in responses.iter_mut().filter(|response| response.is_ok()) {
             let left_out = || {
                 Err(Error::Internal(
                     "a blob of the batch got no response".into(),
                 ))
             };
-            *answer = stored.next().unwrap_or_else(left_out);
+            *response = stored.next().unwrap_or_else(left_out);
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn read_batch(&self, request: GetBatchRequest) -> Result<Vec<GetBatchResponse>, Error> {
@@ -265,8 +265,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<LackingRequest>,
     ) -> Result<Response<LackingResponse>, Status> {
-        let answer = self.idle_times(self.authorize(request)?).await;
-        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+        let response = self.idle_times(self.authorize(request)?).await;
+        Ok(Response::new(response.map_err(|error| status_of(&error))?))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<Self::GetStream>, Status> {
@@ -288,14 +288,14 @@ impl peer_server::Peer for PeerService {
             }
         };
         let frames = opened.await.map_err(|error| status_of(&error))?;
-        let answers = frames.map(|frame| match frame.map(frame_fields) {
+        let responses = frames.map(|frame| match frame.map(frame_fields) {
             Ok((data, uncompressed_bytes)) => Ok(GetResponse {
                 data,
                 uncompressed_bytes,
             }),
             Err(error) => Err(status_of(&error)),
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn get_batch(
@@ -334,12 +334,12 @@ impl peer_server::Peer for PeerService {
         request: Request<PutBatchRequest>,
     ) -> Result<Response<PutBatchResponse>, Status> {
         let stored = self.store_batch(self.authorize(request)?).await;
-        let answers = stored.map_err(|error| status_of(&error))?;
-        let items = answers
+        let responses = stored.map_err(|error| status_of(&error))?;
+        let items = responses
             .into_iter()
-            .map(|answer| put_batch_response::Item {
-                code: item_code(&answer),
-                message: answer
+            .map(|response| put_batch_response::Item {
+                code: item_code(&response),
+                message: response
                     .err()
                     .map_or_else(String::new, |error| error.to_string()),
             })
@@ -402,8 +402,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<SummariesRequest>,
     ) -> Result<Response<SummariesResponse>, Status> {
-        let answer = self.summarise(self.authorize(request)?).await;
-        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+        let response = self.summarise(self.authorize(request)?).await;
+        Ok(Response::new(response.map_err(|error| status_of(&error))?))
     }
 
     async fn list(
@@ -420,8 +420,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<OfferRequest>,
     ) -> Result<Response<OfferResponse>, Status> {
-        let answer = self.handle_offer(self.authorize(request)?).await;
-        Ok(Response::new(answer.map_err(|error| status_of(&error))?))
+        let response = self.handle_offer(self.authorize(request)?).await;
+        Ok(Response::new(response.map_err(|error| status_of(&error))?))
     }
 
     async fn check_in(
@@ -430,9 +430,9 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<CheckInResponse>, Status> {
         // One that was removed may ask: the answer is that it was.
         identity::check(request.metadata(), self.cluster, self.me)?;
-        let answer = self.answer_check_in(request.into_inner());
+        let response = self.answer_check_in(request.into_inner());
         let starting = || Status::aborted("this node has just started");
-        Ok(Response::new(answer.ok_or_else(starting)?))
+        Ok(Response::new(response.ok_or_else(starting)?))
     }
 
     async fn scrub(

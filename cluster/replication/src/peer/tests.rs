@@ -277,15 +277,15 @@ async fn bytes_that_do_not_match_are_refused_by_the_owner() {
     assert!(matches!(error, Error::Mismatch { .. }), "{error}");
     // More than was announced ends the upload.
     let mut upload = begin(peers, 2, digest).await;
-    let refused = async {
+    let rejected = async {
         loop {
             if let Err(error) = upload.write(sample(6, 1 << 20)).await {
                 return error;
             }
         }
     };
-    let refused = tokio::time::timeout(Duration::from_secs(60), refused).await;
-    let error = refused.expect("an endless upload is refused");
+    let rejected = tokio::time::timeout(Duration::from_secs(60), rejected).await;
+    let error = rejected.expect("an endless upload is refused");
     assert!(matches!(error, Error::Mismatch { .. }), "{error}");
     assert!(nodes[&2].store.digests().is_empty());
 }

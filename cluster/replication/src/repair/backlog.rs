@@ -39,7 +39,7 @@ impl Worker {
     }
 
     /// Takes what eviction explains out of the plan's estimates of lacking blobs.
-    pub(super) fn estimate_lacking(
+    pub(super) fn estimate_missing(
         &self,
         plan: &mut [Comparison],
         own: &SparseSummaries,

@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Members that are asked for lists at once.
-const LISTED_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LISTINGS: usize = 8;
 
 type Lists = BTreeMap<NodeId, Vec<Held>>;
 
@@ -107,7 +107,7 @@ impl Worker {
         if let Some(error) = outcome.trouble {
             return Err(error);
         }
-        if let Some((_, error)) = outcome.no_room {
+        if let Some((_, error)) = outcome.no_space {
             round.trouble(|| error.to_string());
         }
         let incomplete = round.incomplete;
@@ -145,10 +145,10 @@ impl Worker {
                 Some((member, asked, listed.ok()?))
             })
             .collect();
-        let mut answers = stream::iter(calls).buffer_unordered(LISTED_AT_ONCE);
+        let mut responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_LISTINGS);
         let (mut lists, mut summaries) = (Lists::new(), HashMap::new());
-        while let Some(answer) = answers.next().await {
-            if let Some((member, asked, listing)) = answer {
+        while let Some(response) = responses.next().await {
+            if let Some((member, asked, listing)) = response {
                 let slots = asked.iter().map(|asked| (member, asked.slot));
                 summaries.extend(slots.zip(listing.summaries));
                 lists.insert(member, listing.blobs);

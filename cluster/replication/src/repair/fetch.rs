@@ -41,8 +41,8 @@ pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
     /// Error for which the own store takes no more.
     pub(super) trouble: Option<Error>,
-    /// Size of the last large blob that has to be kept and did not fit, and the refusal.
-    pub(super) no_room: Option<(u64, Error)>,
+    /// Size of the last large blob that has to be kept and did not fit, and the rejection.
+    pub(super) no_space: Option<(u64, Error)>,
 }
 
 /// One run of fetches, shared by its workers.
@@ -162,7 +162,7 @@ impl<'a> Fetcher<'a> {
 
     /// Fetches one large blob, with a rest after each buffer. `since` is the end of the last.
     async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
-        let too_large = self.outcome().no_room.as_ref().map(|(size, _)| *size);
+        let too_large = self.outcome().no_space.as_ref().map(|(size, _)| *size);
         if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
             return;
         }
@@ -215,7 +215,7 @@ impl<'a> Fetcher<'a> {
         queue.add(blobs);
     }
 
-    /// Records that the own store failed. A full store that refuses a blob without
+    /// Records that the own store failed. A full store that rejects a blob without
     /// a lease is no trouble: from then on it declines what is as old.
     fn store_failed(&self, blob: Held, error: Error) {
         match error {
@@ -223,7 +223,7 @@ impl<'a> Fetcher<'a> {
                 tracing::debug!(digest = %blob.digest, %error, "no space for a blob without a lease");
             }
             Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
-                self.outcome().no_room = Some((blob.digest.size, error));
+                self.outcome().no_space = Some((blob.digest.size, error));
             }
             error => drop(self.outcome().trouble.get_or_insert(error)),
         }

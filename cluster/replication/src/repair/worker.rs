@@ -31,7 +31,7 @@ use crate::peer::Peers;
 /// what does not fit.
 const OWN_NOTES: usize = 1_024;
 /// Members asked at once.
-const ASKED_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_QUERIES: usize = 16;
 /// Most members that an idle node asks in an interval. In a larger cluster idle rounds are
 /// further apart, so that a node's traffic does not grow with it.
 const IDLE_MEMBERS_PER_INTERVAL: u32 = 30;
@@ -187,13 +187,13 @@ impl Worker {
             return round;
         }
         self.expire_caches(&view);
-        let others = self.ask_members(&view, &mut round).await;
+        let others = self.query_members(&view, &mut round).await;
         let own = self.own_summaries();
         // There may be room for what was declined.
         self.compared.forget_declined_of(&wakeup.urgent);
         let mut plan = plan::comparisons(&view, &own, &others, &self.compared);
         let is_catching_up = self.is_catching_up(&view, wakeup);
-        self.estimate_lacking(&mut plan, &own, &others, is_catching_up);
+        self.estimate_missing(&mut plan, &own, &others, is_catching_up);
         let with_deferred = backlog::lacking(&plan);
         if !wakeup.woken {
             let (compared, differed) = (&self.compared, &self.differed);
@@ -245,7 +245,7 @@ impl Worker {
 
     /// Asks every other member for the summaries of the slots that concern this
     /// node.
-    async fn ask_members(&mut self, view: &View, round: &mut Round) -> PeerSummaries {
+    async fn query_members(&mut self, view: &View, round: &mut Round) -> PeerSummaries {
         let asked = plan::slots_to_ask(view, &self.own_summaries());
         if asked != self.asked {
             self.known.clear();
@@ -259,12 +259,12 @@ impl Worker {
                 async move { (member, call.await) }
             })
             .collect();
-        let answers: Vec<_> = stream::iter(questions)
-            .buffer_unordered(ASKED_AT_ONCE)
+        let responses: Vec<_> = stream::iter(questions)
+            .buffer_unordered(MAX_CONCURRENT_QUERIES)
             .collect()
             .await;
         let mut others = PeerSummaries::new();
-        for (member, answer) in answers {
+        for (member, answer) in responses {
             match answer {
                 Ok(Some(summaries)) => {
                     let held = Arc::new(SparseSummaries::of(&summaries));

@@ -28,7 +28,7 @@ use super::{
 };
 
 /// Refs in one report: with the longest keys 2 MiB.
-const REPORTED_AT_ONCE: usize = 128;
+const REPORT_BATCH_SIZE: usize = 128;
 
 /// Records damaged refs in the cluster state, as far as they are new and it has a place for them.
 pub async fn report_damage(
@@ -36,7 +36,7 @@ pub async fn report_damage(
     damaged: Vec<(RefKey, Damage)>,
 ) -> Result<(), Error> {
     let states = consensus.state();
-    for refs in damaged.chunks(REPORTED_AT_ONCE) {
+    for refs in damaged.chunks(REPORT_BATCH_SIZE) {
         let (state, mut damaged) = (states.borrow().clone(), refs.to_vec());
         let known = &state.retention.damaged;
         damaged.retain(|(key, damage)| {

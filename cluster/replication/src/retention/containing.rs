@@ -19,11 +19,11 @@ pub(super) async fn containing(
     hashes: &BTreeSet<ContentHash>,
 ) -> Vec<Result<bool, Error>> {
     let is_wanted = |blob: Digest| hashes.contains(&ContentHash(blob.hash));
-    let mut answers = vec![Ok(false); refs.len()];
+    let mut responses = vec![Ok(false); refs.len()];
     let mut by_manifest: HashMap<Digest, Vec<usize>> = HashMap::new();
     for (index, found) in refs.iter().enumerate() {
         if found.value.anchors().any(is_wanted) {
-            answers[index] = Ok(true);
+            responses[index] = Ok(true);
         } else if let Some(manifest) = found.value.manifest {
             by_manifest.entry(manifest).or_default().push(index);
         }
@@ -37,7 +37,7 @@ pub(super) async fn containing(
                 None => blobs.peek_whole(*blob).await,
             };
             for index in &by_manifest[blob] {
-                answers[*index] = match &bytes {
+                responses[*index] = match &bytes {
                     Ok(bytes) => closure::listed(*blob, Some(bytes), refs[*index].parts())
                         .map(|closure| closure.iter().any(|(blob, _)| is_wanted(*blob)))
                         .map_err(Error::from),
@@ -48,5 +48,5 @@ pub(super) async fn containing(
             }
         }
     }
-    answers
+    responses
 }

@@ -34,7 +34,7 @@ const PAGES: DutyCycle =
 /// Wait before a pass is tried again that failed.
 const RETRY: Duration = Duration::from_secs(60);
 /// Refs in one proposal: with the longest keys 2 MiB, half of what one may carry.
-const REFS_AT_ONCE: usize = 128;
+const REF_BATCH_SIZE: usize = 128;
 
 // Reasons of removals, for people.
 const OVER: &str = "it expired, as set by the client that pushed it or by a rule for the index";
@@ -296,7 +296,7 @@ impl Worker {
 
     /// Removes refs, unless they are pinned at a Unix second.
     async fn remove_refs(&self, refs: Vec<(RefKey, u64)>, why: &str, now: u64) {
-        for refs in refs.chunks(REFS_AT_ONCE) {
+        for refs in refs.chunks(REF_BATCH_SIZE) {
             let command = self.state.borrow().removal(refs.to_vec(), why, Some(now));
             match self.consensus.propose(command).await {
                 Ok(Response::Done { .. }) => {
@@ -318,7 +318,7 @@ impl Worker {
         now: u64,
     ) -> Result<(), Error> {
         let unless_pinned_at = self.state.borrow().precondition(now);
-        for refs in refs.chunks(REFS_AT_ONCE) {
+        for refs in refs.chunks(REF_BATCH_SIZE) {
             let refs = refs.to_vec();
             self.consensus
                 .propose(Command::TrimRefs {

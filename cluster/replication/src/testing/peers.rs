@@ -26,13 +26,13 @@ use weir_state::{
 use crate::peer::{
     EpochFenced, Peers,
     codec::inventory::{pack_each, pack_held, pack_slots, pack_summaries, unpack_summaries},
-    deadline::{QUESTION_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
+    deadline::{LOOKUP_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
 };
 
 /// Faults of a node. All of them hold at once.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Faults {
-    /// Refuses every call at once.
+    /// Rejects every call at once.
     pub down: bool,
     /// Never answers.
     pub silent: bool,
@@ -89,7 +89,7 @@ impl Verb {
             | Self::SizeOf
             | Self::Report
             | Self::Summaries
-            | Self::Offer => QUESTION_DEADLINE,
+            | Self::Offer => LOOKUP_DEADLINE,
         }
     }
 }
@@ -235,12 +235,12 @@ impl FaultyPeers {
         Ok(())
     }
 
-    fn answer<T>(&self, node: NodeId, answer: T) -> Result<T, Error> {
+    fn answer<T>(&self, node: NodeId, response: T) -> Result<T, Error> {
         self.alive(node)?;
         if self.faults(node).loses_answers {
             return Err(unreachable_node(node, "connection reset"));
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -323,8 +323,8 @@ impl BlobStore for FaultyStore {
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
         let count = blobs.len();
         let stored = async {
-            let answers = self.call(Verb::PutBatch).await?.put_batch(blobs).await;
-            self.peers.answer(self.node, answers)
+            let responses = self.call(Verb::PutBatch).await?.put_batch(blobs).await;
+            self.peers.answer(self.node, responses)
         };
         let failed = |error| vec![Err(error); count];
         stored.await.unwrap_or_else(failed)
@@ -406,9 +406,9 @@ impl Peers for FaultyPeers {
         let store = self.call(to, Verb::List, epoch).await?;
         let listing = store.list(slots).await?;
         let parts = slots.iter().map(|asked| pack_each(&asked.parts).len());
-        let question = 3 * slots.len() + parts.sum::<usize>();
+        let request = 3 * slots.len() + parts.sum::<usize>();
         let answer = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
-        self.count_bytes(question, answer);
+        self.count_bytes(request, answer);
         self.answer(to, listing)
     }
 

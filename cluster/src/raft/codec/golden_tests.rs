@@ -644,8 +644,8 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
 
     assert_eq!(snapshots.newest().unwrap().unwrap().1, header);
     file.write_at(&[9], 8).unwrap();
-    let refused = snapshots.newest().unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::Unsupported, "{refused}");
+    let rejected = snapshots.newest().unwrap_err();
+    assert_eq!(rejected.kind(), io::ErrorKind::Unsupported, "{rejected}");
 }
 
 /// Additions of a later version are never overlooked.
@@ -660,13 +660,13 @@ fn fields_commands_and_keyspaces_of_a_later_version_are_refused() {
     field[1] += 1;
     field.extend(b"\xa1n\x01");
     for row in [kind, field] {
-        let refused = decode::<Ref>(&row).unwrap_err();
-        assert!(matches!(refused, Error::Unsupported(_)), "{refused}");
+        let rejected = decode::<Ref>(&row).unwrap_err();
+        assert!(matches!(rejected, Error::Unsupported(_)), "{rejected}");
     }
     let command = encode(&Command::Activate { nodes: Vec::new() });
     let name = command.windows(8).position(|at| at == b"Activate").unwrap();
     let mut other = command;
     other[name] = b'a';
-    let refused = decode::<Command>(&other).unwrap_err();
-    assert!(matches!(refused, Error::Unsupported(_)), "{refused}");
+    let rejected = decode::<Command>(&other).unwrap_err();
+    assert!(matches!(rejected, Error::Unsupported(_)), "{rejected}");
 }

@@ -67,7 +67,7 @@ pub struct LogConfig {
 }
 
 impl Default for LogConfig {
-    /// The folder `log`, segments of 64 MiB, 2 MiB in memory, which are some 10,000 pushes, and a
+    /// The directory `log`, segments of 64 MiB, 2 MiB in memory, which are some 10,000 pushes, and a
     /// snapshot after 256 MiB, which ordinary pushes do not reach before `raft.snapshot_entries`.
     fn default() -> Self {
         Self {
@@ -95,11 +95,11 @@ struct Inner {
 }
 
 impl LogStore {
-    /// Opens the log in a folder of `disk`, or begins one. Blocks.
+    /// Opens the log in a directory of `disk`, or begins one. Blocks.
     ///
     /// A torn tail, which nobody was told is safe, is cut off. Anything else
     /// that is not as written is [`JournalError::Damaged`]; what another version wrote
-    /// is refused and left as it is.
+    /// is rejected and left as it is.
     pub fn open(disk: Arc<dyn Disk>, config: LogConfig) -> Result<Self, JournalError> {
         let mut index = Index::new(config.cache_bytes);
         let dir = config.journal.dir.clone();

@@ -59,7 +59,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
 /// Pause between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// Longest wait of a removed node until others vote in its place.
-const REPLACED_LIMIT: Duration = Duration::from_secs(5);
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a comparison with a leader that has answered the check-in, and of the only
 /// member that a node knows for a call from some leader.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -268,7 +268,7 @@ impl RaftConsensus {
             let mut voters = metrics.membership_config.membership().voter_ids();
             let votes = voters.any(|id| id == self.me.0);
             let leads = metrics.state == ServerState::Leader;
-            if !votes || (!leads && asked.elapsed() > REPLACED_LIMIT) {
+            if !votes || (!leads && asked.elapsed() > REPLACEMENT_TIMEOUT) {
                 return;
             }
             sleep(ROUND_PAUSE).await;

@@ -28,11 +28,11 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which calls to the leader fail, or nothing is applied, before that is a fault. With
 /// the interval, two deadlines and an election it stays below ten seconds.
-const FAULT_LIMIT: Duration = Duration::from_secs(3);
+const FAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time for which voters have to name this node as their leader, which it never was, before it
 /// concludes that another process is. They also do so for a moment after a leader's restart.
-const TWIN_LIMIT: Duration = Duration::from_secs(5);
+const TWIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Result of a comparison that does not end this node's part in Raft.
 pub(super) enum Verdict {
@@ -132,12 +132,12 @@ impl RaftConsensus {
                 watch.stuck = (applied < status.applied).then(|| stuck.unwrap_or((applied, began)));
                 let is_stuck = watch
                     .stuck
-                    .is_some_and(|(_, at)| at.elapsed() > FAULT_LIMIT);
+                    .is_some_and(|(_, at)| at.elapsed() > FAULT_TIMEOUT);
                 is_stuck.then_some(FollowerFault::NotApplying)
             }
             Verdict::Unreachable => {
                 let (_, since) = *watch.failing.insert(failing.unwrap_or((leader, began)));
-                (since.elapsed() > FAULT_LIMIT).then_some(FollowerFault::CannotCall)
+                (since.elapsed() > FAULT_TIMEOUT).then_some(FollowerFault::CannotCall)
             }
             Verdict::Disputed(why) => Some(FollowerFault::Disputed(why)),
             Verdict::Unsupported | Verdict::NoLeader(_) => None,
@@ -184,7 +184,7 @@ impl RaftConsensus {
         let is_named = !watch.has_led && verdicts.iter().any(names_me);
         watch.named_since = is_named.then(|| watch.named_since.unwrap_or_else(Instant::now));
         match watch.named_since {
-            Some(since) if since.elapsed() > TWIN_LIMIT + self.liveness_limit => {
+            Some(since) if since.elapsed() > TWIN_TIMEOUT + self.liveness_limit => {
                 let why = "another process leads the cluster under its id".into();
                 Err(Barred::Outdated { node: self.me, why })
             }

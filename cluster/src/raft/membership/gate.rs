@@ -20,7 +20,7 @@ use weir_core::NodeId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CatchUp {
-    /// Its data directory was refused as an older copy.
+    /// Its data directory was rejected as an older copy.
     Refused,
     /// Its log is gone, or was set aside.
     LogLost,

@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
 /// Time without an answer after which a node is not made a voter.
-const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest wait of nodes that have caught up for others that join with them, so
 /// that they become owners in one epoch: each epoch moves blobs.
@@ -49,10 +49,10 @@ const ACTIVATION_DELAY: Duration = Duration::from_secs(2);
 /// Time without progress after which a leader that has entries to apply transfers
 /// leadership: longer than a busy disk stalls and than an election takes, and
 /// less than callers wait.
-const STUCK_LIMIT: Duration = Duration::from_secs(3);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time that a removed node which answers stays a learner, so that the log tells it
-/// of its removal, before the others only refuse what it sends.
+/// of its removal, before the others only reject what it sends.
 const REMOVAL_NOTICE: Duration = Duration::from_secs(1);
 
 /// Pause between two searches for a dead member to remove, and so between two
@@ -117,14 +117,14 @@ struct LoopState {
 struct ApplyProgress(Option<(u64, Instant)>);
 
 impl ApplyProgress {
-    /// `true` if entries wait and none has been applied for [`STUCK_LIMIT`]: a full
+    /// `true` if entries wait and none has been applied for [`STUCK_TIMEOUT`]: a full
     /// disk does that, and all pushes wait for this leader. Then `false` for as long
     /// again.
     fn is_stuck(&mut self, observed: &Observed) -> bool {
         let (applied, committed) = observed.applied;
         match self.0 {
             Some((before, since)) if before == applied && applied < committed => {
-                let is_stuck = since.elapsed() > STUCK_LIMIT;
+                let is_stuck = since.elapsed() > STUCK_TIMEOUT;
                 self.0 = self.0.filter(|_| !is_stuck);
                 is_stuck
             }
@@ -191,10 +191,10 @@ impl Observed {
     }
 }
 
-/// `true` if a node has answered this leader within [`SILENCE_LIMIT`].
+/// `true` if a node has answered this leader within [`SILENCE_TIMEOUT`].
 pub(crate) fn is_responsive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
     let heard = last_heard(metrics, id);
-    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= SILENCE_LIMIT)
+    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= SILENCE_TIMEOUT)
 }
 
 /// When this leader sent the latest message that a node has answered.
@@ -387,7 +387,7 @@ async fn activate(
         .partition(|id| observed.caught_up.contains(id));
     let enough = !observed.state.epochs.is_empty()
         || ready.len() >= observed.state.settings.initial_nodes as usize;
-    // A refusal takes an entry of the log as well, and a handoff may last for days.
+    // A rejection takes an entry of the log as well, and a handoff may last for days.
     let has_room = observed.state.epochs.len() < LIVE_EPOCHS;
     if ready.is_empty() || !enough || !has_room {
         *waiting_since = None;

@@ -59,14 +59,14 @@ impl InFlight {
             };
             spawn(answering.in_current_span());
         }
-        let mut answers = Vec::with_capacity(handles.len());
+        let mut responses = Vec::with_capacity(handles.len());
         for handle in handles {
             match handle.answer().await {
-                Ok(answer) => answers.push(answer),
+                Ok(answer) => responses.push(answer),
                 Err(failed) => return failed,
             }
         }
-        ForwardResponse::Done(answers)
+        ForwardResponse::Done(responses)
     }
 
     /// Handles of all these proposals, and those of them that are new.
@@ -110,8 +110,8 @@ impl ResponseHandle {
         let answered = self.batch.wait_for(Option::is_some).await;
         match answered.as_deref() {
             Ok(Some(ForwardResponse::Done(answers))) => {
-                let answer = answers.get(self.position).cloned();
-                Ok(answer.unwrap_or(Forwarded::Lost))
+                let response = answers.get(self.position).cloned();
+                Ok(response.unwrap_or(Forwarded::Lost))
             }
             Ok(Some(failed)) => Err(failed.clone()),
             Ok(None) | Err(_) => Err(ForwardResponse::Failed("this node is stopping".into())),
@@ -147,7 +147,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_copy_is_not_written_and_gets_the_answer_of_the_first() {
         let in_flight = InFlight::default();
-        let (answer, answered) = oneshot::channel();
+        let (response, answered) = oneshot::channel();
         let first = in_flight.write(vec![proposal(1), proposal(2)], |written| async move {
             assert_eq!(written.len(), 2);
             answered.await.unwrap()
@@ -159,7 +159,7 @@ mod tests {
             ForwardResponse::Done(vec![applied(9)])
         });
         let done = vec![applied(7), applied(8)];
-        answer.send(ForwardResponse::Done(done)).unwrap();
+        response.send(ForwardResponse::Done(done)).unwrap();
         let expected = ForwardResponse::Done(vec![applied(8), applied(9)]);
         assert_eq!(again.await, expected);
         assert!(in_flight.handles.lock().is_empty());
@@ -168,18 +168,18 @@ mod tests {
     #[tokio::test]
     async fn what_failed_may_be_written_again() {
         let in_flight = InFlight::default();
-        for answer in [
+        for response in [
             ForwardResponse::NotLeader(Some(2)),
             ForwardResponse::Failed("stopped".into()),
             ForwardResponse::Done(vec![Forwarded::Lost]),
             ForwardResponse::Done(vec![applied(1)]),
         ] {
-            let given = answer.clone();
+            let given = response.clone();
             let written = in_flight.write(vec![proposal(1)], |written| async move {
                 assert_eq!(written.len(), 1);
                 given
             });
-            assert_eq!(written.await, answer);
+            assert_eq!(written.await, response);
         }
     }
 }

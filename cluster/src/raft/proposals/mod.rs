@@ -44,8 +44,8 @@ const BATCH_BYTES: usize = 8 << 20;
 const BATCHES_IN_FLIGHT: usize = 2;
 
 /// Pause before a batch or a round is tried again, at least and at most.
-const RETRY_LEAST: Duration = Duration::from_millis(20);
-const RETRY_MOST: Duration = Duration::from_millis(200);
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
+const MAX_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A proposal and who waits for it.
 pub(crate) struct Pending {
@@ -124,16 +124,16 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
             },
         };
         match answer {
-            ForwardResponse::Done(answers) => {
+            ForwardResponse::Done(responses) => {
                 let mut lost = Vec::new();
-                let last = answers.iter().filter_map(Forwarded::index).max();
+                let last = responses.iter().filter_map(Forwarded::index).max();
                 if let Some(last) = last {
                     this.machine.wait_applied(last).await;
                 }
                 // Should there be fewer answers, the rest is sent again.
-                let mut answers = answers.into_iter();
+                let mut responses = responses.into_iter();
                 for pending in batch {
-                    match answers.next() {
+                    match responses.next() {
                         Some(Forwarded::Applied { response, .. }) => {
                             // Whoever gave up waiting knows that it may have happened.
                             let _ = pending.answer.send(Ok(response));
@@ -169,24 +169,24 @@ pub(crate) async fn propose_as_leader(
     for proposal in &mut proposals {
         proposal.command.set_time(time);
     }
-    let mut answers = Vec::with_capacity(proposals.len());
+    let mut responses = Vec::with_capacity(proposals.len());
     let mut results = match raft.client_write_many(proposals).await {
         Ok(results) => results,
         Err(error) => return ForwardResponse::Failed(error.to_string()),
     };
     loop {
         match results.try_next().await {
-            Ok(Some(Ok(done))) => answers.push(Forwarded::Applied {
+            Ok(Some(Ok(done))) => responses.push(Forwarded::Applied {
                 index: done.log_id.index,
                 response: done.response,
             }),
-            Ok(Some(Err(ClientWriteError::ForwardToLeader(to)))) if answers.is_empty() => {
+            Ok(Some(Err(ClientWriteError::ForwardToLeader(to)))) if responses.is_empty() => {
                 return ForwardResponse::NotLeader(to.leader_id);
             }
             // Discarded by a new leader, or never taken: applied once in any
             // case, since it is sent again under the same request id.
-            Ok(Some(Err(_))) => answers.push(Forwarded::Lost),
-            Ok(None) => return ForwardResponse::Done(answers),
+            Ok(Some(Err(_))) => responses.push(Forwarded::Lost),
+            Ok(None) => return ForwardResponse::Done(responses),
             Err(error) => return ForwardResponse::Failed(error.to_string()),
         }
     }
@@ -195,7 +195,7 @@ pub(crate) async fn propose_as_leader(
 /// Pause before a retry, with jitter, so that nodes do not ask a new leader all at
 /// once.
 pub(crate) async fn pause() {
-    let pause = entropy::rng().random_range(RETRY_LEAST..RETRY_MOST);
+    let pause = entropy::rng().random_range(MIN_RETRY_PAUSE..MAX_RETRY_PAUSE);
     sleep(pause).await;
 }
 

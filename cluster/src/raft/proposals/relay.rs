@@ -2,7 +2,7 @@
 //!
 //! A write of the journal that fails ends it until a restart, and blobs go on
 //! through the node (P10). It has to know who owns them: with its last view for
-//! ever it would be refused by all others from the next epoch on, and every
+//! ever it would be rejected by all others from the next epoch on, and every
 //! handoff would wait for its account. So it asks the others for the node table,
 //! the settings and the epochs, and has its own changes of them agreed through
 //! the others. Refs are no part of that: pushes fail here, and misses are unconfirmed.

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::raft::{codec, snapshot::SnapshotHeader};
 
-/// Name of the file, in the folder of its database.
+/// Name of the file, in the directory of its database.
 pub(super) const NAME: &str = "refs.table";
 /// Its name while it is written; such a file may be gone at any time.
 pub(super) const TEMPORARY: &str = "refs.temporary";
@@ -46,15 +46,15 @@ pub(super) struct BaseWriter {
     folder: Scratch,
 }
 
-/// Folder whose temporary file is removed with this value.
+/// Directory whose temporary file is removed with this value.
 struct Scratch(RealDisk);
 
 impl Base {
-    /// Opens the base in a folder, with the header of its snapshot; none if there is no file.
+    /// Opens the base in a directory, with the header of its snapshot; none if there is no file.
     pub(super) fn open(dir: &Path) -> io::Result<Option<(Self, SnapshotHeader)>> {
         // A crash may have left a temporary file.
-        let folder = Scratch(RealDisk::new(dir));
-        let table = match folder.0.open(Path::new(NAME)) {
+        let directory = Scratch(RealDisk::new(dir));
+        let table = match directory.0.open(Path::new(NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => Table::open(file?)?,
         };
@@ -127,7 +127,7 @@ impl BaseWriter {
         refs.try_for_each(|(key, row)| self.table.push(&encode_key(key), &codec::encode(row)))
     }
 
-    /// Makes the file the base of its folder, durably.
+    /// Makes the file the base of its directory, durably.
     pub(super) fn finish(self, head: &SnapshotHeader) -> io::Result<Base> {
         let table = self.table.finish(&codec::encode(head))?;
         let folder = &self.folder.0;

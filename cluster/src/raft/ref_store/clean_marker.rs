@@ -32,7 +32,7 @@ const NAME: &str = "current";
 /// Openings in a row that may end the process before the rows are made anew.
 const ATTEMPTS_LIMIT: u32 = 2;
 
-/// The marker file of a folder, as seen in one boot of the machine.
+/// The marker file of a directory, as seen in one boot of the machine.
 #[derive(Clone)]
 pub(crate) struct CleanMarker {
     dir: PathBuf,
@@ -42,7 +42,7 @@ pub(crate) struct CleanMarker {
 /// Content of a marker, judged by this boot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MarkerState {
-    /// Folder of the current database.
+    /// Directory of the current database.
     pub(crate) folder: String,
     /// Reason why the rows cannot be trusted; none if they can.
     pub(crate) distrust: Option<&'static str>,
@@ -51,7 +51,7 @@ pub(crate) struct MarkerState {
 }
 
 impl CleanMarker {
-    /// The marker of a folder that exists.
+    /// The marker of a directory that exists.
     pub(crate) fn new(dir: &Path) -> Self {
         // Without a boot id no boot counts as the same as another.
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Folder of the applied state: the current database, and others beside it.
+//! Directory of the applied state: the current database, and others beside it.
 //!
 //! ```text
 //!   current        names the current database, and how it was closed
@@ -20,13 +20,13 @@ use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_store::Sl
 
 const PREFIX: &str = "rows-";
 
-/// The folder of the applied state, used by one process at a time.
+/// The directory of the applied state, used by one process at a time.
 pub(crate) struct RefStoreDirectory {
     dir: PathBuf,
     marker: CleanMarker,
 }
 
-/// Folder of one database. Removed when it is dropped, unless it is the current one.
+/// Directory of one database. Removed when it is dropped, unless it is the current one.
 pub(super) struct DatabaseDir {
     dir: PathBuf,
     name: String,
@@ -34,7 +34,7 @@ pub(super) struct DatabaseDir {
 }
 
 impl RefStoreDirectory {
-    /// Creates the folder if it is missing, and removes all databases in it but the
+    /// Creates the directory if it is missing, and removes all databases in it but the
     /// current one.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
@@ -99,7 +99,7 @@ impl RefStoreDirectory {
     /// time however many refs that has. Fails if there is no base that can be read.
     fn create_over_base(&self) -> io::Result<SledRefStore> {
         let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
-        let (old, new) = (self.dir.join(state.folder), self.new_folder());
+        let (old, new) = (self.dir.join(state.folder), self.new_directory());
         fs::create_dir(new.path())?;
         fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
         File::open(new.path())?.sync_all()?;
@@ -110,10 +110,10 @@ impl RefStoreDirectory {
     }
 
     fn create_empty(&self) -> io::Result<SledRefStore> {
-        open_rows(self.new_folder())
+        open_rows(self.new_directory())
     }
 
-    fn new_folder(&self) -> DatabaseDir {
+    fn new_directory(&self) -> DatabaseDir {
         self.folder(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
     }
 
@@ -165,7 +165,7 @@ impl DatabaseDir {
 
     /// Makes all files durable, which sled does not, and marks them closed.
     pub(super) fn close(&self) -> io::Result<()> {
-        sync_folder(&self.path())?;
+        sync_directory(&self.path())?;
         self.marker.set_closed(&self.name)
     }
 }
@@ -190,11 +190,11 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn sync_folder(dir: &Path) -> io::Result<()> {
+fn sync_directory(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            sync_folder(&entry.path())?;
+            sync_directory(&entry.path())?;
         } else if entry.file_name() != base::TEMPORARY {
             File::open(entry.path())?.sync_all()?;
         }

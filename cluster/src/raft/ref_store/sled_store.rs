@@ -67,7 +67,7 @@ pub(super) struct SledRefStore {
 }
 
 impl SledRefStore {
-    /// Opens the rows in a folder. Where sled has nothing yet, they begin at the base.
+    /// Opens the rows in a directory. Where sled has nothing yet, they begin at the base.
     pub(super) fn open(folder: DatabaseDir) -> io::Result<Self> {
         let db = sled::Config::new()
             .path(folder.path())

@@ -60,9 +60,9 @@ fn finish(rows: &dyn RowStore, index: u64) {
 }
 
 fn open(dir: &Path) -> (RefStoreDirectory, Arc<dyn RowStore>) {
-    let folder = RefStoreDirectory::open(dir).unwrap();
-    let rows = folder.open().unwrap();
-    (folder, rows)
+    let directory = RefStoreDirectory::open(dir).unwrap();
+    let rows = directory.open().unwrap();
+    (directory, rows)
 }
 
 /// Folders of databases.
@@ -161,7 +161,7 @@ fn closed_rows_are_believed_after_the_machine_was_off() {
 fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
     const ROWS: u64 = 200;
     let dir = tempfile::tempdir().unwrap();
-    let (folder, rows) = open(dir.path());
+    let (directory, rows) = open(dir.path());
     (1..=ROWS).for_each(|index| set(&*rows, index));
     let counts = RwLock::new(rows);
     let done = AtomicBool::new(false);
@@ -177,7 +177,7 @@ fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
         });
         for round in 1..=5 {
             let refs = (1..=ROWS).map(|number| (key(number), row(round * 1_000 + number)));
-            let rows = folder.create_spare().unwrap();
+            let rows = directory.create_spare().unwrap();
             let filled = rows.fill(BTreeMap::from_iter(refs).into_iter().collect());
             finish(&*rows, round * 1_000);
             // Said before it may fail, or the reader would go on for ever.
@@ -217,9 +217,9 @@ fn refs_are_read_page_by_page_each_once() {
 #[test]
 fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     let dir = tempfile::tempdir().unwrap();
-    let (folder, rows) = open(dir.path());
+    let (directory, rows) = open(dir.path());
     set(&*rows, 7);
-    let create_spare = folder.create_spare().unwrap();
+    let create_spare = directory.create_spare().unwrap();
     create_spare.fill(vec![(key(8), row(8))]).unwrap();
     assert_eq!(folders(dir.path()).len(), 2);
     drop(create_spare);
@@ -231,7 +231,7 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     assert_eq!(rows.position().unwrap().index(), 7);
     assert_eq!(folders(dir.path()).len(), 1);
     // Rows that took over before they were whole are those of a new node.
-    let torn = folder.create_spare().unwrap();
+    let torn = directory.create_spare().unwrap();
     torn.fill(vec![(key(8), row(8))]).unwrap();
     torn.make_current().unwrap();
     drop((rows, torn));

@@ -106,7 +106,7 @@ impl Writer {
         let more = bytes.len() as u64;
         let syncs = len / SYNC_BYTES < (len + more) / SYNC_BYTES;
         if syncs {
-            self.make_room(more + JOURNAL_HEADROOM_BYTES)?;
+            self.free_space(more + JOURNAL_HEADROOM_BYTES)?;
         }
         self.file.write_at(bytes, len)?;
         self.written.len += more;
@@ -117,7 +117,7 @@ impl Writer {
     }
 
     /// Fails unless so many bytes are free, if need be from the reserve.
-    fn make_room(&self, bytes: u64) -> io::Result<()> {
+    fn free_space(&self, bytes: u64) -> io::Result<()> {
         let disk = &self.written.disk;
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
             if !disk.release_reserve() {
@@ -273,8 +273,8 @@ mod tests {
         let snapshots = Snapshots::open(Arc::clone(&disk)).unwrap();
         let mut writer = snapshots.temporary().unwrap();
         let chunk = vec![7; 1 << 20];
-        let refused = (0..20).find_map(|_| writer.append(&chunk).err());
-        assert!(refused.is_some_and(|error| is_full(&error)));
+        let rejected = (0..20).find_map(|_| writer.append(&chunk).err());
+        assert!(rejected.is_some_and(|error| is_full(&error)));
         let journal = disk.create(Path::new("journal")).unwrap();
         journal.allocate(4 << 20).unwrap();
     }

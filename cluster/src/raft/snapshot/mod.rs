@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Invariants: a snapshot is written under a temporary name, synced, renamed
-//! and its folder synced, before anybody uses it; there is one current snapshot,
+//! and its directory synced, before anybody uses it; there is one current snapshot,
 //! and the older ones go only after it is durable.
 //!
 //! Whoever reads a snapshot checks it as it goes. One that nobody reads is read
@@ -71,7 +71,7 @@ pub(crate) struct TemporarySnapshot {
     is_published: bool,
 }
 
-/// Snapshot folder of a node. Clones share it.
+/// Snapshot directory of a node. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
@@ -87,7 +87,7 @@ impl Snapshots {
         &*self.disk
     }
 
-    /// Opens the folder; removes what unfinished writes left.
+    /// Opens the directory; removes what unfinished writes left.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> io::Result<Self> {
         let dir = Path::new(Self::DIR);
         disk.create_dir(dir)?;

@@ -49,18 +49,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             else {
                 continue;
             };
-            self.wait_for_room().await;
+            self.wait_for_space().await;
             let machine = self.clone();
             // Raft's threads send heartbeats: none of them waits for the disk.
             let applied = blocking::run(move || machine.apply_batch(applying)).await;
-            let answers = match applied.map_err(io::Error::other)? {
-                Ok(answers) => answers,
+            let responses = match applied.map_err(io::Error::other)? {
+                Ok(responses) => responses,
                 Err(error) => {
                     warn_of_lost_rows(&error);
                     self.rebuild(first, last).await?
                 }
             };
-            for (responder, answer) in responders.into_iter().zip(answers) {
+            for (responder, answer) in responders.into_iter().zip(responses) {
                 if let Some(responder) = responder {
                     responder.send(answer);
                 }

@@ -137,13 +137,13 @@ impl AppliedState {
             rows: &*self.rows,
             batch: Batch::default(),
         };
-        let (mut answers, mut checkpoints) = (Vec::new(), Vec::new());
+        let (mut responses, mut checkpoints) = (Vec::new(), Vec::new());
         for entry in entries {
             let checksum = position.checksum.map(|sum| trail::advance(sum, &entry));
             let Entry { log_id, payload } = entry;
             let index = log_id.index;
             position.last = Some(log_id);
-            answers.push(match payload {
+            responses.push(match payload {
                 EntryPayload::Blank => Response::Done { revision: index },
                 EntryPayload::Membership(membership) => {
                     position.membership = StoredMembership::new(Some(log_id), membership);
@@ -160,7 +160,7 @@ impl AppliedState {
                                 .map_err(io::Error::other)?;
                         changed |= effects.changed;
                         overlay.batch.refs.extend(effects.rows);
-                        // A refusal changed nothing; it may be judged again.
+                        // A rejection changed nothing; it may be judged again.
                         if matches!(effects.response, Response::Done { .. }) {
                             overlay.batch.requests.push((index, request));
                         }
@@ -184,7 +184,7 @@ impl AppliedState {
         if changed {
             self.state = Arc::new(state);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 

@@ -239,8 +239,8 @@ impl StateMachine {
         let rows = Arc::clone(&applied.rows);
         let before_change = |batch: &Batch| self.shared.save_before_images(&*rows, batch);
         let removed_refs: Vec<_> = entries.iter().filter_map(removal).collect();
-        let answers = applied.apply(entries, before_change);
-        match &answers {
+        let responses = applied.apply(entries, before_change);
+        match &responses {
             Ok(_) => {
                 self.shared.publish(applied);
                 removed_refs
@@ -249,7 +249,7 @@ impl StateMachine {
             }
             Err(_) => self.shared.discard_rows(&mut slot),
         }
-        answers
+        responses
     }
 }
 

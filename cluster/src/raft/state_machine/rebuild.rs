@@ -27,7 +27,7 @@ impl StateMachine {
     /// Waits until the volume has room for a transaction, which spares the rows
     /// most failures on a full disk. Raft votes and appends meanwhile, from its
     /// reserve, and the entries are applied when there is room.
-    pub(super) async fn wait_for_room(&self) {
+    pub(super) async fn wait_for_space(&self) {
         let disk = self.shared.snapshots.disk();
         let mut warned = false;
         loop {
@@ -52,7 +52,7 @@ impl StateMachine {
     /// entries from `first` on.
     pub(super) async fn rebuild(&self, first: u64, last: u64) -> io::Result<Vec<Response>> {
         loop {
-            self.wait_for_room().await;
+            self.wait_for_space().await;
             match self.try_rebuild(first, last).await {
                 Err(error) if is_shortage(&error) => {
                     tracing::warn!(%error, "applied state cannot be rebuilt yet");
@@ -69,7 +69,7 @@ impl StateMachine {
         let restoring = move || AppliedState::restore(&*shared.stores, &shared.snapshots);
         let restored = blocking::run(restoring).await;
         let mut applied = restored.map_err(io::Error::other)??;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         // The log begins at 0, with the only entry that names the voter of a single node.
         while applied.position.last.next_index() <= last {
             let next = applied.position.last.next_index();
@@ -85,12 +85,12 @@ impl StateMachine {
             let answered = entries.iter().filter(|entry| entry.log_id.index < first);
             let answered = answered.count();
             let applying = move || {
-                let answers = applied.apply(entries, |_| Ok(()));
-                answers.map(|answers| (applied, answers))
+                let responses = applied.apply(entries, |_| Ok(()));
+                responses.map(|responses| (applied, responses))
             };
             let more;
             (applied, more) = blocking::run(applying).await.map_err(io::Error::other)??;
-            answers.extend(more.into_iter().skip(answered));
+            responses.extend(more.into_iter().skip(answered));
         }
         tracing::info!(applied = last, "applied state is rebuilt");
         let shared = Arc::clone(&self.shared);
@@ -100,7 +100,7 @@ impl StateMachine {
             *shared.applied_state() = Some(applied);
         };
         blocking::run(taking_over).await.map_err(io::Error::other)?;
-        Ok(answers)
+        Ok(responses)
     }
 }
 

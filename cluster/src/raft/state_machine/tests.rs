@@ -15,7 +15,7 @@ use crate::raft::{
     types::{CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode},
 };
 
-/// A node's state machine with its folders.
+/// A node's state machine with its directories.
 struct Node {
     dir: TempDir,
     machine: Option<StateMachine>,
@@ -356,9 +356,9 @@ async fn lost_rows_are_rebuilt_in_the_running_process() {
         node.set(11, 11).await;
         node.set(12, 11).await;
         lose(node.machine());
-        let answers = node.machine().rebuild(11, 12).await.unwrap();
+        let responses = node.machine().rebuild(11, 12).await.unwrap();
         let done = |revision| Response::Done { revision };
-        assert_eq!(answers, [done(11), done(12)]);
+        assert_eq!(responses, [done(11), done(12)]);
         // The snapshot that was begun on the lost rows is one of the new ones.
         let mut builder = builder;
         let snapshot = builder.build_snapshot().await.unwrap();
@@ -393,7 +393,7 @@ async fn rows_are_not_rebuilt_around_a_hole() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 }
 
-/// A node that needs it would refuse it, for as long as no other is made. Nobody
+/// A node that needs it would reject it, for as long as no other is made. Nobody
 /// finds out by asking for the newest, since no entry is applied meanwhile.
 #[tokio::test]
 async fn a_snapshot_that_is_damaged_at_rest_is_made_anew_apart_from_applying() {

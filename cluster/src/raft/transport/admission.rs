@@ -1,6 +1,6 @@
 //! Admission of Raft's messages.
 //!
-//! A message that means another node or another cluster is refused before it
+//! A message that means another node or another cluster is rejected before it
 //! is read: an address may be reused, and a vote for the wrong node is how a
 //! cluster splits. So is one from a node that was removed, one that the
 //! [gate](crate::raft::membership::gate) does not pass, and one from
@@ -27,8 +27,8 @@ impl Service {
         identity::check(metadata, self.cluster, self.me)?;
         // A removed node that still votes is admitted: if it leads, its messages
         // are needed until others vote in its place.
-        let refusal = identity::check_sender(metadata, &self.state.borrow().removed);
-        if let (Err(status), Some(from)) = (refusal, identity::sender(metadata))
+        let rejection = identity::check_sender(metadata, &self.state.borrow().removed);
+        if let (Err(status), Some(from)) = (rejection, identity::sender(metadata))
             && !self.votes(from)
         {
             return Err(status);

@@ -238,10 +238,10 @@ impl Network {
         F: Future<Output = Result<Response<Message>, Status>>,
     {
         let data = codec::encode(message).into();
-        let answer = self
+        let response = self
             .send_raft(to, first_address, deadline, Message { data }, send)
             .await?;
-        codec::decode(&answer.data)
+        codec::decode(&response.data)
     }
 
     /// Sends one of Raft's messages; an error while the gate is closed.
@@ -292,14 +292,14 @@ impl Network {
             let mut request = Request::new(message);
             stamp(&mut request, nodes.cluster, nodes.me, node);
             match send(connection.channel.clone(), request).await {
-                Ok(answer) => {
-                    if let Some(clock) = identity::value(answer.metadata(), CLOCK_KEY) {
+                Ok(response) => {
+                    if let Some(clock) = identity::value(response.metadata(), CLOCK_KEY) {
                         nodes.clocks.record(to, clock);
                     }
-                    if answer.metadata().contains_key(CANNOT_CALL_KEY) {
+                    if response.metadata().contains_key(CANNOT_CALL_KEY) {
                         nodes.contact.record_complaint(node);
                     }
-                    Ok(answer.into_inner())
+                    Ok(response.into_inner())
                 }
                 Err(status) if status.code() == Code::Unimplemented => Err(Error::Unsupported(
                     format!("node {node}: {}", status.message()),

@@ -25,7 +25,7 @@ use crate::raft::types::TypeConfig;
 /// Clusters with at most this many learners do not pace them: it would save little.
 pub(super) const UNPACED_LEARNERS: usize = 2;
 /// Longest time that a message is held, if no heartbeat is due earlier.
-const HOLD_LIMIT: Duration = Duration::from_millis(200);
+const MAX_HOLD: Duration = Duration::from_millis(200);
 /// Time for which messages are sent at once after a node has needed one.
 const EXPEDITE_FOR: Duration = Duration::from_millis(200);
 
@@ -79,7 +79,7 @@ impl Pacing {
             }
             state.held.insert(to, release);
         }
-        let _ = timeout(HOLD_LIMIT, released).await;
+        let _ = timeout(MAX_HOLD, released).await;
         true
     }
 

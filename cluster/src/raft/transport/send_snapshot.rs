@@ -67,14 +67,14 @@ impl Peer {
             Duration::MAX,
             ReceiverStream::new(to_send),
             |mut peer, message| async move {
-                let answer = peer.install_snapshot(message).await;
-                if answer
+                let response = peer.install_snapshot(message).await;
+                if response
                     .as_ref()
                     .is_err_and(|status| status.code() == Code::DataLoss)
                 {
                     snapshots.request_check();
                 }
-                answer
+                response
             },
         );
         let stalled = async {
@@ -88,17 +88,17 @@ impl Peer {
             );
             read.err().unwrap_or(why)
         };
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = sending => answer,
+            response = sending => response,
             error = stalled => {
                 tracing::warn!(%error, to = %NodeId(self.to), "cannot send a whole snapshot");
                 return Err(StreamingError::Network(NetworkError::new(&error)));
             }
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        answer
-            .and_then(|answer| codec::decode(&answer.data))
+        response
+            .and_then(|response| codec::decode(&response.data))
             .map_err(|error| rpc_error(error).into())
     }
 }

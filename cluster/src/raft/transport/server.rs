@@ -277,7 +277,7 @@ impl RaftApi for Service {
     }
 }
 
-/// Error of a snapshot that is refused. openraft takes one that cannot be
+/// Error of a snapshot that is rejected. openraft takes one that cannot be
 /// installed for a broken disk and stops for good: none that is damaged must come
 /// that far.
 fn not_taken(error: io::Error) -> Status {

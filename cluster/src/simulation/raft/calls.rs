@@ -18,9 +18,9 @@ fn what_any_node_proposes_every_node_finds() {
         for number in 0..3 {
             let (key, command) = set_ref(&format!("uri-{number}"), number as u64);
             let node = raft_of(&cluster, number);
-            let answer = node.propose(command).await.unwrap();
-            let Response::Done { revision } = answer else {
-                panic!("{answer:?}");
+            let response = node.propose(command).await.unwrap();
+            let Response::Done { revision } = response else {
+                panic!("{response:?}");
             };
             // Applied here already, and elsewhere after a barrier.
             assert_eq!(node.applied_ref(&key).unwrap().unwrap().revision, revision);

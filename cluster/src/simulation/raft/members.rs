@@ -189,8 +189,8 @@ fn a_follower_that_is_removed_ends_and_is_refused_by_the_others() {
         let peers = GrpcPeers::new(id, states, dial).listening(removal_notice.clone());
         let leader = id_of(&cluster, leader);
         until("another node refuses it", async || {
-            let answer = peers.report(leader).await;
-            answer.is_err_and(|error| error.to_string().contains("was removed"))
+            let response = peers.report(leader).await;
+            response.is_err_and(|error| error.to_string().contains("was removed"))
         })
         .await;
         removal_notice.heard().await;

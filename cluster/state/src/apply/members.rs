@@ -8,7 +8,7 @@ use weir_core::Epoch;
 
 use super::{
     CHANGED, Change, MAX_LABEL_BYTES, MAX_MEMBERS, MAX_WEIGHT, Member, MemberStatus, NodeId,
-    Rejection, UNCHANGED, begin_epoch, check_room_for_epoch,
+    Rejection, UNCHANGED, begin_epoch, check_epoch_limit,
 };
 use crate::ClusterState;
 
@@ -120,7 +120,7 @@ pub(super) fn drain(state: &mut ClusterState, id: NodeId, on: bool) -> Result<Ch
         }
     };
     check_owners_left(state, id)?;
-    check_room_for_epoch(state)?;
+    check_epoch_limit(state)?;
     set_status(state, id, wanted);
     begin_epoch(state);
     Ok(CHANGED)
@@ -201,7 +201,7 @@ pub(super) fn relabel(
     check_member(&row)?;
     let moves = row.status == MemberStatus::Active;
     if moves {
-        check_room_for_epoch(state)?;
+        check_epoch_limit(state)?;
     }
     state.members.insert(id, row);
     if moves {

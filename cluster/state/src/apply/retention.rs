@@ -17,7 +17,7 @@ use crate::{
 /// Longest document of retention rules, in bytes.
 pub const MAX_RETENTION_BYTES: usize = 64 * 1024;
 
-/// Ends a retention pass, which has reached these nodes whole. Refused if another one has
+/// Ends a retention pass, which has reached these nodes whole. Rejected if another one has
 /// ended, or the rules have changed since it began: then blobs may be kept that it has not
 /// marked.
 pub(super) fn end_pass(

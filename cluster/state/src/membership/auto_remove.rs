@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Most time that one observation adds to a silence. A leader makes ten a second.
-const MOST_PER_OBSERVATION: Duration = Duration::from_secs(1);
+const MAX_PER_OBSERVATION: Duration = Duration::from_secs(1);
 
 /// Members of different zones that fell silent within this time did so together.
 /// Those that a split network cuts off fall silent within seconds; what spreads
@@ -48,7 +48,7 @@ impl Silence {
     pub fn observe(&mut self, silent: &BTreeSet<NodeId>, after: Duration) {
         self.since.retain(|id, _| silent.contains(id));
         for id in silent {
-            *self.since.entry(*id).or_default() += after.min(MOST_PER_OBSERVATION);
+            *self.since.entry(*id).or_default() += after.min(MAX_PER_OBSERVATION);
         }
     }
 
@@ -209,7 +209,7 @@ mod tests {
         let dead = BTreeSet::from([NodeId(2)]);
         let mut silence = Silence::default();
         silence.observe(&dead, Duration::from_secs(3_600));
-        assert_eq!(silence.of(NodeId(2)), MOST_PER_OBSERVATION);
+        assert_eq!(silence.of(NodeId(2)), MAX_PER_OBSERVATION);
         silence.observe(&BTreeSet::new(), Duration::from_secs(1));
         assert_eq!(silence, Silence::default(), "it answered");
     }

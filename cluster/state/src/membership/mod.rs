@@ -40,7 +40,7 @@ use crate::{ClusterState, MemberStatus, apply::is_next_boot};
 pub const MOST_VOTERS: usize = 5;
 
 /// Fewest voters that survive a loss.
-const LEAST_VOTERS: usize = 3;
+const MIN_VOTERS: usize = 3;
 
 /// Chooses the voters among the members, preferably out of `able`: those that keep up.
 /// Draining members leave once others can vote; present voters that are members
@@ -56,7 +56,7 @@ pub fn choose_voters(
         .members
         .iter()
         .filter(|(id, member)| member.status != MemberStatus::Draining && able.contains(id));
-    let draining_vote = staying.count() < LEAST_VOTERS;
+    let draining_vote = staying.count() < MIN_VOTERS;
     let mut by_zone: BTreeMap<&str, Vec<(Rank, NodeId)>> = BTreeMap::new();
     for (id, member) in &state.members {
         let rank = Rank {

@@ -25,7 +25,7 @@ pub struct FailureImpact {
     pub slots_single: u64,
     /// `true` if pushes would wait, for want of a majority of voters.
     pub majority_lost: bool,
-    /// `true` if uploads would be refused, as fewer nodes are left than copies are
+    /// `true` if uploads would be rejected, as fewer nodes are left than copies are
     /// durable before an answer.
     pub uploads_stop: bool,
     /// `true` if new blobs would be in fewer zones than otherwise.

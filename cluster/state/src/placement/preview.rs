@@ -2,7 +2,7 @@
 //! move.
 //!
 //! The change is applied to a copy of agreed state by the function that would
-//! apply it for real, so what it refuses is refused here, and the owners are
+//! apply it for real, so what it rejects is rejected here, and the owners are
 //! those that there would be. Bytes are an estimate: each node's own account,
 //! spread evenly over the slots that it owns.
 
@@ -77,7 +77,7 @@ pub struct NodeMove {
 }
 
 /// Computes the effects of a change. `bytes` is what each node says it holds.
-/// Refusals are [`Error::Invalid`].
+/// Rejections are [`Error::Invalid`].
 pub fn preview(
     state: &ClusterState,
     change: &Change,

@@ -76,8 +76,8 @@ fn a_drain_moves_what_the_node_owned_to_the_others() {
 #[test]
 fn what_would_be_refused_is_refused_with_the_same_words() {
     let state = state_of(&["a"], 1, 1);
-    let refusal = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
-    assert!(matches!(&refusal, Error::Invalid(why) if why.contains("last one that owns blobs")));
+    let rejection = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
+    assert!(matches!(&rejection, Error::Invalid(why) if why.contains("last one that owns blobs")));
     let unknown = preview(&state, &Change::Remove(node(9)), &BTreeMap::new()).unwrap_err();
     assert!(unknown.to_string().contains("not a member"));
 }

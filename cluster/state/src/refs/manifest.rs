@@ -167,9 +167,9 @@ mod tests {
         for (at, to) in [(0, 3), (1, 9), (2, 8), (47, 64), (47, 0)] {
             let mut unknown = manifest.clone();
             unknown[at] = to;
-            let refused = decode(&unknown, ALL);
+            let rejected = decode(&unknown, ALL);
             assert!(
-                matches!(refused, Err(Error::Unsupported(_))),
+                matches!(rejected, Err(Error::Unsupported(_))),
                 "{to} at {at}"
             );
         }

@@ -17,7 +17,7 @@ const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
 /// Longest prefix of an instance name: as long as such a name may be.
 const INSTANCE_BYTES: usize = 256;
 
-/// A refused setting, with what was expected.
+/// A rejected setting, with what was expected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     #[error("no such setting; expected one of {}", Settings::NAMES.join(", "))]

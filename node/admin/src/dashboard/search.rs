@@ -19,8 +19,8 @@ use crate::{cluster_handle::ClusterHandle, refs::Refs, results::Results};
 use crate::{refs, to_status};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
-const MOST_REFS: usize = 50;
-const SCAN_LIMIT: Duration = Duration::from_secs(15);
+const MAX_REFS: usize = 50;
+const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A question.
 #[derive(Default, serde::Deserialize)]
@@ -146,15 +146,15 @@ impl Searcher {
             }
             let Some((last, _)) = page.pop() else { break };
             after = Some(last);
-            found.next = (found.refs.len() > MOST_REFS).then(|| search.skip + MOST_REFS);
-            found.is_partial = begun.elapsed() > SCAN_LIMIT;
+            found.next = (found.refs.len() > MAX_REFS).then(|| search.skip + MAX_REFS);
+            found.is_partial = begun.elapsed() > SCAN_TIMEOUT;
         }
-        found.refs.truncate(MOST_REFS);
+        found.refs.truncate(MAX_REFS);
         if !search.pinned && search.skip == 0 {
             found.removed = self.refs.removed_where(search.names()).await?;
             found.removed.retain(|row| operator.may_see(&row.instance));
-            found.is_partial |= found.removed.len() > MOST_REFS;
-            found.removed.truncate(MOST_REFS);
+            found.is_partial |= found.removed.len() > MAX_REFS;
+            found.removed.truncate(MAX_REFS);
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ pub struct Bootstrap {
 }
 
 /// Answers to machines that ask to join.
-struct Doorkeeper {
+struct BootstrapService {
     node: NodeId,
     /// `false` on a machine that joins and founds nothing.
     is_first: bool,
@@ -64,7 +64,7 @@ impl Bootstrap {
         let others: BTreeSet<String> = others.into_iter().collect();
         let is_first = !others.is_empty();
         let (missing, watched) = watch::channel(others);
-        let doorkeeper = Doorkeeper {
+        let doorkeeper = BootstrapService {
             node,
             is_first,
             key: secret.key(),
@@ -97,7 +97,7 @@ impl Bootstrap {
     }
 }
 
-impl Doorkeeper {
+impl BootstrapService {
     fn into_routes(self) -> Routes {
         let router = Routes::new(JoiningServer::new(self)).into_axum_router();
         Routes::from(router.layer(from_fn_with_state(Joins::default(), limit))).prepare()
@@ -105,7 +105,7 @@ impl Doorkeeper {
 }
 
 #[tonic::async_trait]
-impl Joining for Doorkeeper {
+impl Joining for BootstrapService {
     async fn identify(
         &self,
         _: Request<IdentifyRequest>,
@@ -180,7 +180,7 @@ mod tests {
     async fn a_stranger_cannot_keep_a_call_open() {
         let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
         let (_, nobody) = watch::channel(Default::default());
-        let doorkeeper = Doorkeeper {
+        let doorkeeper = BootstrapService {
             node: ids.1,
             is_first: true,
             key: JoinSecret::mint().key(),
@@ -190,8 +190,8 @@ mod tests {
         let endless = futures::stream::pending::<std::io::Result<bytes::Bytes>>();
         let request = http::Request::post("/weir.cluster.v1.Joining/Join");
         let request = request.body(axum::body::Body::from_stream(endless));
-        let answer = tower::ServiceExt::oneshot(doorkeeper.into_routes(), request.unwrap());
-        let answer = tokio::time::timeout(Duration::from_secs(60), answer).await;
-        assert_eq!(answer.unwrap().unwrap().headers()["grpc-status"], "14");
+        let response = tower::ServiceExt::oneshot(doorkeeper.into_routes(), request.unwrap());
+        let response = tokio::time::timeout(Duration::from_secs(60), response).await;
+        assert_eq!(response.unwrap().unwrap().headers()["grpc-status"], "14");
     }
 }

@@ -26,7 +26,7 @@ use weir_state::ClusterVersion;
 
 use super::{JoinSecret, Prover, mac, token_name};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a node waits for a leader, and tries to reach the new node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -59,17 +59,17 @@ pub async fn join(
     request.token = token_name(&key);
     request.oldest_version = ClusterVersion::OLDEST.0;
     request.newest_version = ClusterVersion::NEWEST.0;
-    let answer = JoiningClient::new(channel).join(request).await;
-    let answer = answer.map_err(refusal)?.into_inner();
-    let proof = mac(&key, Prover::Cluster, &certificate).verify_slice(&answer.proof);
+    let response = JoiningClient::new(channel).join(request).await;
+    let response = response.map_err(refusal)?.into_inner();
+    let proof = mac(&key, Prover::Cluster, &certificate).verify_slice(&response.proof);
     proof.map_err(|_| {
         let why = "it does not know the join token: another program is responding at its address";
         JoinError::Refused(why.to_owned())
     })?;
-    let cluster = answer.cluster_id.parse();
+    let cluster = response.cluster_id.parse();
     Ok(Joined {
         cluster: cluster.map_err(|_| JoinError::Refused("it named no cluster".into()))?,
-        ca: ClusterCa::from_pem(answer.ca),
+        ca: ClusterCa::from_pem(response.ca),
     })
 }
 
@@ -86,9 +86,9 @@ fn refusal(status: Status) -> JoinError {
 pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
     // Outside the deadline: the resolver has its own, and one silent name server takes as long.
     let found = dial::resolve(address).await?;
-    let connected = timeout(CONNECT_LIMIT, dial::tcp(&found)).await;
+    let connected = timeout(CONNECT_TIMEOUT, dial::tcp(&found)).await;
     let stream = connected.context("no response")??;
-    let shaken = timeout(CONNECT_LIMIT, shake_hands(stream)).await;
+    let shaken = timeout(CONNECT_TIMEOUT, shake_hands(stream)).await;
     let stream = shaken.context("no TLS handshake")?.context(
         "no TLS handshake; is this the peer address of a node, with port 8981 unless listen.peer \
          says otherwise?",

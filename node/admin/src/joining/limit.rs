@@ -11,9 +11,9 @@ use tokio::{sync::Semaphore, time::timeout};
 use tonic::Status;
 
 /// Calls at once. Each holds up to 4 MiB before its proof is read.
-const JOINS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_JOINS: usize = 32;
 /// Deadline of a call: as long as a new node waits for its answer.
-const JOIN_LIMIT: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The calls under way on one port. Clones share them.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub struct Joins(Arc<Semaphore>);
 
 impl Default for Joins {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(JOINS_AT_ONCE)))
+        Self(Arc::new(Semaphore::new(MAX_CONCURRENT_JOINS)))
     }
 }
 
@@ -30,6 +30,6 @@ pub async fn limit(State(joins): State<Joins>, request: Request, next: Next) -> 
     let Ok(_place) = joins.0.try_acquire() else {
         return Status::unavailable("too many concurrent join requests; try again").into_http();
     };
-    let answer = timeout(JOIN_LIMIT, next.run(request)).await;
-    answer.unwrap_or_else(|_| Status::unavailable("joining took too long; try again").into_http())
+    let response = timeout(JOIN_TIMEOUT, next.run(request)).await;
+    response.unwrap_or_else(|_| Status::unavailable("joining took too long; try again").into_http())
 }

@@ -13,24 +13,24 @@ use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
 
 use super::client;
 
-/// Connection attempts: one lost packet must not refuse a node.
+/// Connection attempts: one lost packet must not reject a node.
 const TRIES: u32 = 3;
-const TRY_LIMIT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Deadline of one attempt to ask the new node who it is, with the name lookup.
-const IDENTIFY_LIMIT: Duration = Duration::from_secs(8);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Deadline of the name lookup, apart from that of the connection. The new node waits 30 s.
-const LOOKUP_LIMIT: Duration = Duration::from_secs(12);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the peer address that a new node advertises.
 pub(super) async fn check(address: &str) -> Result<(), Status> {
     let (mut why, mut found) = (String::new(), Vec::new());
     for _ in 0..TRIES {
         if found.is_empty() {
-            let Ok(lookup) = timeout(LOOKUP_LIMIT, dial::resolve(address)).await else {
-                why = format!("no response from DNS in {} s", LOOKUP_LIMIT.as_secs());
+            let Ok(lookup) = timeout(LOOKUP_TIMEOUT, dial::resolve(address)).await else {
+                why = format!("no response from DNS in {} s", LOOKUP_TIMEOUT.as_secs());
                 break;
             };
             match lookup {
@@ -42,10 +42,10 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
                 }
             }
         }
-        match timeout(TRY_LIMIT, dial::tcp(&found)).await {
+        match timeout(ATTEMPT_TIMEOUT, dial::tcp(&found)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => why = error.to_string(),
-            Err(_) => why = format!("no response in {} s", TRY_LIMIT.as_secs()),
+            Err(_) => why = format!("no response in {} s", ATTEMPT_TIMEOUT.as_secs()),
         }
         sleep(PAUSE).await;
     }
@@ -64,10 +64,10 @@ pub(super) async fn check_identity(address: &str, node_id: u64) -> Result<(), St
             .await;
         Ok(response?.into_inner().node_id)
     };
-    let mut outcome = timeout(IDENTIFY_LIMIT, identify()).await;
+    let mut outcome = timeout(IDENTIFY_TIMEOUT, identify()).await;
     if !matches!(outcome, Ok(Ok(_))) {
         sleep(PAUSE).await;
-        outcome = timeout(IDENTIFY_LIMIT, identify()).await;
+        outcome = timeout(IDENTIFY_TIMEOUT, identify()).await;
     }
     let what = match outcome {
         Ok(Ok(found)) if found == node_id => return Ok(()),
@@ -96,10 +96,10 @@ mod tests {
         check(&address).await.unwrap();
         drop(listener);
         for wrong in [&*address, "rack1-box3", ""] {
-            let refused = check(wrong).await.unwrap_err();
-            assert_eq!(refused.code(), Code::FailedPrecondition);
+            let rejected = check(wrong).await.unwrap_err();
+            assert_eq!(rejected.code(), Code::FailedPrecondition);
             for part in [wrong, "advertise.peer"] {
-                assert!(refused.message().contains(part), "{refused}");
+                assert!(rejected.message().contains(part), "{rejected}");
             }
         }
     }

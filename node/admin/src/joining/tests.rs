@@ -170,8 +170,8 @@ async fn whoever_is_in_between_can_pass_no_proof_on() {
         let mut server = shake_hands(stream).await.unwrap();
         let _ = copy_bidirectional(&mut client, &mut server).await;
     });
-    let refused = scene.join_at(address, &secret, 20).await.err().unwrap();
-    assert!(refused.contains("not known here"), "{refused}");
+    let rejected = scene.join_at(address, &secret, 20).await.err().unwrap();
+    assert!(rejected.contains("not known here"), "{rejected}");
     relay.abort();
     assert_eq!(scene.cluster.state().members.len(), 1);
 }

@@ -31,8 +31,8 @@ use crate::{
 
 /// Attempts to reach a member before it counts as dead: a restart, or one lost
 /// message, must not cost a node its membership.
-const ASK_TIMES: u32 = 3;
-const ASK_PAUSE: Duration = Duration::from_millis(500);
+const REPORT_ATTEMPTS: u32 = 3;
+const REPORT_PAUSE: Duration = Duration::from_millis(500);
 
 /// Limit of member names in one message.
 const NAMES_LISTED: usize = 20;
@@ -95,7 +95,7 @@ impl Members {
                 Command::Replace { old, id, member }
             }
         };
-        // After the checks above, so that their refusals cost no token. One by the command does.
+        // After the checks above, so that their rejections cost no token. One by the command does.
         self.cluster.propose(spend).await?;
         self.cluster.propose(command).await?;
         Ok(self.cluster.id)
@@ -225,11 +225,11 @@ impl Members {
     /// A member's report, with retries; the last error as text if there is none.
     async fn answer(&self, id: NodeId) -> Result<Report, String> {
         let mut answer = fetch_report(&self.poller, id).await;
-        for _ in 1..ASK_TIMES {
+        for _ in 1..REPORT_ATTEMPTS {
             if answer.is_ok() {
                 break;
             }
-            tokio::time::sleep(ASK_PAUSE).await;
+            tokio::time::sleep(REPORT_PAUSE).await;
             answer = fetch_report(&self.poller, id).await;
         }
         answer
@@ -276,7 +276,7 @@ pub(crate) fn find(state: &ClusterState, named: &str) -> Result<NodeId, Status> 
     }
 }
 
-/// A member's row with its labels changed. Refuses those with which the node would not start.
+/// A member's row with its labels changed. Rejects those with which the node would not start.
 pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Member, Status> {
     let RelabelRequest {
         zone, host, weight, ..
@@ -302,7 +302,7 @@ pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
     })
 }
 
-/// Refuses a weight that `weir.toml` may not have.
+/// Rejects a weight that `weir.toml` may not have.
 pub(crate) fn check_weight(weight: u32) -> Result<(), Status> {
     labels::check_weight(weight).map_err(|why| Status::invalid_argument(format!("weight {why}")))
 }
@@ -316,7 +316,7 @@ fn owners(state: &ClusterState, without: NodeId) -> usize {
     active.count()
 }
 
-/// Refuses a drain that leaves fewer owners than `write_quorum`.
+/// Rejects a drain that leaves fewer owners than `write_quorum`.
 fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Status> {
     let (left, needed) = (owners(state, id), state.settings.write_quorum as usize);
     if left >= needed {
@@ -335,7 +335,7 @@ fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Status> {
     )))
 }
 
-/// Refuses the removal of a member that may hold the only copy of a blob.
+/// Rejects the removal of a member that may hold the only copy of a blob.
 fn check_drained(state: &ClusterState, id: NodeId, report: &Report) -> Result<(), Status> {
     let Member { name, status, .. } = &state.members[&id];
     let advice = format!("weir node drain {name} --wait");

@@ -6,7 +6,7 @@ use weir_state::{ClusterVersion, Command};
 use crate::{members::Members, monitor::member_reports::MemberReports};
 
 impl Members {
-    /// Raises the cluster version. Refused while a node is down: it may run an older weir, and
+    /// Raises the cluster version. Rejected while a node is down: it may run an older weir, and
     /// could not come back.
     pub(crate) async fn finalize(&self) -> Result<String, Status> {
         self.cluster.fresh_state().await?;

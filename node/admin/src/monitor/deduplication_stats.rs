@@ -57,7 +57,7 @@ pub(crate) async fn count_in_background(
             continue;
         }
         let begun = Instant::now();
-        match task.run(job.take_census()).await {
+        match task.run(job.count_deduplication()).await {
             Ok(census) => {
                 counted = Some(roles.last_applied);
                 result.send_replace(Some(census));
@@ -69,7 +69,7 @@ pub(crate) async fn count_in_background(
 }
 
 impl Monitor {
-    async fn take_census(&self) -> Result<Census, Error> {
+    async fn count_deduplication(&self) -> Result<Census, Error> {
         let (consensus, retention) = (&*self.cluster.consensus, &self.retention);
         consensus.opened().await?;
         let rules = RulesSource::new(consensus.state()).rules();

@@ -40,7 +40,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(replaced_owners(reports));
     weaker.extend(each(volume_trouble));
     weaker.extend(each(raft_reserve_lacking));
-    weaker.extend(each(blobs_lacking));
+    weaker.extend(each(missing_blobs));
     weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
     weaker.extend(damaged_refs(reports));
     weaker.extend(each(marks_missing));
@@ -236,7 +236,7 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("crowded", "P1, P2, P6", what, until))
 }
 
-/// A volume that refuses uploads, hangs or is out of use.
+/// A volume that rejects uploads, hangs or is out of use.
 fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let report = reports.report(id)?;
     let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.why);
@@ -282,7 +282,7 @@ fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded>
 }
 
 /// Blobs that a node owns and has not fetched yet.
-fn blobs_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let Report { repair, volume, .. } = reports.report(id)?;
     if repair.lacking_blobs == 0 {
         return None;

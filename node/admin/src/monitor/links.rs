@@ -39,8 +39,8 @@ impl Links {
     /// Asks the unreachable members again, and forgets those that answer.
     pub(crate) async fn retry(&self, poller: &Poller) {
         let ask = |id| async move { (id, fetch_report(poller, id).await) };
-        let mut answers: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
-        while let Some((id, answer)) = answers.next().await {
+        let mut responses: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
+        while let Some((id, answer)) = responses.next().await {
             if answer.is_ok() {
                 self.unreachable.lock().remove(&id);
             }

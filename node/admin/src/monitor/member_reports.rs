@@ -74,13 +74,13 @@ impl MemberReports {
             roles: poller.consensus.roles(),
             view,
         };
-        reports.estimate_lacking_bytes();
+        reports.estimate_missing_bytes();
         reports
     }
 
     /// A node knows how many blobs it lacks before it knows their sizes: assumes the mean size
     /// in the cluster for those. Repair counts uncompressed bytes.
-    fn estimate_lacking_bytes(&mut self) {
+    fn estimate_missing_bytes(&mut self) {
         let bytes = self.sum(|report| report.bytes.max(report.uncompressed_bytes));
         let mean = bytes / self.sum(|report| report.blobs).max(1);
         for Report { repair, .. } in self.by_node.values_mut().flatten() {

@@ -102,14 +102,14 @@ impl Monitor {
 
     /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
     pub(crate) async fn save_history(&self) {
-        let (history, folder) = (
+        let (history, directory) = (
             self.history.lock().clone(),
             Arc::clone(&self.history_folder),
         );
         let builds = self.metrics.activity.builds();
         let save = move || {
-            history.save(&*folder)?;
-            builds.map_or(Ok(()), |builds| builds.save(&*folder))
+            history.save(&*directory)?;
+            builds.map_or(Ok(()), |builds| builds.save(&*directory))
         };
         if let Ok(Err(error)) = spawn_blocking(save).await {
             tracing::debug!(%error, "the history is not saved");

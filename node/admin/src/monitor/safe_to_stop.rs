@@ -67,7 +67,7 @@ impl<'a> Remaining<'a> {
                 .is_some_and(|id| id == self.stopped || votes(&id))
     }
 
-    /// `true` if enough owners accept blobs. A store reports that it refuses them only shortly
+    /// `true` if enough owners accept blobs. A store reports that it rejects them only shortly
     /// after it did, so one whose repair cannot store what it lacks does not count either.
     fn take_uploads(&self) -> bool {
         let view = &self.reports.view;

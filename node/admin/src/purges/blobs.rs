@@ -31,7 +31,7 @@ use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey
 
 use crate::{
     purges::{self, Purges, chunks as purge_chunks},
-    refs::{PAGE_REFS, REFS_AT_ONCE, row},
+    refs::{PAGE_REFS, REF_BATCH_SIZE, row},
     to_status,
 };
 
@@ -305,7 +305,7 @@ impl Run {
         );
         let (mut cursor, mut had_pins) = (Cursor::default(), false);
         while let Some(page) = self.next_page(&mut cursor).await? {
-            for refs in page.containing.chunks(REFS_AT_ONCE) {
+            for refs in page.containing.chunks(REF_BATCH_SIZE) {
                 let consensus = &self.job.cluster.consensus;
                 let revisions = refs
                     .iter()
@@ -354,9 +354,9 @@ impl Run {
         cursor.searched += refs.len() as u64;
         refs.retain(|(_, found)| !self.clean.contains(&found.revision));
         let rows: Vec<_> = refs.iter().map(|(_, found)| found).collect();
-        let answers = job.retention.containing(&rows, &self.hashes).await;
+        let responses = job.retention.containing(&rows, &self.hashes).await;
         let (mut page, now) = (Page::default(), self.job.cluster.now());
-        for ((key, mut found), contains) in refs.into_iter().zip(answers) {
+        for ((key, mut found), contains) in refs.into_iter().zip(responses) {
             found.retain_pins(|_, pin| pin.holds_at(now));
             let contains = match contains {
                 Ok(contains) => Some(contains),

@@ -31,7 +31,7 @@ use crate::{refs::pins::Actor, to_status};
 pub(crate) const PAGE_REFS: usize = 2_000;
 
 /// Refs in one proposal: with the longest keys 2 MiB.
-pub(crate) const REFS_AT_ONCE: usize = 128;
+pub(crate) const REF_BATCH_SIZE: usize = 128;
 
 /// Action on the refs that match.
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ pub(crate) struct Refs {
     pub(crate) archive: Arc<Archive>,
     pub(crate) removal_log: RemovalLog,
     pub(crate) retention: RetentionAdmin,
-    pub(crate) client_turns: Semaphore,
+    pub(crate) client_permits: Semaphore,
 }
 
 impl Refs {
@@ -155,7 +155,7 @@ impl Refs {
         stream::try_unfold(None, move |after: Option<RefKey>| {
             let (job, selection) = (Arc::clone(&job), Arc::clone(&selection));
             async move {
-                let _turn = job.client_turn(&selection.actor).await;
+                let _turn = job.client_permit(&selection.actor).await;
                 let consensus = &job.cluster.consensus;
                 let page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await;
                 let mut page = page.map_err(to_status)?;
@@ -246,7 +246,7 @@ impl Refs {
     /// Removes the refs on which no pin holds. Afterwards, those with pins are the ones that stay.
     async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
         let state = self.cluster.consensus.state().borrow().clone();
-        for chunk in page.chunks_mut(REFS_AT_ONCE) {
+        for chunk in page.chunks_mut(REF_BATCH_SIZE) {
             let (now, mut refs) = (self.cluster.now(), Vec::new());
             for Selected { key, found, .. } in chunk {
                 found.retain_pins(|_, pin| pin.holds_at(now));

@@ -27,19 +27,19 @@ use weir_state::{
 
 pub(crate) use self::service::PinsService;
 pub(crate) use self::{
-    actor::{Actor, CLIENT_TURNS},
+    actor::{Actor, MAX_CONCURRENT_CLIENT_CALLS},
     service::admit,
 };
 use weir_core::types::units::display::time_text;
 use weir_state::refs::rows::named_pin;
 
 use crate::{
-    refs::{REFS_AT_ONCE, Refs, Selected, Selection},
+    refs::{REF_BATCH_SIZE, Refs, Selected, Selection},
     to_status,
 };
 
 /// Refs whose closures are read or marked at once.
-const CLOSURES_AT_ONCE: usize = 8;
+const CLOSURE_BATCH_SIZE: usize = 8;
 
 /// Most refs that a client pins with one call: ten times a large release, and too few for a
 /// mistaken filter to keep a whole cache.
@@ -152,7 +152,7 @@ impl Refs {
         for (one, _) in page.iter().zip(&lacks).filter(|(_, blob)| blob.is_none()) {
             complete.push(one);
         }
-        for chunk in complete.chunks(REFS_AT_ONCE) {
+        for chunk in complete.chunks(REF_BATCH_SIZE) {
             // Read again: before `weir finalize`, nothing else protects a pin that was set since.
             let mut refs = Vec::new();
             for one in chunk {
@@ -191,7 +191,7 @@ impl Refs {
                 Some(set) if set.end() > new.pin.end() && !new.force => {
                     outcome.longer = Some(named_pin(&new.id, set));
                 }
-                _ => outcome.failure = no_room(actor),
+                _ => outcome.failure = no_space(actor),
             }
             outcome.row = Some(updated(one, after, selection).into_row());
             outcomes.push(outcome);
@@ -216,7 +216,7 @@ impl Refs {
             }
         }
         for (id, refs) in &by_pin {
-            for refs in refs.chunks(REFS_AT_ONCE) {
+            for refs in refs.chunks(REF_BATCH_SIZE) {
                 self.cluster
                     .propose(id.clone().removal(refs.to_vec()))
                     .await?;
@@ -263,7 +263,7 @@ impl Refs {
         let (checker, mut marks) = (&self.checker(), Vec::new());
         for one in refs {
             marks.push(async move {
-                let _turn = self.client_turn(actor).await;
+                let _turn = self.client_permit(actor).await;
                 if let Some(lost) = checker.keep(&one.found).await? {
                     return Ok(Some(lost));
                 }
@@ -271,7 +271,7 @@ impl Refs {
                 Ok(unpushed.map_err(to_status)?.pop_first())
             });
         }
-        let marks = stream::iter(marks).buffered(CLOSURES_AT_ONCE);
+        let marks = stream::iter(marks).buffered(CLOSURE_BATCH_SIZE);
         marks.try_collect().await
     }
 }
@@ -296,7 +296,7 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
     }
 }
 
-fn no_room(actor: &Actor) -> String {
+fn no_space(actor: &Actor) -> String {
     let (pins, bytes) = match actor.is_client() {
         true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
         false => (MAX_PINS, MAX_PIN_BYTES),

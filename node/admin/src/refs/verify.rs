@@ -135,8 +135,8 @@ impl Refs {
     }
 
     async fn locate(&self, state: &ClusterState, blob: Digest) -> Copies {
-        let answers = self.retention.locate(blob).await;
-        let holders = answers
+        let responses = self.retention.locate(blob).await;
+        let holders = responses
             .iter()
             .filter(|it| matches!(it.idle_seconds, Ok(Some(_))));
         let zones = holders.clone().filter_map(|it| state.members.get(&it.node));
@@ -146,7 +146,7 @@ impl Refs {
                 .map(|member| &member.zone)
                 .collect::<HashSet<_>>()
                 .len() as u32,
-            may_be_more: answers.iter().any(|it| it.idle_seconds.is_err()),
+            may_be_more: responses.iter().any(|it| it.idle_seconds.is_err()),
         }
     }
 

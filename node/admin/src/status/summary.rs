@@ -89,7 +89,7 @@ impl ClusterStatus {
     }
 
     /// `true` if enough owners for an upload answer and have a working volume. One that has
-    /// just refused a blob counts: it may take the next.
+    /// just rejected a blob counts: it may take the next.
     fn takes_uploads(&self) -> bool {
         let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
         let takes = |node: &&NodeStatus| node.slots > 0 && node.is_up() && node.volume.is_working();
@@ -250,7 +250,7 @@ impl ClusterStatus {
     }
 }
 
-/// A line about a certificate that clients will soon refuse.
+/// A line about a certificate that clients will soon reject.
 fn expiry_text(node: &NodeStatus) -> Option<String> {
     match node.certificate_seconds? {
         0 => Some(expired_text(&node.name)),

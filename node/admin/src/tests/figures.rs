@@ -162,8 +162,8 @@ async fn no_requests_make_a_page_of_a_thousand_lines() {
         for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
             for status in [200, 304, 400, 404, 503] {
                 let service = layer.layer(service_fn(async |_: http::Request<()>| {
-                    let answer = http::Response::builder().status(status);
-                    Ok::<_, Infallible>(answer.body(()).unwrap())
+                    let response = http::Response::builder().status(status);
+                    Ok::<_, Infallible>(response.body(()).unwrap())
                 }));
                 let request = http::Request::builder().method(method).uri(path);
                 drop(service.oneshot(request.body(()).unwrap()).await);

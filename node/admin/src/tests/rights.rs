@@ -160,8 +160,8 @@ async fn every_method_and_page_needs_its_right() {
                 let is_local = address.starts_with("127.");
                 let may = rank(right) >= rank(needed) && (is_secure || needed != "admin");
                 let cell = format!("{what} by {connection}, secure: {is_secure}");
-                let answer = routes.clone().oneshot(request(what, connection)).await;
-                let denied = is_denied(&answer.unwrap());
+                let response = routes.clone().oneshot(request(what, connection)).await;
+                let denied = is_denied(&response.unwrap());
                 assert_eq!(denied, !(may || is_local || needed == "nothing"), "{cell}");
             }
         }
@@ -179,8 +179,8 @@ async fn a_web_page_cannot_call_methods_from_the_own_machine() {
     ] {
         let mut forged = request("SetAccess", connection.clone());
         forged.headers_mut().insert(name, value.parse().unwrap());
-        let answer = routes.clone().oneshot(forged).await.unwrap();
-        assert!(is_denied(&answer), "{name}");
+        let response = routes.clone().oneshot(forged).await.unwrap();
+        assert!(is_denied(&response), "{name}");
     }
 }
 
@@ -191,9 +191,9 @@ async fn a_stranger_is_refused_before_its_message_is_read() {
     let endless = futures::stream::pending::<std::io::Result<Bytes>>();
     let call = request("Status", anybody("192.0.2.7:7", rules));
     let call = routes.oneshot(call.map(|_| Body::new(axum::body::Body::from_stream(endless))));
-    let answer = tokio::time::timeout(std::time::Duration::from_secs(1), call).await;
+    let response = tokio::time::timeout(std::time::Duration::from_secs(1), call).await;
     assert!(is_denied(
-        &answer.expect("it waits for the message").unwrap()
+        &response.expect("it waits for the message").unwrap()
     ));
 }
 
@@ -230,11 +230,11 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
             via: Default::default(),
         };
         for what in ["ListRefs", "/search?q=urn"] {
-            let answer = cluster
+            let response = cluster
                 .admin
                 .routes()
                 .oneshot(request(what, connection.clone()));
-            let body = answer.await.unwrap().collect().await.unwrap().to_bytes();
+            let body = response.await.unwrap().collect().await.unwrap().to_bytes();
             let shows = |uri| String::from_utf8_lossy(&body).contains(uri);
             assert_eq!(
                 (shows("urn:open"), shows("urn:hidden")),
@@ -246,8 +246,8 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
         rebound
             .headers_mut()
             .insert("host", "evil.example:8982".parse().unwrap());
-        let answer = cluster.admin.routes().oneshot(rebound).await.unwrap();
-        let body = answer.collect().await.unwrap().to_bytes();
+        let response = cluster.admin.routes().oneshot(rebound).await.unwrap();
+        let body = response.collect().await.unwrap().to_bytes();
         assert!(!String::from_utf8_lossy(&body).contains("urn:hidden"));
     }
 }

@@ -16,7 +16,7 @@ use weir_core::{
 use super::Browser;
 
 /// Time for which a request waits for a count, and for which that works without rests.
-const PATIENCE: Duration = Duration::from_millis(80);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(80);
 
 /// Of steps. The pause after a whole count is as long as the count.
 const STEPS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
@@ -84,7 +84,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
         if self.0.send_if_modified(|state| state.begin(applied, now)) {
             let (state, reported, begun) = (self.0.clone(), self.0.clone(), Instant::now());
             let counting = count(Pace {
-                pacer: Pacer::new(STEPS, begun + PATIENCE),
+                pacer: Pacer::new(STEPS, begun + WAIT_TIMEOUT),
                 report: Box::new(move |refs| {
                     reported.send_modify(|it| it.latest.progress = Some(refs))
                 }),
@@ -104,7 +104,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
             let mut changes = self.0.subscribe();
             let has_ended =
                 async { drop(changes.wait_for(|it| it.latest.progress.is_none()).await) };
-            let _ = timeout(PATIENCE, has_ended).await;
+            let _ = timeout(WAIT_TIMEOUT, has_ended).await;
         }
         self.0.borrow().latest.clone()
     }

@@ -70,7 +70,7 @@ pub(crate) struct Admission<S> {
 }
 
 impl<S> Admission<S> {
-    /// Wraps a service; messages of more than `message_bytes` are refused.
+    /// Wraps a service; messages of more than `message_bytes` are rejected.
     pub(crate) fn new(inner: S, limits: &Arc<Limits>, message_bytes: usize) -> Self {
         Self {
             inner,
@@ -139,15 +139,15 @@ where
             }
             error => Status::from(error),
         }));
-        let answer = self.inner.call(Request::from_parts(head, body));
+        let response = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
-            let answer = answer.await;
+            let response = response.await;
             drop(memory);
-            let mut answer = attach_permit(answer?, Body::new);
+            let mut response = attach_permit(response?, Body::new);
             if let Some(gzip) = gzip {
-                answer = gzip.apply(answer);
+                response = gzip.apply(response);
             }
-            Ok(answer.map(|body| Body::new(counted(watch.body(body), call))))
+            Ok(response.map(|body| Body::new(counted(watch.body(body), call))))
         })
     }
 }

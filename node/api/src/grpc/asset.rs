@@ -85,12 +85,12 @@ pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
 
 /// The answer to a push.
 pub(super) fn answer<T>(published: Published, message: T) -> Response<T> {
-    let mut answer = Response::new(message);
+    let mut response = Response::new(message);
     if let Published::NotKept(why) = published {
         let why = MetadataValue::from_static(why);
-        answer.metadata_mut().insert(NOT_KEPT, why);
+        response.metadata_mut().insert(NOT_KEPT, why);
     }
-    answer
+    response
 }
 
 /// Checks a URI, or a key of BuildStream 1.

@@ -90,7 +90,7 @@ impl capabilities_server::Capabilities for Capabilities {
             // Left out, not set to "disabled", which is fatal to Buck2.
             execution_capabilities: None,
             deprecated_api_version: None,
-            // Bazel 4 refuses anything that does not begin at 2.0.
+            // Bazel 4 rejects anything that does not begin at 2.0.
             low_api_version: version(0),
             // 2.13 replaces SplitBlob and SpliceBlob with two streaming calls.
             high_api_version: version(12),

@@ -79,10 +79,10 @@ impl Cas {
         let caller = connection.caller(question.instance)?;
         let caller = caller.hashing_by(digest_function(question.function)?);
         let missing = self.blobs.find_missing(&caller, &question.digests).await?;
-        let answer = FindMissingResponse(missing);
+        let response = FindMissingResponse(missing);
         let share = self.limits.answers.share_of(&caller);
-        let permit = share.acquire(answer.bytes()).await?;
-        Ok(with_permit(answer, permit))
+        let permit = share.acquire(response.bytes()).await?;
+        Ok(with_permit(response, permit))
     }
 }
 

@@ -102,7 +102,7 @@ const fn key(field: u64, wire_type: u64) -> u64 {
 impl FindMissingRequest {
     pub fn decode(message: &Bytes) -> Result<Self, Status> {
         let mut rest = &message[..];
-        let mut question = Self {
+        let mut request = Self {
             // A digest with a size takes at least 70 bytes.
             digests: Vec::with_capacity(rest.len() / 70),
             ..Self::default()
@@ -111,16 +111,16 @@ impl FindMissingRequest {
             let key = varint(&mut rest)?;
             match (key >> 3, key & 7) {
                 (2, LENGTH_DELIMITED) => {
-                    question.digests.push(digest(slice(&mut rest)?)?);
+                    request.digests.push(digest(slice(&mut rest)?)?);
                 }
                 (1, LENGTH_DELIMITED) => {
-                    question.instance = text(slice(&mut rest)?)?.into();
+                    request.instance = text(slice(&mut rest)?)?.into();
                 }
-                (3, VARINT) => question.function = varint(&mut rest)? as i32,
+                (3, VARINT) => request.function = varint(&mut rest)? as i32,
                 _ => skip(key, &mut rest)?,
             }
         }
-        Ok(question)
+        Ok(request)
     }
 }
 

@@ -27,12 +27,12 @@ fn reads_what_others_write_and_writes_what_others_read() {
         FindMissingRequest::decode(&request(wire.clone()).encode_to_vec().into()).unwrap();
     assert_eq!(question.digests, digests);
     assert_eq!((&question.instance[..], question.function), ("a/b", 1));
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     for digest in &digests {
-        put_entry(digest, &mut answer);
+        put_entry(digest, &mut response);
     }
-    let answer = FindMissingBlobsResponse::decode(&answer[..]).unwrap();
-    assert_eq!(answer.missing_blob_digests, wire);
+    let response = FindMissingBlobsResponse::decode(&response[..]).unwrap();
+    assert_eq!(response.missing_blob_digests, wire);
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn unusual_but_legal_encodings_are_read() {
     entry.extend(digest.hash_hex().into_bytes());
     let mut message = vec![0x12, entry.len() as u8];
     message.extend(entry);
-    let question = FindMissingRequest::decode(&message.into()).unwrap();
-    assert_eq!(question.digests, [digest]);
+    let request = FindMissingRequest::decode(&message.into()).unwrap();
+    assert_eq!(request.digests, [digest]);
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(crate) fn unknown(request: &Request<Body>) -> ResponseFuture {
     Box::pin(async move { Ok(status.into_http()) })
 }
 
-/// A codec for generated messages that refuses those with more than `entries` fields.
+/// A codec for generated messages that rejects those with more than `entries` fields.
 ///
 /// An empty entry takes two bytes on the wire and a hundred in memory. Without this limit
 /// a message within the size limit could use up the node's memory.

@@ -107,7 +107,7 @@ fn the_fault_is_named() {
     }
 }
 
-/// Names that must be refused as read and as upload.
+/// Names that must be rejected as read and as upload.
 pub(crate) fn hostile_names() -> Vec<String> {
     let digest = sample();
     let hash = digest.hash_hex();

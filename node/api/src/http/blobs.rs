@@ -34,7 +34,7 @@ use super::{
     whole,
 };
 
-/// Advice for those whose uploads are refused.
+/// Advice for those whose uploads are rejected.
 pub(super) const READ_ONLY: &str = "To use the cache read-only, disable uploads: \
                                     --noremote_upload_local_results for Bazel, \
                                     TURBO_CACHE=local:rw,remote:r for Turborepo, `push = false` \
@@ -135,13 +135,13 @@ impl HttpCache {
         };
         if let Some(mut upload) = upload {
             while let Some(data) = next {
-                upload.write(data).await.map_err(upload_refusal)?;
+                upload.write(data).await.map_err(upload_rejection)?;
                 if !upload.is_buffered() {
                     body.release();
                 }
                 next = body.next().await?;
             }
-            upload.commit().await.map_err(upload_refusal)?;
+            upload.commit().await.map_err(upload_rejection)?;
         }
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
@@ -153,7 +153,7 @@ impl HttpCache {
 }
 
 /// A path does not name its digest function, so a wrong hash often means another function.
-fn upload_refusal(error: weir_service::Error) -> Rejection {
+fn upload_rejection(error: weir_service::Error) -> Rejection {
     let weir_service::Error::Cluster(Error::Mismatch {
         digest,
         mismatch: Mismatch::Hash { .. },

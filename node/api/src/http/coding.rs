@@ -32,8 +32,8 @@ pub(super) fn uncompressed_size(headers: &HeaderMap) -> Result<Option<u64>, Reje
         Some(b"zstd") => {}
         Some(_) => {
             let text = "uploads must be uncompressed, or compressed with zstd";
-            let refusal = Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
-            return Err(refusal.with(ACCEPT_ENCODING, ZSTD));
+            let rejection = Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
+            return Err(rejection.with(ACCEPT_ENCODING, ZSTD));
         }
     }
     let size = headers.get(SIZE).and_then(|size| size.to_str().ok());

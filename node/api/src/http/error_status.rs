@@ -39,7 +39,7 @@ impl Rejection {
         }
     }
 
-    /// The refusal of a method where only these are allowed.
+    /// The rejection of a method where only these are allowed.
     pub(super) fn method(allowed: &'static str) -> Self {
         let status = StatusCode::METHOD_NOT_ALLOWED;
         Self::new(status, format!("use one of {allowed}"))

@@ -55,7 +55,7 @@ use weir_service::{
 
 use self::{
     error_status::Rejection,
-    target::{Door, Target},
+    target::{EntryKind, Target},
     upload_body::UploadBody,
     values::Entry,
 };
@@ -92,18 +92,18 @@ impl HttpCache {
         };
         let outcome = match target {
             Ok(target) => self.serve(target, &head, &mut body).await,
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
         let discard = body.finish(outcome.is_ok());
-        let mut answer = outcome.unwrap_or_else(refuse);
-        answer.extensions_mut().insert(discard);
+        let mut response = outcome.unwrap_or_else(refuse);
+        response.extensions_mut().insert(discard);
         match head.method {
-            Method::HEAD => answer.map(|_| Body::empty()),
+            Method::HEAD => response.map(|_| Body::empty()),
             Method::GET => {
                 let watch = self.limits.watch_response(&head.extensions);
-                answer.map(|body| Body::new(counted(watch.body(body), call)))
+                response.map(|body| Body::new(counted(watch.body(body), call)))
             }
-            _ => answer.map(|body| Body::new(counted(body, call))),
+            _ => response.map(|body| Body::new(counted(body, call))),
         }
     }
 
@@ -126,22 +126,26 @@ impl HttpCache {
             Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
                 let caller = turborepo::caller(connection, instance, &head.headers)?;
-                return self.answer_turborepo(&caller, &path, head, body).await;
+                return self.respond_turborepo(&caller, &path, head, body).await;
             }
             Target::Value(instance, path) => {
                 let caller = connection.caller(instance)?;
                 let entry = Entry::at(&path);
-                return self.answer_value(&caller, entry, head, body).await;
+                return self.respond_value(&caller, entry, head, body).await;
             }
             Target::Cache(door, instance, hash) => (door, instance, hash),
         };
         let caller: Caller = connection.caller(instance)?;
         match (door, method.as_str()) {
-            (Door::Blobs, "GET") => self.get_blob(&caller, hash, &head.headers).await,
-            (Door::Blobs, "HEAD") => self.head_blob(&caller, hash).await,
-            (Door::Blobs, "PUT") => self.put_blob(&caller, hash, &head.headers, body).await,
-            (Door::Results, "GET" | "HEAD") => self.get_result(&caller, hash, &head.headers).await,
-            (Door::Results, "PUT") => self.put_result(&caller, hash, &head.headers, body).await,
+            (EntryKind::Blobs, "GET") => self.get_blob(&caller, hash, &head.headers).await,
+            (EntryKind::Blobs, "HEAD") => self.head_blob(&caller, hash).await,
+            (EntryKind::Blobs, "PUT") => self.put_blob(&caller, hash, &head.headers, body).await,
+            (EntryKind::Results, "GET" | "HEAD") => {
+                self.get_result(&caller, hash, &head.headers).await
+            }
+            (EntryKind::Results, "PUT") => {
+                self.put_result(&caller, hash, &head.headers, body).await
+            }
             _ => Err(Rejection::method("GET, HEAD, PUT")),
         }
     }

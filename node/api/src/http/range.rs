@@ -37,8 +37,8 @@ impl Selection {
         let ranges = match range.map(|range| parse_range_header(range)?.validate(size)) {
             Some(Err(RangeUnsatisfiableError::Unsatisfiable)) => {
                 let text = format!("there are {size} bytes, and none of them in this range");
-                let refusal = Rejection::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
-                return Err(refusal.with_header(ContentRange::unsatisfied_bytes(size)));
+                let rejection = Rejection::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
+                return Err(rejection.with_header(ContentRange::unsatisfied_bytes(size)));
             }
             Some(Ok(ranges)) if size > 0 => ranges,
             _ => return Ok(whole),

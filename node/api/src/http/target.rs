@@ -17,7 +17,7 @@ pub(super) enum Target<'a> {
     /// `/status`
     Status,
     /// `/[INSTANCE/]cas/HASH` or `/[INSTANCE/]ac/HASH`
-    Cache(Door, Cow<'a, str>, BlobHash),
+    Cache(EntryKind, Cow<'a, str>, BlobHash),
     /// `/kv/SPACE/KEY`, with the instance `kv/SPACE`.
     Value(String, KeyPath<'a>),
 }
@@ -31,7 +31,7 @@ pub(super) struct KeyPath<'a> {
 }
 
 impl KeyPath<'_> {
-    /// The key. One that ends in a slash, or is empty, is a folder.
+    /// The key. One that ends in a slash, or is empty, is a directory.
     pub(super) fn key(&self) -> &[u8] {
         &self.whole[self.slashes..]
     }
@@ -39,7 +39,7 @@ impl KeyPath<'_> {
 
 /// A kind of cache entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Door {
+pub(super) enum EntryKind {
     Blobs,
     Results,
 }
@@ -75,8 +75,8 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     let (rest, hash) = split_last(path);
     let (instance, door) = split_last(rest);
     let door = match door {
-        "cas" => Door::Blobs,
-        "ac" => Door::Results,
+        "cas" => EntryKind::Blobs,
+        "ac" => EntryKind::Results,
         _ => return Err(unknown()),
     };
     let hash = BlobHash::parse(hash)
@@ -168,15 +168,19 @@ mod tests {
         let digest = Digest::of(b"weir");
         let (hash, blob) = (digest.hash_hex(), BlobHash::from(digest));
         for (path, door, instance) in [
-            ("/cas/", Door::Blobs, ""),
+            ("/cas/", EntryKind::Blobs, ""),
             // moon, without an instance.
-            ("//ac/", Door::Results, ""),
-            ("//moon-outputs/cas/", Door::Blobs, "moon-outputs"),
-            ("/a//b///cas//", Door::Blobs, "a/b"),
-            ("/main/ac/", Door::Results, "main"),
-            ("/a/b/cas/", Door::Blobs, "a/b"),
-            ("/ac/cas/", Door::Blobs, "ac"),
-            ("/with%20space/%C3%BC/cas/", Door::Blobs, "with space/ü"),
+            ("//ac/", EntryKind::Results, ""),
+            ("//moon-outputs/cas/", EntryKind::Blobs, "moon-outputs"),
+            ("/a//b///cas//", EntryKind::Blobs, "a/b"),
+            ("/main/ac/", EntryKind::Results, "main"),
+            ("/a/b/cas/", EntryKind::Blobs, "a/b"),
+            ("/ac/cas/", EntryKind::Blobs, "ac"),
+            (
+                "/with%20space/%C3%BC/cas/",
+                EntryKind::Blobs,
+                "with space/ü",
+            ),
         ] {
             let path = format!("{path}{hash}");
             let target = parse(&path).ok();
@@ -194,8 +198,8 @@ mod tests {
             (format!("/cas/{short}"), 400),
             (format!("/%ff/cas/{hash}"), 400),
         ] {
-            let refused = parse(&path).expect_err(&path).into_response();
-            assert_eq!(refused.status(), status, "{path}");
+            let rejected = parse(&path).expect_err(&path).into_response();
+            assert_eq!(rejected.status(), status, "{path}");
         }
     }
 }

@@ -75,7 +75,7 @@ pub(super) fn caller(
 
 impl HttpCache {
     /// Answers a request whose key belongs to this API.
-    pub(super) async fn answer_turborepo(
+    pub(super) async fn respond_turborepo(
         &self,
         caller: &Caller,
         path: &KeyPath<'_>,
@@ -95,7 +95,7 @@ impl HttpCache {
                 if method == Method::PUT {
                     entry.headers = stored_headers(&head.headers)?;
                 }
-                self.answer_value(caller, entry, head, body).await
+                self.respond_value(caller, entry, head, body).await
             }
         }
     }
@@ -106,7 +106,7 @@ pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
     let code = match refusal.status() {
         StatusCode::UNAUTHORIZED => "unauthorized",
         // The usual code is `forbidden`. On that, Turborepo hides the message and stops reading
-        // from the cache as well, although only an upload was refused.
+        // from the cache as well, although only an upload was rejected.
         StatusCode::FORBIDDEN => "permission_denied",
         StatusCode::NOT_FOUND => "not_found",
         status if status.is_server_error() => "unavailable",
@@ -120,7 +120,7 @@ pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
 /// yet is a cache that misses.
 fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejection> {
     match caller.check_pull().map_err(Rejection::from) {
-        Err(refusal) if !refusal.is_of_cluster() => Err(refusal),
+        Err(rejection) if !rejection.is_of_cluster() => Err(rejection),
         _ => Ok(whole(StatusCode::OK, JSON, json)),
     }
 }

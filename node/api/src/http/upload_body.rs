@@ -18,8 +18,8 @@ use weir_server::listen::{
 
 use super::error_status::Rejection;
 
-/// Bytes of a refused upload that are read and discarded.
-const REFUSED_BYTES: u64 = 64 << 20;
+/// Bytes of a rejected upload that are read and discarded.
+const REJECTED_BYTES: u64 = 64 << 20;
 
 /// The body of a request.
 pub(super) struct UploadBody {
@@ -88,6 +88,6 @@ impl UploadBody {
     /// first part: some would send for hours.
     pub(super) fn finish(self, is_accepted: bool) -> DiscardBytes {
         let length = self.length.filter(|_| is_accepted);
-        DiscardBytes(length.unwrap_or(REFUSED_BYTES))
+        DiscardBytes(length.unwrap_or(REJECTED_BYTES))
     }
 }

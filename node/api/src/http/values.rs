@@ -44,7 +44,7 @@ const NX_KEYS: &[u8] = b"v1/cache/";
 
 /// The value that a request is about.
 pub(super) struct Entry {
-    /// None for a folder.
+    /// None for a directory.
     pub(super) key: Option<ValueKey>,
     /// Request headers that an upload stores with the value.
     pub(super) headers: Vec<StoredHeader>,
@@ -73,8 +73,8 @@ impl Entry {
 }
 
 impl HttpCache {
-    /// Answers a request for the value of a key, or for a folder of keys.
-    pub(super) async fn answer_value(
+    /// Answers a request for the value of a key, or for a directory of keys.
+    pub(super) async fn respond_value(
         &self,
         caller: &Caller,
         entry: Entry,
@@ -82,7 +82,7 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         let Some(key) = entry.key else {
-            return answer_folder(caller, head);
+            return respond_directory(caller, head);
         };
         match head.method.as_str() {
             "GET" => self
@@ -100,11 +100,11 @@ impl HttpCache {
             }
             "PUT" => {
                 let stored = self.put_value(caller, key, entry.headers, &head.headers, body);
-                let skip = |refusal| self.skip(refusal, entry.not_stored);
+                let skip = |rejection| self.skip(rejection, entry.not_stored);
                 stored.await.or_else(skip)
             }
             "DELETE" => self.delete_value(caller, key).await,
-            "MKCOL" => make_folder(caller),
+            "MKCOL" => make_directory(caller),
             _ => Err(Rejection::method("GET, HEAD, PUT, DELETE, PROPFIND, MKCOL")),
         }
     }
@@ -221,13 +221,13 @@ fn check_push(caller: &Caller) -> Result<(), Rejection> {
 }
 
 /// Folders are a matter of WebDAV clients: each is there, and none is listed.
-fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
+fn respond_directory(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
     match head.method.as_str() {
         "PROPFIND" => {
             caller.check_pull()?;
             Ok(webdav::describe(head.uri.path(), &Resource::Folder))
         }
-        "MKCOL" => make_folder(caller),
+        "MKCOL" => make_directory(caller),
         "GET" | "HEAD" => Err(Rejection::new(
             StatusCode::NOT_FOUND,
             "this is a directory of the key-value cache; the files of clients are below it, and \
@@ -237,7 +237,7 @@ fn answer_folder(caller: &Caller, head: &Parts) -> Result<Response<Body>, Reject
     }
 }
 
-fn make_folder(caller: &Caller) -> Result<Response<Body>, Rejection> {
+fn make_directory(caller: &Caller) -> Result<Response<Body>, Rejection> {
     check_push(caller)?;
     Ok(whole(StatusCode::CREATED, "text/plain", ""))
 }

@@ -53,7 +53,7 @@ use crate::{
 };
 
 /// Pages that are rendered at once on one kind of port. Others wait.
-const RENDERED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_PAGES: usize = 4;
 
 /// Longest time until a response begins, including that wait.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -118,7 +118,7 @@ pub fn routes(parts: UiParts, limits: &Arc<Limits>) -> Router {
     let ui = Arc::new(Ui {
         parts,
         limits: Arc::clone(limits),
-        turns: Semaphore::new(RENDERED_AT_ONCE),
+        turns: Semaphore::new(MAX_CONCURRENT_PAGES),
     });
     let respond = any(move |request: Request| async move { ui.respond(request).await });
     Router::new()

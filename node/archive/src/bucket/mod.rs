@@ -67,7 +67,7 @@ pub enum BucketError {
     /// The bucket has responded, and has no object of this name.
     #[error("{0} is not in the bucket")]
     NotFound(String),
-    /// The bucket works, and has refused this request, such as for a locked or cold object.
+    /// The bucket works, and has rejected this request, such as for a locked or cold object.
     #[error("{text}")]
     Rejected { status: u16, text: String },
     #[error("{0}")]

@@ -59,7 +59,7 @@ const THROTTLE_FACTOR: u32 = 4;
 pub(super) struct Transport {
     client: outbound::http::HttpClient<Upload>,
     stall_timeout: Duration,
-    throttle_patience: Duration,
+    throttle_timeout: Duration,
     /// The last time that a request was throttled. A blocking mutex: never held across an await.
     throttled: Arc<Mutex<Option<Instant>>>,
 }
@@ -70,7 +70,7 @@ impl Transport {
         Ok(Self {
             client,
             stall_timeout,
-            throttle_patience: stall_timeout * THROTTLE_FACTOR,
+            throttle_timeout: stall_timeout * THROTTLE_FACTOR,
             throttled: Arc::default(),
         })
     }
@@ -147,7 +147,7 @@ impl HttpService for Transport {
             {
                 return Ok(Response::from_parts(head, Bytes::new().into()));
             }
-            if rejection::is_throttling(status, &body) && started.elapsed() < self.throttle_patience
+            if rejection::is_throttling(status, &body) && started.elapsed() < self.throttle_timeout
             {
                 *self.throttled.lock() = Some(Instant::now());
                 sleep(backoff.next_pause()).await;

@@ -1,4 +1,4 @@
-//! Decisions: what a caller may do in an instance, and the words of a refusal.
+//! Decisions: what a caller may do in an instance, and the words of a rejection.
 
 use weir_state::refs::is_within;
 
@@ -16,7 +16,7 @@ pub struct Verdict {
     pub(crate) skips: bool,
 }
 
-/// Treatment of an upload or push that is not refused.
+/// Treatment of an upload or push that is not rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Permit {

@@ -177,7 +177,7 @@ impl Access {
         })
     }
 
-    /// Refuses a rule with a pattern for its instance: one that denies would do nothing. For new
+    /// Rejects a rule with a pattern for its instance: one that denies would do nothing. For new
     /// rules only, since a node that cannot read the agreed ones allows nothing.
     #[doc(hidden)]
     pub fn check_instances(self) -> Result<Self, DocumentError> {

@@ -54,7 +54,7 @@ pub(crate) enum TokenError {
 
 #[derive(Deserialize)]
 struct Claims {
-    /// Missing ones are refused with the other claims.
+    /// Missing ones are rejected with the other claims.
     #[serde(default)]
     sub: String,
 }

@@ -1,5 +1,5 @@
 //! Protects: the first rule that fits decides, in the right instance and on the right port;
-//! refusals say what to do; no credentials pass that are not the cluster's.
+//! rejections say what to do; no credentials pass that are not the cluster's.
 
 use std::{sync::Arc, time::Duration};
 
@@ -96,7 +96,7 @@ fn a_refusal_says_who_may_do_what_and_why() {
     );
     assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
     assert_eq!(check(&certificate("x"), Permission::Pull), Ok(Permit::Keep));
-    // A change of the cluster is never passed over: it is refused.
+    // A change of the cluster is never passed over: it is rejected.
     let admin = check(&certificate("x"), Permission::Admin);
     assert!(matches!(admin, Err(Denied::Forbidden(_))), "{admin:?}");
     let anonymous = check(&Identity::Anonymous, Permission::Pull);

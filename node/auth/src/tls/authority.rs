@@ -1,4 +1,4 @@
-//! A certificate authority in a folder, for those who have none.
+//! A certificate authority in a directory, for those who have none.
 //!
 //! ```text
 //! DIR/
@@ -70,7 +70,7 @@ pub fn is_record(file: &Path) -> bool {
     file.ends_with(ISSUED)
 }
 
-/// Purpose of a certificate. It is refused for anything else.
+/// Purpose of a certificate. It is rejected for anything else.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
     Server,
@@ -84,12 +84,12 @@ pub struct Issued {
 }
 
 impl Authority {
-    /// `true` if the folder holds a CA.
+    /// `true` if the directory holds a CA.
     pub fn is_in(dir: &Path) -> bool {
         dir.join(CA_KEY).exists()
     }
 
-    /// Opens the CA in a folder, or creates one.
+    /// Opens the CA in a directory, or creates one.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
         let (certificate, key) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
         if !Self::is_in(dir) {

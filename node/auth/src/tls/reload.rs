@@ -25,7 +25,7 @@ type Read = Result<Option<PemFiles>, TlsError>;
 
 /// Memory of the files from look to look.
 struct Watch {
-    /// The files that were loaded or refused last.
+    /// The files that were loaded or rejected last.
     decided: Read,
     last: Read,
 }

@@ -1,4 +1,4 @@
-//! Protects: a node keeps its last good certificate, and says why another one is refused.
+//! Protects: a node keeps its last good certificate, and says why another one is rejected.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc, time::Duration};
 

@@ -14,7 +14,7 @@ use super::{Artifact, Error, Source, artifact::optional_yaml, file_changes::File
 
 /// Most changed dependencies that are followed, and how many are read at once.
 const MAX_FOLLOWED: usize = 300;
-const READ_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// Limits of the differences that are kept of one element, and of each value in them.
 const MAX_DIFFERENCES: usize = 50;
@@ -83,7 +83,7 @@ impl Comparison {
                 }
             }
             followed = elements.len();
-            let level = stream::iter(level).buffered(READ_AT_ONCE);
+            let level = stream::iter(level).buffered(MAX_CONCURRENT_READS);
             elements.extend(level.try_collect::<Vec<_>>().await?);
         }
         let is_partial = seen.len() > MAX_FOLLOWED;

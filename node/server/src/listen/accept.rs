@@ -38,7 +38,7 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Deadline for the bytes that show the protocol of a connection. What follows has its own: for
 /// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
-const PREFACE_LIMIT: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ pub(super) fn accept(
     let greeted = sockets.map(move |stream| {
         let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
         // The first poll closes a connection that is one too many. Left to a task, a burst of
-        // them could take all open files before any was refused.
+        // them could take all open files before any was rejected.
         if let Some(outcome) = (&mut greeted).now_or_never() {
             return ready(outcome).left_future();
         }
@@ -152,7 +152,7 @@ impl Accepted {
             }
             Ok(())
         };
-        timeout(PREFACE_LIMIT, reading).await??;
+        timeout(PREFACE_TIMEOUT, reading).await??;
         self.peeked = first.into();
         Ok(self.peeked.starts_with(PREFACE))
     }

@@ -19,7 +19,7 @@ use super::{
     quota::{Holder, Quota, QuotaPermit},
 };
 
-/// Open connections of each port, and those that were refused. Clones share them.
+/// Open connections of each port, and those that were rejected. Clones share them.
 #[derive(Clone, Debug)]
 pub struct ConnectionCounts {
     open: Family<PortLabel, Gauge>,

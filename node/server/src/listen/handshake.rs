@@ -33,7 +33,7 @@ use super::{
 use crate::config::ProxyMechanism;
 
 /// Deadline for the first byte of a connection, and for its TLS handshake.
-const GREETING_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shortest time between two log lines about clients that cannot connect.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,13 +87,13 @@ impl Handshake {
     /// Lets a client in; none if it cannot be served, which is logged.
     pub(super) async fn greet(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
         let address = stream.peer_addr().ok()?;
-        match timeout(GREETING_LIMIT, self.connect(stream, address)).await {
+        match timeout(HANDSHAKE_TIMEOUT, self.connect(stream, address)).await {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(HandshakeError::Silent(error))) => {
                 tracing::debug!(%address, port = %self.port, %error, "a client disconnected");
             }
-            Ok(Err(refused)) if self.may_log() => {
-                tracing::warn!(%address, port = %self.port, "a client cannot connect: {refused}");
+            Ok(Err(rejected)) if self.may_log() => {
+                tracing::warn!(%address, port = %self.port, "a client cannot connect: {rejected}");
             }
             Ok(Err(_)) => {}
             Err(_) => tracing::debug!(%address, port = %self.port, "a client sent nothing"),

@@ -1,7 +1,7 @@
 //! Identification of callers: gives the [`Connection`] of each request the identity behind
 //! its credentials, and the access rules as they are now.
 //!
-//! Nothing is refused here: health checks need no rights, and arguments are checked before
+//! Nothing is rejected here: health checks need no rights, and arguments are checked before
 //! them. So a long call is neither ended by new rules nor by the end of its token.
 
 use std::task::{Context, Poll};

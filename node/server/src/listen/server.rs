@@ -185,9 +185,9 @@ mod tests {
         let own = client.local_addr().unwrap().to_string();
         let request = b"GET / HTTP/1.1\r\nhost: weir\r\nconnection: close\r\n\r\n";
         client.write_all(request).await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with(&own), "{answer}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with(&own), "{response}");
         server.stop().await;
         assert!(TcpStream::connect(address).await.is_err());
     }

@@ -137,9 +137,9 @@ async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> std::i
         stream
             .write_all(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n")
             .await?;
-        let mut answer = vec![0; 4096];
-        let length = stream.read(&mut answer).await?;
-        Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
+        let mut response = vec![0; 4096];
+        let length = stream.read(&mut response).await?;
+        Ok(String::from_utf8_lossy(&response[..length]).into_owned())
     };
     timeout(LIMIT, asking).await.unwrap()
 }
@@ -148,23 +148,23 @@ async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> std::i
 async fn a_certificate_is_an_identity_and_none_is_needed() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = scene.connect(None).await.unwrap();
-    let answer = ask(&mut stream).await.unwrap();
+    let response = ask(&mut stream).await.unwrap();
     assert!(
-        answer.contains("anonymous@127.0.0.1:") && answer.ends_with(" true"),
-        "{answer}"
+        response.contains("anonymous@127.0.0.1:") && response.ends_with(" true"),
+        "{response}"
     );
 
     let ci = issue(&scene.ca, Purpose::Client, "ci.example");
     let mut stream = scene.connect(Some(&ci)).await.unwrap();
-    let answer = ask(&mut stream).await.unwrap();
-    assert!(answer.contains("ci.example@127.0.0.1:"), "{answer}");
+    let response = ask(&mut stream).await.unwrap();
+    assert!(response.contains("ci.example@127.0.0.1:"), "{response}");
 
     // Of a CA of the same name, and of the right one for another purpose.
     let other = Authority::open(&scene.dir.path().join("other")).unwrap();
     let forged = issue(&other, Purpose::Client, "ci.example");
     let server = issue(&scene.ca, Purpose::Server, "ci.example");
-    for refused in [forged, server] {
-        let refusal = scene.refusal(&refused).await;
+    for rejected in [forged, server] {
+        let refusal = scene.refusal(&rejected).await;
         assert!(refusal.contains("alert"), "{refusal}");
     }
 }
@@ -192,10 +192,10 @@ async fn a_web_page_cannot_upload_through_a_browser() {
     let mut stream = scene.connect(None).await.unwrap();
     let request = b"POST / HTTP/1.1\r\nhost: weir\r\norigin: null\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
-    let mut answer = Vec::new();
-    drop(timeout(LIMIT, stream.read_to_end(&mut answer)).await);
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.ends_with(" false"), "{answer}");
+    let mut response = Vec::new();
+    drop(timeout(LIMIT, stream.read_to_end(&mut response)).await);
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.ends_with(" false"), "{response}");
 }
 
 #[tokio::test]
@@ -233,8 +233,8 @@ async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
 async fn plain_text_is_told_of_tls_where_it_is_not_accepted() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = TcpStream::connect(scene.address).await.unwrap();
-    let answer = ask(&mut stream).await.unwrap();
-    assert!(answer.contains("This port speaks TLS"), "{answer}");
+    let response = ask(&mut stream).await.unwrap();
+    assert!(response.contains("This port speaks TLS"), "{response}");
 
     let scene = Scene::new(PortSettings::admin).await;
     let mut stream = TcpStream::connect(scene.address).await.unwrap();

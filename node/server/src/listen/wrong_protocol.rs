@@ -23,11 +23,11 @@ pub(super) async fn answer(mut stream: TcpStream) {
     let mut first = [0; HTTP2_PREFACE.len()];
     let answering = async {
         let length = stream.peek(&mut first).await?;
-        let answer = match first[..length] == HTTP2_PREFACE[..length] {
+        let response = match first[..length] == HTTP2_PREFACE[..length] {
             true => go_away(),
             false => bad_request(),
         };
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.shutdown().await?;
         while stream.read(&mut [0; 1024]).await? > 0 {}
         std::io::Result::Ok(())
@@ -86,13 +86,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_is_answered_in_its_protocol() {
-        let answer = answer_to(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n").await;
-        let text = String::from_utf8(answer).unwrap();
+        let response = answer_to(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n").await;
+        let text = String::from_utf8(response).unwrap();
         assert!(text.starts_with("HTTP/1.1 400 ") && text.contains(ADVICE));
 
-        let answer = answer_to(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
-        assert_eq!(answer[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS");
-        assert_eq!(answer[12], 7, "GOAWAY");
-        assert!(answer.ends_with(ADVICE.as_bytes()));
+        let response = answer_to(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        assert_eq!(response[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS");
+        assert_eq!(response[12], 7, "GOAWAY");
+        assert!(response.ends_with(ADVICE.as_bytes()));
     }
 }

@@ -174,13 +174,13 @@ where
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        let answer = {
+        let response = {
             let _in_span = this.call.as_ref().map(|call| call.span.enter());
             ready!(this.inner.poll(context))?
         };
         let mut call = this.call.take().expect("it is not polled after its end");
-        call.headers(answer.status(), answer.headers());
-        Poll::Ready(Ok(answer.map(|inner| CountedBody { inner, call })))
+        call.headers(response.status(), response.headers());
+        Poll::Ready(Ok(response.map(|inner| CountedBody { inner, call })))
     }
 }
 

@@ -45,13 +45,13 @@ impl ActionResults {
         tool: String,
     ) -> Result<(Bytes, Option<MemoryPermit>), Error> {
         check_entries(&result)?;
-        let answer = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
+        let response = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
         let permit = caller.permit(Permission::Push);
-        let permit = permit.inspect_err(|_| self.note_refusal(caller, action))?;
+        let permit = permit.inspect_err(|_| self.note_rejection(caller, action))?;
         // With that for the record: no call may wait for memory while it holds some.
-        let memory = match answer.len() > RESPONSE_BYTES {
+        let memory = match response.len() > RESPONSE_BYTES {
             true => {
-                let bytes = RECORD_BYTES + answer.len() as u64;
+                let bytes = RECORD_BYTES + response.len() as u64;
                 Some(self.reads.reserve(caller, bytes).await?)
             }
             false => None,
@@ -59,8 +59,8 @@ impl ActionResults {
         let note = |outcome| caller.note(Cache::Actions, outcome, || action.to_string());
         if permit == Permit::Skip {
             note(Outcome::Dropped);
-            self.note_refusal(caller, action);
-            return Ok((answer, memory));
+            self.note_rejection(caller, action);
+            return Ok((response, memory));
         }
         self.check_size(result.len() as u64)?;
         ActionResult::decode(result.clone()).map_err(malformed)?;
@@ -74,7 +74,7 @@ impl ActionResults {
             false => match self.closures.list(space, directories).await {
                 Err(ClosureError::Purged(_)) => {
                     note(Outcome::Dropped);
-                    return Ok((answer, memory));
+                    return Ok((response, memory));
                 }
                 Err(ClosureError::TargetAbsent(blob)) => return Err(Error::OutputAbsent(blob)),
                 listed => Some(listed.map_err(|error| refuse(error, caller))?),
@@ -90,7 +90,7 @@ impl ActionResults {
         };
         self.finder.put(action, record, manifest).await?;
         note(Outcome::Pushed);
-        Ok((answer, memory))
+        Ok((response, memory))
     }
 
     /// Size of the largest result that is stored.
@@ -123,11 +123,11 @@ impl ActionResults {
     /// Checks that the caller may store results, before it sends one.
     pub fn check_update(&self, caller: &Caller, action: BlobHash) -> Result<(), Denied> {
         let checked = caller.check(Permission::Push).map(drop);
-        checked.inspect_err(|_| self.note_refusal(caller, action))
+        checked.inspect_err(|_| self.note_rejection(caller, action))
     }
 
     /// Remembers who could not store a result, to say so to whoever misses it.
-    fn note_refusal(&self, caller: &Caller, action: BlobHash) {
+    fn note_rejection(&self, caller: &Caller, action: BlobHash) {
         let action = ActionKey::of(caller.instance(), action.within(caller.keyspace()));
         let event = ResultEvent {
             at: unix_now(),

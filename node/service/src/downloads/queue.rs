@@ -5,7 +5,7 @@ use std::{hash::Hash, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::timeout};
 use weir_core::task::spawn;
 
-use crate::flights::{Flights, wait_for};
+use crate::single_flight::{SingleFlight, wait_for};
 
 /// Most downloads at once. Each has a connection, a temporary file and about 1 MiB of buffers.
 const RUNNING: usize = 32;
@@ -22,14 +22,14 @@ pub struct Busy;
 
 /// The work that runs or waits, by key.
 pub(super) struct Queue<K, T> {
-    flights: Flights<Arc<K>, Option<T>>,
+    flights: SingleFlight<Arc<K>, Option<T>>,
     turns: Arc<Semaphore>,
 }
 
 impl<K, T> Default for Queue<K, T> {
     fn default() -> Self {
         Self {
-            flights: Flights::default(),
+            flights: SingleFlight::default(),
             turns: Arc::new(Semaphore::new(RUNNING)),
         }
     }

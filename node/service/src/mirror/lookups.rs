@@ -16,7 +16,7 @@ use weir_core::task::spawn;
 use super::Remote;
 use crate::{
     copy_error::CopyError,
-    flights::{Flights, wait_for},
+    single_flight::{SingleFlight, wait_for},
 };
 
 /// Time for which a miss is remembered.
@@ -37,7 +37,7 @@ type Key<K> = (K, Vec<String>);
 /// The lookups of one kind of record.
 pub(super) struct Lookups<K, V> {
     /// The outer option is `None` until the lookup has ended.
-    running: Flights<Key<K>, Option<Option<V>>>,
+    running: SingleFlight<Key<K>, Option<Option<V>>>,
     misses: Arc<Recent>,
 }
 
@@ -48,7 +48,7 @@ where
 {
     pub(super) fn new() -> Self {
         Self {
-            running: Flights::default(),
+            running: SingleFlight::default(),
             misses: Arc::new(Recent::new()),
         }
     }

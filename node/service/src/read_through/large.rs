@@ -17,7 +17,7 @@ use weir_core::{
 
 use super::{Source, Transfers, aborted, verify};
 use crate::{
-    flights::wait_for,
+    single_flight::wait_for,
     sources::{SourceError, SourceStream},
     spool::SpoolFile,
 };

@@ -40,8 +40,8 @@ use weir_server::{
 
 use super::{
     closure_builder::missing,
-    flights::Flights,
     settings::ClusterSettings,
+    single_flight::SingleFlight,
     sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError, UpstreamCache, Upstreams},
 };
 use crate::spool::Spool;
@@ -118,8 +118,8 @@ pub struct Shared {
     pub(super) limits: Arc<Limits>,
     pub(super) activity: Activity,
     spool: Spool,
-    small: Flights<TransferKey, small::Progress>,
-    large: Flights<TransferKey, large::Progress>,
+    small: SingleFlight<TransferKey, small::Progress>,
+    large: SingleFlight<TransferKey, large::Progress>,
     /// Limits of large blobs that are being received, and being stored.
     downloads: Arc<Semaphore>,
     uploads: Semaphore,
@@ -151,8 +151,8 @@ impl Transfers {
             limits,
             activity: Activity::default(),
             spool,
-            small: Flights::default(),
-            large: Flights::default(),
+            small: SingleFlight::default(),
+            large: SingleFlight::default(),
             downloads: Arc::new(Semaphore::new(large::downloads_at_once(budget_bytes))),
             uploads: Semaphore::new(large::uploads_at_once(budget_bytes)),
             budget_bytes,

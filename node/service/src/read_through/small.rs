@@ -6,7 +6,7 @@ use weir_core::{Digest, blob::batches_by_size, task::spawn};
 
 use super::{Source, TransferKey, Transfers, aborted, verify};
 use crate::{
-    flights::{Leader, wait_for},
+    single_flight::{Leader, wait_for},
     sources::SourceError,
 };
 

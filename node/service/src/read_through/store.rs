@@ -19,7 +19,7 @@ use weir_core::{
 };
 
 use super::{Source, Transfers, activity::Reading, is_small};
-use crate::{closure_builder::is_doubt, sources::SourceError};
+use crate::{closure_builder::is_indeterminate, sources::SourceError};
 
 /// Interval at which a batch that waits for a source checks whether its memory is needed.
 const STARVATION_CHECK: Duration = Duration::from_secs(5);
@@ -191,7 +191,7 @@ impl ReadThrough {
                     }
                     Err(error) => error,
                 };
-                let rest = match matches!(error, Error::NotFound(_)) || is_doubt(&error) {
+                let rest = match matches!(error, Error::NotFound(_)) || is_indeterminate(&error) {
                     true => this.fetch(blob, offset..end).await,
                     false => None,
                 };
@@ -209,7 +209,7 @@ impl ReadThrough {
 /// `true` if a source may help. That includes doubt: while a node is down, no blob that it may own
 /// is certainly absent.
 fn is_miss(error: &Error) -> bool {
-    matches!(error, Error::NotFound(_) | Error::Corrupt(_)) || is_doubt(error)
+    matches!(error, Error::NotFound(_) | Error::Corrupt(_)) || is_indeterminate(error)
 }
 
 #[async_trait]

@@ -25,7 +25,7 @@ use crate::{
 /// The revision of everything that is restored.
 const REVISION: u64 = 1;
 
-/// A backup of which everything has been checked, so that nothing can be refused later.
+/// A backup of which everything has been checked, so that nothing can be rejected later.
 pub(in crate::cli) struct Restorable {
     backup: Verified,
     is_from_bucket: bool,

@@ -136,11 +136,11 @@ impl Backup {
     fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
         match &self.data {
             Some(dir) => from_directory(dir, out),
-            None => block_on(self.ask_node(out))?,
+            None => block_on(self.query_node(out))?,
         }
     }
 
-    async fn ask_node(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
+    async fn query_node(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
         let mut admin = admin_client::connect(&self.node).await?;
         // After this read barrier the node's own state is current.
         let is_stale = match admin.get_access(GetAccessRequest {}).await {

@@ -116,7 +116,7 @@ pub(in crate::cli) async fn open(
     }
 }
 
-/// Checks that the other side starts HTTP/2, which uses up the connection. A refused client
+/// Checks that the other side starts HTTP/2, which uses up the connection. A rejected client
 /// certificate and a missing `s` in the scheme show only now, and a gRPC client would report both
 /// as "transport error".
 pub(in crate::cli) async fn probe(stream: &mut Stream) -> Result<(), DialError> {

@@ -23,7 +23,7 @@ pub(super) struct DevNode {
 }
 
 impl Layout {
-    /// Chooses folders and ports, and writes each node's weir.toml. An existing node
+    /// Chooses directories and ports, and writes each node's weir.toml. An existing node
     /// keeps its zone and ports, as the others know them.
     pub(super) fn plan(dir: &Path, dev: &Dev, overrides: &[String]) -> anyhow::Result<Self> {
         // Kept open until all ports are chosen, so that none is chosen twice.

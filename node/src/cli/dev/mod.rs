@@ -39,7 +39,7 @@ use super::{
 use crate::data_dir::Founding;
 
 /// Time limit until every node serves.
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -243,10 +243,10 @@ async fn wait<T>(
     what: &str,
     ask: impl AsyncFn() -> Option<T>,
 ) -> anyhow::Result<T> {
-    let end = Instant::now() + READY_LIMIT;
+    let end = Instant::now() + READY_TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
-            return Ok(answer);
+        if let Some(response) = ask().await {
+            return Ok(response);
         }
         if let Some((name, how)) = processes.any_ended()? {
             bail!(
@@ -255,7 +255,7 @@ async fn wait<T>(
             );
         }
         if Instant::now() > end {
-            let limit = READY_LIMIT.as_secs();
+            let limit = READY_TIMEOUT.as_secs();
             bail!("{what} after {limit} s; the logs are in DIR/NAME/weir.log");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use super::{ByName, DevNode};
 
 /// Time that a node gets to stop before it is killed.
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(super) struct NodeProcesses {
@@ -103,7 +103,7 @@ impl NodeProcesses {
         }
         let mut killed = Vec::new();
         for (name, running) in &mut self.running {
-            if tokio::time::timeout(STOP_LIMIT, running.child.wait())
+            if tokio::time::timeout(STOP_TIMEOUT, running.child.wait())
                 .await
                 .is_err()
             {
@@ -113,7 +113,7 @@ impl NodeProcesses {
         }
         self.running.clear();
         if !killed.is_empty() {
-            let (names, limit) = (killed.join(", "), STOP_LIMIT.as_secs());
+            let (names, limit) = (killed.join(", "), STOP_TIMEOUT.as_secs());
             anyhow::bail!("{names} did not stop within {limit} s and was killed");
         }
         Ok(())

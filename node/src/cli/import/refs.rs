@@ -30,7 +30,7 @@ use super::{
 use crate::cli::{admin_client, blob_directory::Closure, terminal::ProgressLine};
 
 /// Refs that are under way at once.
-const REFS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REFS: usize = 8;
 
 const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, or an \
                        access rule skips pushes";
@@ -85,7 +85,7 @@ impl Uploader {
                 let outcome = uploader.set_ref(&found).await?;
                 anyhow::Ok((uploader.client.instance, found.saved.uri, outcome))
             })
-            .buffered(REFS_AT_ONCE);
+            .buffered(MAX_CONCURRENT_REFS);
         let mut progress = ProgressLine::default();
         while let Some((instance, uri, outcome)) = outcomes.try_next().await? {
             match outcome {

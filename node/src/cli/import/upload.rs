@@ -196,7 +196,7 @@ impl BlobFile {
 }
 
 /// A decoder that ends where its input is damaged. The blob is too short then, and the node
-/// refuses it like any other damaged one.
+/// rejects it like any other damaged one.
 struct UntilDamage<R>(R);
 
 impl<R: Read> Read for UntilDamage<R> {
@@ -220,7 +220,7 @@ fn send(blob: &BlobFile, name: &str, messages: &mpsc::Sender<WriteRequest>) -> i
         let message = WriteRequest {
             resource_name: if is_first { name.into() } else { String::new() },
             write_offset: offset as i64,
-            // A file that is too short ends here, and is refused.
+            // A file that is too short ends here, and is rejected.
             finish_write: end >= blob.digest.size || count == 0,
             data: Bytes::from(data),
         };

@@ -131,9 +131,9 @@ impl Set {
         let request = self.labels.into_request();
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.relabel(request).await;
-            let answer = answer.map_err(admin_client::explain)?;
-            self.output.confirm(&answer.into_inner().message);
+            let response = admin.relabel(request).await;
+            let response = response.map_err(admin_client::explain)?;
+            self.output.confirm(&response.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }
@@ -178,9 +178,9 @@ impl Remove {
         };
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
-            let answer = admin.remove(request).await;
-            let answer = answer.map_err(admin_client::explain)?;
-            self.output.confirm(&answer.into_inner().message);
+            let response = admin.remove(request).await;
+            let response = response.map_err(admin_client::explain)?;
+            self.output.confirm(&response.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
     }

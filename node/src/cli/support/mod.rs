@@ -125,12 +125,12 @@ impl Support {
 
     async fn diagnostics(&self) -> anyhow::Result<Files> {
         let mut admin = admin_client::connect(&self.node).await?;
-        let answer = admin.diagnostics(DiagnosticsRequest {}).await;
-        let answer = answer.map_err(admin_client::explain)?.into_inner();
+        let response = admin.diagnostics(DiagnosticsRequest {}).await;
+        let response = response.map_err(admin_client::explain)?.into_inner();
         Ok(vec![
-            ("metrics.txt", answer.metrics),
-            ("access.toml", redact::rules(&answer.access_rules)?),
-            ("retention.toml", redact::rules(&answer.retention_rules)?),
+            ("metrics.txt", response.metrics),
+            ("access.toml", redact::rules(&response.access_rules)?),
+            ("retention.toml", redact::rules(&response.retention_rules)?),
         ])
     }
 

@@ -57,12 +57,12 @@ impl Store {
         let dir = data.join(BLOBS);
         let segments = list(&dir.join("segments"))?;
         let mut files = Vec::new();
-        for folder in list(&dir.join("files"))?
+        for directory in list(&dir.join("files"))?
             .iter()
             .filter(|path| path.is_dir())
         {
             let named = |path: PathBuf| Some((digest_of(&path)?, path));
-            files.extend(list(folder)?.into_iter().filter_map(named));
+            files.extend(list(directory)?.into_iter().filter_map(named));
         }
         let mut bytes = 0;
         for path in segments.iter().chain(files.iter().map(|(_, path)| path)) {

@@ -10,7 +10,7 @@ use weir_core::{
     types::hasher::Hasher,
 };
 
-use super::{Abort, Compressor, LEAST_SAVING, LEVEL, output::Output, throttle::Throttle};
+use super::{Abort, Compressor, LEVEL, MIN_SAVING, output::Output, throttle::Throttle};
 use crate::{
     files,
     layout::{
@@ -73,7 +73,7 @@ impl Compressor {
         let lease_state = self.index.lease_state(digest).unwrap_or_default();
         let now = self.clock.now();
         output.append(&trailer::encode_compressed(digest, now, lease_state, table))?;
-        if output.len() > upload_len(digest.size) - digest.size / LEAST_SAVING {
+        if output.len() > upload_len(digest.size) - digest.size / MIN_SAVING {
             self.index.change_file(digest, FileExtent::examined);
             return Ok(());
         }

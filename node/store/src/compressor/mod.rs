@@ -44,7 +44,7 @@ use crate::{
 const LEVEL: i32 = 3;
 
 /// Part of the examined bytes that a rewrite must save: a 64th.
-const LEAST_SAVING: u64 = 64;
+const MIN_SAVING: u64 = 64;
 
 /// Interval between two checks for a backlog.
 const CHECK_EVERY: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use weir_core::{
     blob::{FRAME_BYTES, Frame},
 };
 
-use super::{Abort, Compressor, LEAST_SAVING, LEVEL, output::Output, throttle::Throttle};
+use super::{Abort, Compressor, LEVEL, MIN_SAVING, output::Output, throttle::Throttle};
 use crate::{
     index::{SegmentUse, SmallEntry},
     layout::{
@@ -104,7 +104,7 @@ impl Compressor {
             };
             let savings = frames.iter().map(|it| it.plain_len() - it.encoded().len());
             saved += savings.sum::<usize>() as u64;
-            if saved > bytes / LEAST_SAVING {
+            if saved > bytes / MIN_SAVING {
                 return Ok(true);
             }
             compressible.push(blob);

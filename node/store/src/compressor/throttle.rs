@@ -10,7 +10,7 @@ use super::{Abort, Compressor};
 const SLICE: Duration = Duration::from_millis(10);
 
 /// Longest rest, so that one slow sync does not stop compression for long.
-const LONGEST_REST: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Shortest time over which the load is measured.
 const SAMPLE: Duration = Duration::from_millis(100);
@@ -112,7 +112,7 @@ fn rest(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
         (Load::Light, false) => 0.5,
         (Load::Reads | Load::Light, true) => 0.0,
     };
-    DutyCycle::new(factor, LONGEST_REST).pause(worked)
+    DutyCycle::new(factor, MAX_PAUSE).pause(worked)
 }
 
 #[cfg(test)]
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(percent_of_a_core(Load::Light, true), 100);
         assert_eq!(
             rest(Duration::from_secs(9), Load::Uploads, false),
-            LONGEST_REST
+            MAX_PAUSE
         );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A store that has evicted blobs would evict others that were used no later as
 //! well: it declines them, or repair would bring again and again what eviction
-//! takes away. The horizon is the latest use of what was evicted, or refused for
+//! takes away. The horizon is the latest use of what was evicted, or rejected for
 //! lack of space, since the store was opened. It never goes back, but counts only
 //! while space is short.
 
@@ -25,7 +25,7 @@ pub(crate) struct FillLevel {
 }
 
 impl Horizon {
-    /// Moves the horizon to the last use of a blob that was evicted or refused.
+    /// Moves the horizon to the last use of a blob that was evicted or rejected.
     pub(crate) fn raise(&self, last_use: u32) {
         self.0.fetch_max(last_use.saturating_add(1), Relaxed);
     }

@@ -10,7 +10,7 @@ use weir_core::Error;
 
 /// Time after the end of a permit for which writes wait for the next: enough for an election. Later
 /// ones are rejected at once.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The end of the permit; none for never.
 pub(crate) struct EvictionPermit(watch::Sender<Option<Instant>>);
@@ -45,7 +45,7 @@ impl EvictionPermit {
         let mut ends = self.0.subscribe();
         let lapse = ends.borrow().map_or(Duration::ZERO, |end| end.elapsed());
         if !self.holds() {
-            let _ = timeout(PATIENCE.saturating_sub(lapse), ends.wait_for(holds)).await;
+            let _ = timeout(WAIT_TIMEOUT.saturating_sub(lapse), ends.wait_for(holds)).await;
         }
         self.check()
     }

@@ -31,15 +31,15 @@ use crate::{
 /// quarter.
 const GOOD_YIELD: u64 = 4;
 /// The same when there is nothing better: a 32nd.
-const LEAST_YIELD: u64 = 32;
+const MIN_YIELD: u64 = 32;
 
 /// Candidates that an eviction examines first which a retention pass may have let go: few, so
 /// that no write waits for all.
-const RELEASED_AT_ONCE: usize = 16;
+const RELEASE_BATCH_SIZE: usize = 16;
 
 /// Stale ranks, beyond as many as there are candidates, before they are swept: so
 /// many that small stores never do it.
-const STALE_AT_MOST: usize = 1_024;
+const MAX_STALE_RANKS: usize = 1_024;
 
 /// Identity of a candidate: a segment by its number, a file by the prefix of its hash and
 /// its namespace.
@@ -214,11 +214,11 @@ impl EvictionOrder {
             self.leased.pop_first();
             self.idle.insert(rank);
         }
-        let mut released = RELEASED_AT_ONCE;
+        let mut released = RELEASE_BATCH_SIZE;
         self.take_released(released);
         let mut plan = self.examine(demand, source);
         while plan.freed < demand.bytes && !self.released.is_empty() {
-            // Before anything is refused all of them are examined, in few steps.
+            // Before anything is rejected all of them are examined, in few steps.
             released *= 4;
             self.take_released(released);
             plan = self.examine(demand, source);
@@ -250,7 +250,7 @@ impl EvictionOrder {
             if !candidate.is_worthwhile(gain, GOOD_YIELD) {
                 self.idle.remove(&rank);
                 self.leased.insert((candidate.worthwhile_from(), rank));
-                if candidate.is_worthwhile(gain, LEAST_YIELD) {
+                if candidate.is_worthwhile(gain, MIN_YIELD) {
                     self.low_yield.insert(rank);
                 }
                 return None;
@@ -270,7 +270,7 @@ impl EvictionOrder {
     fn evaluate_low_yield(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
         let candidate = source.load(rank.1);
         let gain = candidate.as_ref().map_or(0, Candidate::idle);
-        if candidate.is_none_or(|candidate| !candidate.is_worthwhile(gain, LEAST_YIELD)) {
+        if candidate.is_none_or(|candidate| !candidate.is_worthwhile(gain, MIN_YIELD)) {
             self.low_yield.remove(&rank);
             return None;
         }
@@ -282,7 +282,7 @@ impl EvictionOrder {
     /// many.
     pub(crate) fn sweep(&mut self, is_there: impl Fn(&CandidateId) -> bool) {
         let ranks = |order: &Self| order.idle.len() + order.leased.len() + order.released.len();
-        if ranks(self) <= 2 * self.swept + STALE_AT_MOST {
+        if ranks(self) <= 2 * self.swept + MAX_STALE_RANKS {
             return;
         }
         self.idle.retain(|(_, id)| is_there(id));

@@ -261,6 +261,6 @@ fn units_that_went_otherwise_are_forgotten() {
         order.sweep(|id| *id >= CandidateId::Segment(round.saturating_sub(10)));
     }
     let ranks = order.idle.len() + order.leased.len();
-    assert!(ranks <= STALE_AT_MOST + 30, "{ranks}");
+    assert!(ranks <= MAX_STALE_RANKS + 30, "{ranks}");
     assert!(order.idle.contains(&(99_999, CandidateId::Segment(99_999))));
 }

@@ -3,7 +3,7 @@
 //! Each isolated instance has a namespace of its own, so its bytes can be told from those of
 //! others. One that is over its share of a full store loses what it used least recently, before
 //! anything of others goes; and its uploads take the place of its own blobs alone, or are
-//! refused. Shares are soft: while there is space, everybody has more.
+//! rejected. Shares are soft: while there is space, everybody has more.
 //!
 //! Candidates for eviction are found by a scan of the index, since nobody needs that order
 //! otherwise. They are remembered, and a scan takes a twentieth of the time at most.

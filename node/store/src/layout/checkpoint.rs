@@ -17,7 +17,7 @@
 //!
 //! It lists the small blobs that lie before its position; records from there on are
 //! found by a scan. It can be rebuilt from segments and files, but for the last uses and
-//! leases of blobs: a damaged one is ignored, one of another version is refused.
+//! leases of blobs: a damaged one is ignored, one of another version is rejected.
 //! Sections of other kinds of blobs may have other entries.
 //!
 //! Leases that are extended later are in a journal of their own: see `leases`.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::{ALIGN, record::record_len, trailer::file_len};
 
 /// Smallest blob that the compressor examines. Smaller ones would save a few bytes at best.
-const LEAST_COMPRESSED_BYTES: u32 = 256;
+const MIN_COMPRESSED_BYTES: u32 = 256;
 
 /// How the stored bytes represent a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl Extent {
 
     /// Footprint of the blob of `size` bytes in this record.
     pub(crate) fn footprint(self, size: u32) -> Footprint {
-        let is_backlog = self.encoding == Encoding::Plain && size >= LEAST_COMPRESSED_BYTES;
+        let is_backlog = self.encoding == Encoding::Plain && size >= MIN_COMPRESSED_BYTES;
         Footprint {
             saved: match self.encoding {
                 Encoding::Compressed => record_len(size).saturating_sub(self.stored_len()),

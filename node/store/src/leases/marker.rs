@@ -90,8 +90,8 @@ mod tests {
         let crc = crc32c::crc32c(&marker[..12]);
         marker[12..].copy_from_slice(&crc.to_le_bytes());
         replace_file(&disk, Path::new(PATH), &marker).unwrap();
-        let refused = UnknownFormat::of(&read(&disk).unwrap_err());
-        assert_eq!(refused, Some(UnknownFormat::Version(2)));
+        let rejected = UnknownFormat::of(&read(&disk).unwrap_err());
+        assert_eq!(rejected, Some(UnknownFormat::Version(2)));
         marker[0] = 1;
         replace_file(&disk, Path::new(PATH), &marker).unwrap();
         assert_eq!(read(&disk).unwrap(), None, "damaged");

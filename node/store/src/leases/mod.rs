@@ -59,7 +59,7 @@ const ENTRY: usize = size_of::<Prefix>() + 4;
 const FILE_BYTES: u64 = 4 << 20;
 
 /// Renewals in one record: 10 MiB, a third of the longest.
-const RENEWALS_AT_ONCE: usize = 512 << 10;
+const RENEWAL_BATCH_SIZE: usize = 512 << 10;
 
 /// Renewals by reads that wait to be written.
 const QUEUED_MAX: usize = 4_096;

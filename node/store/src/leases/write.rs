@@ -17,7 +17,7 @@ use weir_core::{
 };
 
 use super::{
-    CLOCK_STEP, ENTRY, HEAD, JournalState, KIND, QUEUED_MAX, RENEWALS_AT_ONCE, clear, describe,
+    CLOCK_STEP, ENTRY, HEAD, JournalState, KIND, QUEUED_MAX, RENEWAL_BATCH_SIZE, clear, describe,
     encode_record, marker, shortage,
 };
 use crate::{clock::Clock, config::Durability, index::Index, lease_state::Renewal, volume::Volume};
@@ -84,7 +84,7 @@ impl Leases {
         if may_queue && self.try_queue(renewals) {
             return Ok(());
         }
-        for renewals in renewals.chunks(RENEWALS_AT_ONCE) {
+        for renewals in renewals.chunks(RENEWAL_BATCH_SIZE) {
             if self.write_leases(self.records(renewals)).await?.is_some() {
                 self.index.leases_saved(renewals);
             }

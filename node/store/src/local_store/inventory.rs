@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// Most blobs listed on the async thread: some 100 µs.
-const LISTED_AT_ONCE: u64 = 4_096;
+const MAX_INLINE_LISTING: u64 = 4_096;
 
 /// Lookups of a replica that an eviction moves meanwhile.
 const DROP_TRIES: u32 = 8;
@@ -60,7 +60,7 @@ impl Inventory for LocalStore {
         let wanted = SlotSet::of(slots);
         let (blobs, _) = self.index.counts().totals();
         let visited = blobs / SHARDS as u64 * u64::from(wanted.shards.count_ones());
-        if visited <= LISTED_AT_ONCE {
+        if visited <= MAX_INLINE_LISTING {
             return Ok(list(&self.index, &self.clock, &wanted));
         }
         let (index, clock) = (self.index.clone(), self.clock.clone());
@@ -132,7 +132,7 @@ impl Inventory for LocalStore {
 
     async fn adopt_batch(&self, blobs: Vec<(Verified, Held)>) -> Vec<Result<(), Error>> {
         let now = self.clock.now();
-        let mut answers = vec![Ok(()); blobs.len()];
+        let mut responses = vec![Ok(()); blobs.len()];
         let mut small = Vec::new();
         let mut places = Vec::new();
         for (place, (blob, held)) in blobs.into_iter().enumerate() {
@@ -144,7 +144,7 @@ impl Inventory for LocalStore {
                 small.push((blob, Source::adopted(&held, now)));
                 places.push(place);
             } else {
-                answers[place] = match self.begin_adoption(&held).await {
+                responses[place] = match self.begin_adoption(&held).await {
                     Ok(put) => put_verified(put, blob).await,
                     Err(error) => Err(error),
                 };
@@ -153,10 +153,10 @@ impl Inventory for LocalStore {
         if !small.is_empty() {
             let adopted = self.small_writer.adopt_all(small).await;
             for (place, answer) in places.into_iter().zip(adopted) {
-                answers[place] = answer;
+                responses[place] = answer;
             }
         }
-        answers
+        responses
     }
 
     async fn newest_result(

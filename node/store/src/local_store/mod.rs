@@ -152,7 +152,7 @@ impl LocalStore {
         self.quarantine.digests()
     }
 
-    /// Closes the store: refuses new writes, finishes those that are with the
+    /// Closes the store: rejects new writes, finishes those that are with the
     /// appender, and writes a checkpoint. Blocks. Reads go on. Dropping a store
     /// that was not closed is like a crash: it is recovered at the next start.
     pub fn close(&self) {
@@ -225,7 +225,7 @@ impl LocalStore {
         self.shares.set(percent);
     }
 
-    /// Sets what a refused upload says of the space that retention keeps, such as `pins 3 GiB`.
+    /// Sets what a rejected upload says of the space that retention keeps, such as `pins 3 GiB`.
     pub fn set_kept_text(&self, kept: String) {
         *self.admission.kept.lock() = kept;
     }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Seconds for which a vain search for space is not repeated.
-const REFUSAL_SECONDS: u32 = 10;
+const REJECTION_SECONDS: u32 = 10;
 
 /// Segments that one round frees beyond what is needed: writes and the close of the store
 /// wait for its end.
@@ -27,11 +27,11 @@ pub(crate) struct Evictor {
     eviction: Arc<Eviction>,
     admission: Arc<Admission>,
     /// Most bytes that could be freed at the last vain attempt. Valid up to the
-    /// store time `until`, so that writes that need more are refused at little
+    /// store time `until`, so that writes that need more are rejected at little
     /// cost.
     evictable: u64,
     until: u32,
-    /// Replicas last used then or earlier are refused until that store time.
+    /// Replicas last used then or earlier are rejected until that store time.
     refused: Option<(u32, u32)>,
 }
 
@@ -111,7 +111,7 @@ impl Evictor {
             return Ok(());
         }
         self.eviction.horizon.raise(last_use);
-        self.refused = Some((last_use, now.saturating_add(REFUSAL_SECONDS)));
+        self.refused = Some((last_use, now.saturating_add(REJECTION_SECONDS)));
         Err(refused())
     }
 
@@ -168,7 +168,7 @@ impl Evictor {
             Err(Error::Exhausted(_)) if round < want => self.eviction.evict(need, demand(want))?,
             evicted => evicted?,
         };
-        let until = self.clock.now().saturating_add(REFUSAL_SECONDS);
+        let until = self.clock.now().saturating_add(REJECTION_SECONDS);
         (self.evictable, self.until) = match evicted.evictable < need {
             true => (evicted.evictable, until),
             false => (u64::MAX, 0),

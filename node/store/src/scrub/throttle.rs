@@ -9,7 +9,7 @@ const CYCLE: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(10));
 
 /// Least rate, though the interval would allow for a lower one: a slow pass over
 /// few bytes would be lost half-way by a restart.
-const LEAST_BYTES_PER_SECOND: u64 = 1 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// Part of the interval that a pass plans for; the rest makes up for what the
 /// node was down, and for blobs that come meanwhile.
@@ -33,7 +33,7 @@ pub(super) fn rest(step: Step, interval: Option<Duration>) -> Duration {
     };
     let share = step.bytes as f64 / step.of_bytes.max(step.bytes).max(1) as f64;
     let spread = interval.mul_f64(PLANNED * share);
-    let longest = Duration::from_secs_f64(step.bytes as f64 / LEAST_BYTES_PER_SECOND as f64);
+    let longest = Duration::from_secs_f64(step.bytes as f64 / MIN_BYTES_PER_SECOND as f64);
     tranquil.max(spread.min(longest).saturating_sub(step.took))
 }
 

@@ -81,8 +81,8 @@ async fn eviction_needs_no_table() {
         let missing = store.find_missing(kept, Lease::SHORT).await.unwrap();
         assert!(missing.is_empty());
         store.evict(u64::MAX);
-        for answer in store.get_batch(kept).await {
-            assert_eq!(answer.unwrap().len(), 5_000);
+        for response in store.get_batch(kept).await {
+            assert_eq!(response.unwrap().len(), 5_000);
         }
         let missing = store.find_missing(gone, Lease::SHORT).await.unwrap();
         assert!(missing.len() > 20, "{damage:?}: {} went", missing.len());

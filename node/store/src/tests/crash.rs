@@ -285,8 +285,8 @@ async fn a_group_that_was_cut_off_raises_no_alarm() {
     put(&store, &disk, 1, 100).await;
     let from = disk.operations();
     let group = (0..10).map(|seed| Verified::of(sample(seed, 1_500)));
-    let answers = store.put_batch(group.collect()).await;
-    assert!(answers.iter().all(Result::is_ok));
+    let responses = store.put_batch(group.collect()).await;
+    assert!(responses.iter().all(Result::is_ok));
     let to = disk.operations();
     drop(store);
     let mut found = BTreeSet::new();

@@ -28,7 +28,7 @@ fn open() -> Arc<LocalStore> {
     LocalStore::open(config(), Arc::new(SimDisk::new())).unwrap()
 }
 
-/// Puts until one is refused.
+/// Puts until one is rejected.
 async fn fill(store: &LocalStore, seeds: std::ops::Range<u64>) -> (Vec<Digest>, Option<Error>) {
     let mut stored = Vec::new();
     for seed in seeds {
@@ -48,18 +48,18 @@ fn held(store: &LocalStore, digests: &[Digest]) -> usize {
 #[tokio::test]
 async fn leased_blobs_stay_and_new_ones_are_refused() {
     let store = open();
-    let (stored, refused) = fill(&store, 0..1000).await;
-    let refused = refused.expect("a store has an end");
-    assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
+    let (stored, rejected) = fill(&store, 0..1000).await;
+    let rejected = rejected.expect("a store has an end");
+    assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     assert!(
-        refused.to_string().contains("the setting `lease`"),
-        "{refused}"
+        rejected.to_string().contains("the setting `lease`"),
+        "{rejected}"
     );
     assert!(stored.len() > 300, "only {} fit", stored.len());
     assert_eq!(held(&store, &stored), stored.len());
     let report = store.report();
     assert_eq!(report.volume, VolumeState::Refusing);
-    assert_eq!(report.why, refused.to_string());
+    assert_eq!(report.why, rejected.to_string());
     // A blob that could never fit evicts nothing.
     store.clock.advance(LEASE_OVER);
     let huge = Digest {
@@ -74,8 +74,8 @@ async fn leased_blobs_stay_and_new_ones_are_refused() {
     // (Down to the high-water mark the store may evict at any time.)
     assert!(held(&store, &stored) > stored.len() / 10 * 9);
     // Once the leases are over there is room.
-    let (more, refused) = fill(&store, 1000..1010).await;
-    assert!(refused.is_none(), "{refused:?}");
+    let (more, rejected) = fill(&store, 1000..1010).await;
+    assert!(rejected.is_none(), "{rejected:?}");
     assert_eq!(held(&store, &more), more.len());
     assert!(held(&store, &stored) < stored.len());
 }
@@ -85,15 +85,15 @@ async fn leased_blobs_stay_and_new_ones_are_refused() {
 async fn uploads_and_reads_lease_for_as_long_as_is_agreed() {
     let store = open();
     store.set_lease(Lease::of(60));
-    let (stored, refused) = fill(&store, 0..1000).await;
-    assert!(refused.is_some());
+    let (stored, rejected) = fill(&store, 0..1000).await;
+    assert!(rejected.is_some());
     store.clock.advance(80);
     // Read, and so leased until 140 at least; the others are not any more.
     let read = &stored[..20];
     assert!(store.get_batch(read).await.iter().all(Result::is_ok));
     store.clock.advance(50);
-    let (new, refused) = fill(&store, 1000..1200).await;
-    assert!(refused.is_none(), "{refused:?}");
+    let (new, rejected) = fill(&store, 1000..1200).await;
+    assert!(rejected.is_none(), "{rejected:?}");
     assert_eq!(held(&store, &new), new.len());
     assert_eq!(held(&store, read), read.len(), "what was read is leased");
     assert!(held(&store, &stored) < stored.len());
@@ -126,13 +126,13 @@ async fn the_least_recently_used_go_first_and_used_ones_move_along() {
     let none = Lease::of(0);
     assert!(store.find_missing(&loved, none).await.unwrap().is_empty());
     store.clock.advance(10);
-    let (new, refused) = fill(&store, 1000..1150).await;
-    assert!(refused.is_none(), "{refused:?}");
+    let (new, rejected) = fill(&store, 1000..1150).await;
+    assert!(rejected.is_none(), "{rejected:?}");
     assert_eq!(held(&store, &loved), loved.len(), "used blobs were evicted");
     assert_eq!(held(&store, &new), new.len());
     assert!(held(&store, &cold) < cold.len());
-    for answer in store.get_batch(&loved).await {
-        assert_eq!(answer.unwrap().len(), LEN);
+    for response in store.get_batch(&loved).await {
+        assert_eq!(response.unwrap().len(), LEN);
     }
 }
 
@@ -235,8 +235,8 @@ async fn a_full_store_goes_on_after_a_crash() {
         let disk = SimDisk::new();
         let open = || LocalStore::open(config(), Arc::new(disk.clone())).unwrap();
         let store = open();
-        let (stored, refused) = fill(&store, 0..1000).await;
-        assert!(refused.is_some());
+        let (stored, rejected) = fill(&store, 0..1000).await;
+        assert!(rejected.is_some());
         store.clock.advance(LEASE_OVER);
         let (asked, idle) = stored.split_at(50);
         let missing = store.find_missing(asked, Lease::SHORT).await.unwrap();
@@ -246,8 +246,8 @@ async fn a_full_store_goes_on_after_a_crash() {
         }
         drop(store);
         let store = open();
-        let (new, refused) = fill(&store, 1000..1100).await;
-        assert!(refused.is_none(), "closed {closed}: {refused:?}");
+        let (new, rejected) = fill(&store, 1000..1100).await;
+        assert!(rejected.is_none(), "closed {closed}: {rejected:?}");
         assert_eq!(held(&store, &new), new.len());
         assert_eq!(held(&store, asked), asked.len(), "closed {closed}");
         assert!(held(&store, idle) < idle.len());
@@ -303,14 +303,14 @@ async fn a_full_store_has_space_for_its_checkpoint() {
     disk.set_capacity(CAPACITY);
     let store = LocalStore::open(config(), Arc::new(disk.clone())).unwrap();
     let mut blobs = (0..100_000u32).map(|number| number.to_le_bytes().to_vec().into());
-    let refused = loop {
+    let rejected = loop {
         let batch = blobs.by_ref().take(100).map(Verified::of).collect();
-        let mut answers = store.put_batch(batch).await.into_iter();
-        if let Some(Err(error)) = answers.find(Result::is_err) {
+        let mut responses = store.put_batch(batch).await.into_iter();
+        if let Some(Err(error)) = responses.find(Result::is_err) {
             break error;
         }
     };
-    assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
+    assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     let stored = store.report().blobs;
     assert!(stored > 10_000, "only {stored} fit");
     // One beside the last.
@@ -327,7 +327,7 @@ async fn a_full_store_has_space_for_its_checkpoint() {
     assert_eq!(store.report().volume, VolumeState::Refusing);
 }
 
-/// A store that had nothing to evict looks again: it is no reason to refuse that
+/// A store that had nothing to evict looks again: it is no reason to reject that
 /// all was leased, or lay in the segment in use, a while ago.
 #[tokio::test]
 async fn eviction_begins_again_by_itself() {
@@ -341,13 +341,13 @@ async fn eviction_begins_again_by_itself() {
     put_bytes(&*store, sample(1, LEN)).await.unwrap();
     // Something else fills the volume while nothing could be evicted.
     disk.set_capacity(4 << 20);
-    let refused = fill(&store, 10..1000).await.1;
-    assert!(refused.is_some());
+    let rejected = fill(&store, 10..1000).await.1;
+    assert!(rejected.is_some());
     disk.set_capacity(u64::MAX);
     store.clock.advance(LEASE_OVER);
     for round in 1..4 {
-        let (_, refused) = fill(&store, round * 10_000..round * 10_000 + 900).await;
-        assert!(refused.is_none(), "round {round}: {refused:?}");
+        let (_, rejected) = fill(&store, round * 10_000..round * 10_000 + 900).await;
+        assert!(rejected.is_none(), "round {round}: {rejected:?}");
         store.clock.advance(LEASE_OVER);
     }
 }

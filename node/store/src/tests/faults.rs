@@ -351,7 +351,7 @@ async fn what_cannot_be_read_at_start_is_left_where_it_is() {
         for offset in [0, 100, 40_000] {
             let disk = disk.after_power_cut(0, Keep::Everything);
             disk.fail_reads(file, offset).unwrap();
-            // It may open without the blobs in question, or refuse.
+            // It may open without the blobs in question, or reject.
             if let Ok(store) = open(&disk) {
                 store.close();
             }

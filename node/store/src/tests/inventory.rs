@@ -243,8 +243,8 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
     // Older than all: there is no room, and from then on it is declined.
     let old = copy(1, oldest + 1_000, 0);
     assert!(!store.declines(&old.1), "nothing was evicted yet");
-    let refused = adopt(&store, &old).await.unwrap_err();
-    assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
+    let rejected = adopt(&store, &old).await.unwrap_err();
+    assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     assert!(store.declines(&old.1));
     assert!(stored.iter().all(|digest| is_present(&store, digest)));
     // In between: older ones go, later ones do not.

@@ -138,9 +138,9 @@ impl Run {
                 let blobs: Vec<_> = (seed..seed + count)
                     .map(|seed| Verified::of(content(seed, len)))
                     .collect();
-                let answers = self.store.put_batch(blobs.clone()).await;
-                assert_eq!(answers.len(), blobs.len());
-                for (blob, answer) in blobs.into_iter().zip(answers) {
+                let responses = self.store.put_batch(blobs.clone()).await;
+                assert_eq!(responses.len(), blobs.len());
+                for (blob, answer) in blobs.into_iter().zip(responses) {
                     match answer {
                         Ok(()) => {
                             self.lease(blob.digest());

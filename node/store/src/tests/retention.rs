@@ -79,8 +79,8 @@ async fn a_member_evicts_and_drops_nothing_without_a_permit() {
     store.clock.advance(LEASE_OVER);
     // From here on the waits for a permit take no time.
     tokio::time::pause();
-    let refused = large(2).await.unwrap_err().to_string();
-    assert!(refused.contains("may have missed a pin"), "{refused}");
+    let rejected = large(2).await.unwrap_err().to_string();
+    assert!(rejected.contains("may have missed a pin"), "{rejected}");
     let listed = store.list(&[first.slot()]).await.unwrap();
     store.drop_copies(&listed).await.unwrap_err();
     assert!(store.index.contains(&first));
@@ -109,17 +109,17 @@ async fn a_fenced_store_confirms_no_marks() {
 async fn a_store_full_of_kept_blobs_refuses_others() {
     let store = open(&SimDisk::new());
     let mut kept = Vec::new();
-    let refused = loop {
+    let rejected = loop {
         let seed = kept.len() as u64;
         match put_bytes(&*store, sample(seed, 100_000)).await {
             Ok(digest) => kept.push(digest),
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused, Error::Exhausted(_)));
+    assert!(matches!(rejected, Error::Exhausted(_)));
     let old_and_new = [0, 999].map(|seed| Verified::of(sample(seed, 100_000)));
-    let answers = store.put_batch(old_and_new.into()).await;
-    assert!(matches!(answers[..], [Ok(()), Err(Error::Exhausted(_))]));
+    let responses = store.put_batch(old_and_new.into()).await;
+    assert!(matches!(responses[..], [Ok(()), Err(Error::Exhausted(_))]));
     let missing = store.find_missing(&kept, Lease::kept(1)).await;
     assert!(missing.unwrap().is_empty());
     store.clock.advance(LEASE_OVER);
@@ -200,15 +200,15 @@ async fn an_instance_over_its_share_takes_no_place_of_others() {
         put_blob(&*store, blob).await
     };
     // Each is leased, so none can go for the next.
-    let refused = loop_until_refused(async |turn| {
+    let rejected = loop_until_refused(async |turn| {
         push(
             1_000 + turn,
             if turn % 50 == 0 { 1_200_000 } else { 10_000 },
         )
         .await
     });
-    let refused = refused.await;
-    assert!(refused.to_string().contains("its share"), "{refused}");
+    let rejected = rejected.await;
+    assert!(rejected.to_string().contains("its share"), "{rejected}");
     let is_held = |blob: &&Digest| store.index.contains(blob);
     assert_eq!(idle.iter().filter(is_held).count(), idle.len());
     // Others take the place of what was idle longest, and it of its own when that is idle.
@@ -226,7 +226,7 @@ async fn an_instance_over_its_share_takes_no_place_of_others() {
     assert!(left + 50 > before, "{left} of {before}");
 }
 
-/// Pushes until one is refused; returns the refusal.
+/// Pushes until one is rejected; returns the rejection.
 async fn loop_until_refused(push: impl AsyncFn(u64) -> Result<Digest, Error>) -> Error {
     for turn in 0..10_000 {
         if let Err(error) = push(turn).await {

@@ -1,4 +1,4 @@
-//! Data of newer versions: refused as a whole, and left as it is.
+//! Data of newer versions: rejected as a whole, and left as it is.
 
 use std::{path::Path, sync::Arc};
 

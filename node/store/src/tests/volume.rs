@@ -114,7 +114,7 @@ async fn a_capacity_in_percent_follows_the_volume() {
     assert_eq!(store.report().capacity_bytes, 100 << 20);
 }
 
-/// Without room for another file, what needs one is refused until there is.
+/// Without room for another file, what needs one is rejected until there is.
 #[tokio::test]
 async fn a_volume_out_of_inodes_refuses_and_recovers() {
     let disk = SimDisk::new();
@@ -122,16 +122,16 @@ async fn a_volume_out_of_inodes_refuses_and_recovers() {
     let kept = put_bytes(&*store, sample(1, 9_000)).await.unwrap();
     disk.set_files_max(1);
     let mut seed = 10;
-    let refused = loop {
+    let rejected = loop {
         seed += 1;
         match put_bytes(&*store, sample(seed, 9_000)).await {
             Ok(_) => assert!(seed < 30, "a segment has an end"),
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
-    let refused = put_bytes(&*store, sample(2, 2 << 20)).await.unwrap_err();
-    assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
+    assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
+    let rejected = put_bytes(&*store, sample(2, 2 << 20)).await.unwrap_err();
+    assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     store.write_checkpoint();
     let report = store.report();
     assert_eq!(report.volume, VolumeState::Refusing);
@@ -158,13 +158,13 @@ async fn a_full_disk_that_reserved_nothing_refuses_and_recovers() {
     for round in 0..3 {
         disk.set_full(true);
         for len in [30_000, 2 << 20] {
-            let refused = put_bytes(&*store, sample(2, len)).await.unwrap_err();
-            assert!(matches!(refused, Error::Exhausted(_)), "{refused}");
+            let rejected = put_bytes(&*store, sample(2, len)).await.unwrap_err();
+            assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
         }
         let report = store.report();
         assert_eq!(report.volume, VolumeState::Refusing, "{}", report.why);
         disk.set_full(false);
-        // Shorter than what was refused.
+        // Shorter than what was rejected.
         for seed in 10..15 {
             let bytes = sample(100 * round + seed, 9_000);
             stored.push(put_bytes(&*store, bytes).await.unwrap());

@@ -89,7 +89,7 @@ impl Appender {
     }
 
     fn commit(&mut self, mut jobs: Vec<Job>) {
-        self.pipeline.wait_for_turn(&jobs);
+        self.pipeline.wait_for_permit(&jobs);
         let bytes = jobs.iter().map(Job::bytes).sum();
         let plan = plan_group(&jobs, self.clock.now(), &self.index, &self.purged);
         let mut durable = Vec::new();

@@ -209,7 +209,7 @@ impl Pipeline {
 
     /// Waits until these jobs may be written: recovery expects that a power cut tears at most
     /// [`GROUP_BYTES`], and the index has to show whether a blob is stored already.
-    pub(super) fn wait_for_turn(&mut self, jobs: &[Job]) {
+    pub(super) fn wait_for_permit(&mut self, jobs: &[Job]) {
         let bytes: u64 = jobs.iter().map(Job::bytes).sum();
         while !self.is_empty() {
             let unsynced: u64 = self.unsynced.iter().map(|(bytes, _)| bytes).sum();

@@ -161,8 +161,8 @@ impl FilePublisher {
             let step = STEP_BYTES.min(new.extent.stored_len() - new.reserved);
             let reservation = self.admission.admit(step, new.source);
             let reservation = futures::executor::block_on(reservation);
-            // The space that this upload now gives back does not end the refusal.
-            let reservation = reservation.inspect_err(|_| self.volume.go_on_refusing())?;
+            // The space that this upload now gives back does not end the rejection.
+            let reservation = reservation.inspect_err(|_| self.volume.keep_rejecting())?;
             new.reservation.merge(reservation);
             new.reserved += step;
             file.allocate(new.reserved).map_err(|error| {

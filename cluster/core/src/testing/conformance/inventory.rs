@@ -77,8 +77,8 @@ async fn summaries_are_those_of_the_list(store: &dyn Inventory) {
     check_summaries(store).await;
     let blobs = (710..740).map(|seed| Verified::of(sample(seed, 100 + seed as usize)));
     let blobs: Vec<_> = blobs.collect();
-    for answer in store.put_batch(blobs.clone()).await {
-        answer.unwrap();
+    for response in store.put_batch(blobs.clone()).await {
+        response.unwrap();
     }
     let large = put_bytes(store, sample(740, (1 << 20) + 1)).await.unwrap();
     check_summaries(store).await;
@@ -129,10 +129,10 @@ async fn copies_are_read_without_a_use(store: &dyn Inventory) {
         let stream = store.read(digest).await.unwrap();
         assert!(collect(stream).await.unwrap() == bytes);
         let absent = Digest::of(&sample(769, len));
-        let answers = store.read_batch(&[digest, absent, Digest::EMPTY]).await;
-        assert!(answers[0].as_ref().unwrap() == &bytes);
-        assert!(matches!(answers[1], Err(Error::NotFound(_))));
-        assert!(answers[2].as_ref().unwrap().is_empty());
+        let responses = store.read_batch(&[digest, absent, Digest::EMPTY]).await;
+        assert!(responses[0].as_ref().unwrap() == &bytes);
+        assert!(matches!(responses[1], Err(Error::NotFound(_))));
+        assert!(responses[2].as_ref().unwrap().is_empty());
         assert!(matches!(
             store.read(absent).await.err(),
             Some(Error::NotFound(_))
@@ -155,8 +155,8 @@ async fn what_is_lacking_is_told_without_a_use(store: &dyn Inventory) {
         (blob, held)
     });
     let [small, large] = [0, 1].map(|place: usize| blobs[place].1.digest);
-    for answer in store.adopt_batch(blobs.to_vec()).await {
-        answer.unwrap();
+    for response in store.adopt_batch(blobs.to_vec()).await {
+        response.unwrap();
     }
     let before = [
         must_be_told(store, small).await,

@@ -127,9 +127,9 @@ async fn batches_answer_one_by_one(store: &dyn BlobStore) {
     let mut wanted: Vec<_> = blobs.iter().map(Verified::digest).collect();
     wanted.insert(3, absent);
     wanted.push(wanted[0]);
-    let answers = store.get_batch(&wanted).await;
-    assert_eq!(answers.len(), wanted.len());
-    for (digest, answer) in wanted.iter().zip(answers) {
+    let responses = store.get_batch(&wanted).await;
+    assert_eq!(responses.len(), wanted.len());
+    for (digest, answer) in wanted.iter().zip(responses) {
         match answer {
             Ok(bytes) => assert_eq!(Digest::of(&bytes), *digest),
             Err(Error::NotFound(digest)) => assert_eq!(digest, absent),

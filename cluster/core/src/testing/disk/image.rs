@@ -89,7 +89,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The folder that holds a path; the root for a plain name.
+/// The directory that holds a path; the root for a plain name.
 pub(super) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
@@ -98,7 +98,7 @@ pub(super) fn parent(path: &Path) -> &Path {
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) names: BTreeMap<PathBuf, Inode>,
-    /// All folders but the root, which is always there.
+    /// All directories but the root, which is always there.
     pub(super) dirs: BTreeSet<PathBuf>,
     /// Content of files, also of those that lost their name while open.
     pub(super) files: BTreeMap<Inode, Vec<u8>>,
@@ -250,7 +250,7 @@ fn is_about_names(operation: &Operation) -> bool {
 fn fates(operations: &[Operation]) -> Vec<Fate> {
     let mut fates = vec![Fate::Unsynced; operations.len()];
     let mut of_file: HashMap<Inode, Vec<usize>> = HashMap::new();
-    // Changes of names, each with the folders that must yet be synced.
+    // Changes of names, each with the directories that must yet be synced.
     let mut of_names: Vec<(usize, Vec<&Path>)> = Vec::new();
     // A file system whose own journal failed makes no further name durable.
     let mut names_failed = false;
@@ -285,11 +285,11 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
     fates
 }
 
-/// Forgets what is in folders that are not there, and files without a name.
+/// Forgets what is in directories that are not there, and files without a name.
 fn drop_unreachable(image: &mut Image) {
     let all = std::mem::take(&mut image.dirs);
     for dir in all {
-        // A folder sorts after those above it.
+        // A directory sorts after those above it.
         if image.has_dir(parent(&dir)) {
             image.dirs.insert(dir);
         }

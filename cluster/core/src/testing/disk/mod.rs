@@ -7,11 +7,11 @@
 //!
 //! - a write, a new length or an allocation is safe after a sync of the file; before,
 //!   none of it, all of it, or any of its sectors may be there;
-//! - a created, renamed or removed name (of a file or of a folder) is safe
-//!   after a sync of the folder it is in; syncing the file does not help;
+//! - a created, renamed or removed name (of a file or of a directory) is safe
+//!   after a sync of the directory it is in; syncing the file does not help;
 //! - after a failed sync of a file what was not synced is readable still, but
 //!   no later sync makes it safe, as on ext4; a failed write has written some;
-//! - after a failed sync of a folder no later change of names becomes safe.
+//! - after a failed sync of a directory no later change of names becomes safe.
 //!
 //! It does not reorder changes of names among each other: file systems in use
 //! keep these in a journal.
@@ -67,7 +67,7 @@ struct State {
     frozen: bool,
     /// `true` while every write fails as on a full disk.
     full: bool,
-    /// Number of times that a file or folder can still be opened.
+    /// Number of times that a file or directory can still be opened.
     handles: u64,
     bytes_read: u64,
     /// `true` if the last read that asked for it was answered from memory.
@@ -150,7 +150,7 @@ impl SimDisk {
         self.state.lock().write_fails_in = Some(nth);
     }
 
-    /// Makes the `nth` sync from now, of a file or a folder, fail with an I/O error.
+    /// Makes the `nth` sync from now, of a file or a directory, fail with an I/O error.
     pub fn fail_sync(&self, nth: u64) {
         self.state.lock().sync_fails_in = Some(nth);
     }
@@ -175,7 +175,7 @@ impl SimDisk {
         self.state.lock().files_max = files;
     }
 
-    /// Lets files and folders be opened so many times from now on; more fail as in
+    /// Lets files and directories be opened so many times from now on; more fail as in
     /// a process that may open no more files.
     pub fn set_handles(&self, handles: u64) {
         self.state.lock().handles = handles;
@@ -187,7 +187,7 @@ impl SimDisk {
         self.state.lock().full = full;
     }
 
-    /// Refuses every change from now on, as a file system that found an error
+    /// Rejects every change from now on, as a file system that found an error
     /// in itself does.
     pub fn make_read_only(&self) {
         self.state.lock().read_only = true;

@@ -22,8 +22,8 @@ fn digests(blobs: &[Verified]) -> Vec<Digest> {
 async fn each_owner_gets_one_message() {
     let network = Network::new(&["a", "b", "c", "d", "e"]);
     let batch = blobs(0, 200, 1_000);
-    let answers = network.gateway(1).put_batch(batch.clone()).await;
-    assert!(answers.iter().all(Result::is_ok));
+    let responses = network.gateway(1).put_batch(batch.clone()).await;
+    assert!(responses.iter().all(Result::is_ok));
     for digest in digests(&batch) {
         network.held_by(digest, 3).await;
     }
@@ -40,8 +40,8 @@ async fn each_owner_gets_one_message() {
 async fn messages_are_bounded() {
     let network = Network::new(&["a", "b", "c"]);
     let batch = blobs(0, 12, 1 << 20);
-    let answers = network.gateway(1).put_batch(batch).await;
-    assert!(answers.iter().all(Result::is_ok));
+    let responses = network.gateway(1).put_batch(batch).await;
+    assert!(responses.iter().all(Result::is_ok));
     assert_eq!(network.peers.calls(node(2), Verb::PutBatch), 4);
 }
 
@@ -52,8 +52,8 @@ async fn what_owners_cannot_take_goes_to_fallbacks_in_one_message_each() {
         network.down(node(id));
     }
     let batch = blobs(0, 100, 500);
-    let answers = network.gateway(1).put_batch(batch.clone()).await;
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let responses = network.gateway(1).put_batch(batch.clone()).await;
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     for digest in digests(&batch) {
         network.held_by(digest, 3).await;
     }
@@ -78,9 +78,9 @@ async fn below_a_quorum_each_blob_says_so() {
     );
     let mut batch = blobs(0, 3, 500);
     batch.push(Verified::of(bytes::Bytes::new()));
-    let answers = network.gateway(1).put_batch(batch).await;
-    for answer in &answers[..3] {
-        let error = answer.as_ref().unwrap_err();
+    let responses = network.gateway(1).put_batch(batch).await;
+    for response in &responses[..3] {
+        let error = response.as_ref().unwrap_err();
         let text = error.to_string();
         assert!(matches!(error, Error::NoQuorum(_)), "{text}");
         assert!(
@@ -88,7 +88,7 @@ async fn below_a_quorum_each_blob_says_so() {
             "{text}"
         );
     }
-    assert!(answers[3].is_ok(), "the empty blob needs nobody");
+    assert!(responses[3].is_ok(), "the empty blob needs nobody");
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,11 +97,11 @@ async fn an_old_epoch_is_retried_under_the_new_one() {
     let newer = epoch_of(&network.state, &[1, 2, 3]);
     (2..=4).for_each(|id| network.show(id, &newer));
     let batch = blobs(0, 50, 500);
-    let (answers, ()) = tokio::join!(network.gateway(1).put_batch(batch.clone()), async {
+    let (responses, ()) = tokio::join!(network.gateway(1).put_batch(batch.clone()), async {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         network.show(1, &newer);
     });
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,8 +156,8 @@ async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
         let batch = blobs(0, 1, 1 << 20);
         let burst = (0..100).map(|_| network.gateway(1).put_batch(batch.clone()));
         let since = tokio::time::Instant::now();
-        for answers in futures::future::join_all(burst).await {
-            assert!(answers[0].is_ok(), "{busy:?} busy: {answers:?}");
+        for responses in futures::future::join_all(burst).await {
+            assert!(responses[0].is_ok(), "{busy:?} busy: {responses:?}");
         }
         assert!(since.elapsed().as_secs() <= most_seconds, "{busy:?} busy");
     }

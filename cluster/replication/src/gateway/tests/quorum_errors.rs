@@ -23,9 +23,9 @@ async fn a_full_cluster_says_so_with_a_node_down_and_asks_few() {
         for bytes in (0..8).map(|seed| sample(seed, 500)) {
             network.peers.reset_calls();
             let batch = vec![Verified::of(bytes.clone())];
-            let mut answers = network.gateway(1).put_batch(batch).await;
-            answers.push(upload(network.gateway(1), &bytes).await);
-            for answer in answers {
+            let mut responses = network.gateway(1).put_batch(batch).await;
+            responses.push(upload(network.gateway(1), &bytes).await);
+            for answer in responses {
                 assert!(matches!(answer, Err(Error::Exhausted(_))), "{answer:?}");
             }
             for verb in [Verb::PutBatch, Verb::Put] {
@@ -54,8 +54,11 @@ async fn a_write_that_may_be_durable_is_not_refused() {
     network.fault(node(2), unheard);
     network.fault(node(3), late);
     let batch = vec![Verified::of(sample(1, 500))];
-    let answers = network.gateway(1).put_batch(batch).await;
-    assert!(matches!(answers[0], Err(Error::NoQuorum(_))), "{answers:?}");
+    let responses = network.gateway(1).put_batch(batch).await;
+    assert!(
+        matches!(responses[0], Err(Error::NoQuorum(_))),
+        "{responses:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

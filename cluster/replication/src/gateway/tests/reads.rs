@@ -305,10 +305,10 @@ async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
         let absent = (0..100_u64).map(|seed| Digest::of(&seed.to_be_bytes()));
         let absent: Vec<_> = absent.collect();
         let since = Instant::now();
-        let answers = network.gateway(1).get_batch(&absent).await;
+        let responses = network.gateway(1).get_batch(&absent).await;
         let round_trips = since.elapsed().as_millis() / delay.as_millis();
-        let told = |answer: &_| matches!(answer, Err(Error::NotFound(_)));
-        assert!(answers.iter().all(told), "{answers:?}");
+        let told = |response: &_| matches!(response, Err(Error::NotFound(_)));
+        assert!(responses.iter().all(told), "{responses:?}");
         // Its three owners, then all the others.
         assert_eq!(round_trips, 4, "with {nodes} nodes");
     }

@@ -45,7 +45,7 @@ async fn an_upload_is_answered_with_the_copies_of_the_grown_cluster() {
     }
 }
 
-/// The owner refuses what comes under the old epoch, and the gateway hears of
+/// The owner rejects what comes under the old epoch, and the gateway hears of
 /// the new one a little later.
 #[tokio::test(start_paused = true)]
 async fn a_gateway_that_hears_late_of_the_growth_counts_as_the_owner_does() {
@@ -57,8 +57,8 @@ async fn a_gateway_that_hears_late_of_the_growth_counts_as_the_owner_does() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         (2..=3).for_each(|id| network.show(id, &grown));
     };
-    let (answers, ()) = tokio::join!(network.gateway(2).put_batch(vec![blob]), hearing);
-    assert!(answers[0].is_ok(), "{answers:?}");
+    let (responses, ()) = tokio::join!(network.gateway(2).put_batch(vec![blob]), hearing);
+    assert!(responses[0].is_ok(), "{responses:?}");
     let holders = network.holders(digest);
     assert!(holders.len() >= 2, "acknowledged by {holders:?}");
     assert!(holders.contains(&node(1)));

@@ -99,11 +99,11 @@ fn writes_stay_as_they_are() {
     };
     let start = b"\x0a\x05\x0a\x01d\x10\x04";
     check(&put, &[start, b"\x12\x01x\x18\x01"]);
-    let answer = PutResponse {
+    let response = PutResponse {
         present: true,
         stored: true,
     };
-    check(&answer, &[b"\x08\x01\x10\x01"]);
+    check(&response, &[b"\x08\x01\x10\x01"]);
     let put_batch = PutBatchRequest {
         epoch: 4,
         digests: bytes("d"),
@@ -115,8 +115,8 @@ fn writes_stay_as_they_are() {
         code: 5,
         message: "m".into(),
     };
-    let answer = PutBatchResponse { items: vec![item] };
-    check(&answer, &[b"\x0a\x05\x08\x05\x12\x01m"]);
+    let response = PutBatchResponse { items: vec![item] };
+    check(&response, &[b"\x0a\x05\x08\x05\x12\x01m"]);
 }
 
 #[test]
@@ -218,11 +218,11 @@ fn check_ins_stay_as_they_are() {
         last_log_index: 4,
     };
     check(&check_in, &[b"\x08\x01\x10\x02\x1a\x01\x03\x20\x04"]);
-    let answer = CheckInResponse {
+    let response = CheckInResponse {
         cluster_version: 3,
         removed: true,
         outdated: "o".into(),
         by_leader: true,
     };
-    check(&answer, &[b"\x08\x01\x12\x01o\x18\x01\x20\x03"]);
+    check(&response, &[b"\x08\x01\x12\x01o\x18\x01\x20\x03"]);
 }

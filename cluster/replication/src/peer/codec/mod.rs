@@ -74,11 +74,14 @@ mod tests {
         assert_eq!(digests(&packed).unwrap().len(), 2);
         assert!(digest(&packed[..46]).is_ok());
         for length in [0, 45, 92] {
-            let refused = digest(&packed[..length]);
-            assert!(matches!(refused, Err(Error::Invalid(_))), "{length}");
+            let rejected = digest(&packed[..length]);
+            assert!(matches!(rejected, Err(Error::Invalid(_))), "{length}");
         }
         packed[46] = 9;
-        let refused = digests(&packed);
-        assert!(matches!(refused, Err(Error::Unsupported(_))), "{refused:?}");
+        let rejected = digests(&packed);
+        assert!(
+            matches!(rejected, Err(Error::Unsupported(_))),
+            "{rejected:?}"
+        );
     }
 }

@@ -105,8 +105,8 @@ async fn no_copy_counts_that_a_new_epoch_has_overtaken() {
         upload.write(blob.bytes().clone()).await.unwrap();
         let mut outcomes = vec![upload.commit().await];
         outcomes.push(fenced().put(digest).await.map(drop));
-        let answers = fenced().put_batch(vec![blob.clone()]).await;
-        outcomes.push(batch_outcome(answers).map(drop));
+        let responses = fenced().put_batch(vec![blob.clone()]).await;
+        outcomes.push(batch_outcome(responses).map(drop));
         let missing = fenced().find_missing(&[digest], Lease::SHORT).await;
         outcomes.push(missing.map(drop));
         for outcome in outcomes {
@@ -135,11 +135,11 @@ async fn a_node_says_what_it_holds_from_the_askers_epoch_on() {
     newer.idle(&[]).await.unwrap();
     newer.check_offer(&[]).await.unwrap();
     // What it lacks or wants it says for one epoch alone: copies move with the next.
-    for refused in [
+    for rejected in [
         older.idle(&[]).await.err(),
         older.check_offer(&[]).await.err(),
     ] {
-        let is_stale = matches!(refused, Some(Error::StaleEpoch { .. }));
-        assert!(is_stale, "{refused:?}");
+        let is_stale = matches!(rejected, Some(Error::StaleEpoch { .. }));
+        assert!(is_stale, "{rejected:?}");
     }
 }

@@ -60,7 +60,7 @@ impl Run {
         active.map(|(id, _)| id.0).collect()
     }
 
-    /// Commands may be refused: too many epochs, too few owners.
+    /// Commands may be rejected: too many epochs, too few owners.
     async fn step(&mut self) {
         let active = self.active();
         let member = *active.choose(&mut self.rng).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of Raft's service: messages that must be refused, over a real connection.
+//! Tests of Raft's service: messages that must be rejected, over a real connection.
 
 use std::{path::Path, sync::Arc};
 
@@ -83,7 +83,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
     }
     nothing_is_left(dir.path()).await;
 
-    // A whole one, refused once it is here: its sender is no voter.
+    // A whole one, rejected once it is here: its sender is no voter.
     let stranger = StreamHeader {
         vote: Vote::new_committed(90, 8),
         meta: SnapshotMeta::default(),
@@ -118,8 +118,8 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         keys: vec![key(1)],
         value: value(1),
     };
-    let answer = node.propose(command).await.unwrap();
-    assert!(matches!(answer, Applied::Done { .. }), "{answer:?}");
+    let response = node.propose(command).await.unwrap();
+    assert!(matches!(response, Applied::Done { .. }), "{response:?}");
     assert!(node.roles().term < 90);
     stop.cancel();
     node.shutdown().await;
@@ -143,7 +143,7 @@ fn snapshot(head: Vec<u8>, data: Vec<u8>) -> Request<impl futures::Stream<Item =
 
 /// Waits until neither a file nor rows remain of snapshots that were not taken.
 async fn nothing_is_left(dir: &Path) {
-    let count = |folder: &str| std::fs::read_dir(dir.join(folder)).unwrap().count();
+    let count = |directory: &str| std::fs::read_dir(dir.join(directory)).unwrap().count();
     let waiting = async {
         // Rows that count, and the mark that says so.
         while (count("raft/snapshots"), count("state")) != (0, 2) {

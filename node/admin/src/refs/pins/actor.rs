@@ -10,7 +10,7 @@ use crate::refs::Refs;
 
 /// Pages of refs, or lists of blobs, that are read for clients at once. Each of their calls goes
 /// through all refs, and must not crowd out builds.
-pub(crate) const CLIENT_TURNS: usize = 8;
+pub(crate) const MAX_CONCURRENT_CLIENT_CALLS: usize = 8;
 
 pub(crate) enum Actor {
     /// Sees and changes everything.
@@ -88,11 +88,11 @@ impl Actor {
 }
 
 impl Refs {
-    /// Waits for one of the [`CLIENT_TURNS`] if the actor is a client. It is not to be held while
+    /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] if the actor is a client. It is not to be held while
     /// waiting for the client.
-    pub(crate) async fn client_turn(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
+    pub(crate) async fn client_permit(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
         match actor.is_client() {
-            true => self.client_turns.acquire().await.ok(),
+            true => self.client_permits.acquire().await.ok(),
             false => None,
         }
     }

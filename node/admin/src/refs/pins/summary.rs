@@ -9,7 +9,7 @@ use weir_proto::cluster::{PinSummary, RefFilter};
 use weir_replication::retention::DistinctBytes;
 use weir_state::{Pin, PinId, Ref, refs::rows::named_pin};
 
-use super::{Actor, CLOSURES_AT_ONCE};
+use super::{Actor, CLOSURE_BATCH_SIZE};
 use crate::refs::{Refs, Selection, filter::pin_label};
 
 /// Most rows of one list. Counting the bytes of one takes up to 70 KB.
@@ -59,7 +59,7 @@ impl Refs {
                     reads.push(self.with_closure(found, &selection.actor));
                 }
             }
-            let mut reads = stream::iter(reads).buffered(CLOSURES_AT_ONCE);
+            let mut reads = stream::iter(reads).buffered(CLOSURE_BATCH_SIZE);
             while let Some((found, closure)) = reads.next().await {
                 for (id, pin) in found.pins() {
                     let label = pin_label(&id.name, &pin.note).to_owned();
@@ -85,7 +85,7 @@ impl Refs {
 
     /// A ref with the blobs that it needs here; none if its manifest cannot be read now.
     async fn with_closure(&self, found: Ref, actor: &Actor) -> (Ref, Option<Vec<Digest>>) {
-        let _turn = self.client_turn(actor).await;
+        let _turn = self.client_permit(actor).await;
         let closure = match found.value.index_only {
             true => Some(Vec::new()),
             false => self.retention.closure(&found).await.ok(),

@@ -90,7 +90,7 @@ mod tests {
         }
     }
 
-    /// Feeds the messages of an upload of ten bytes; the index of the first refused one as
+    /// Feeds the messages of an upload of ten bytes; the index of the first rejected one as
     /// an error.
     fn check(is_compressed: bool, messages: &[Head]) -> Result<(), usize> {
         let digest = Digest::of(&[0; 10]);

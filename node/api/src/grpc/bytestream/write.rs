@@ -137,9 +137,9 @@ impl ByteStream {
                     )));
                 }
             };
-            if let Err(refused) = cursor.accept(&message) {
+            if let Err(rejected) = cursor.accept(&message) {
                 upload.give_up();
-                return Err(refused);
+                return Err(rejected);
             }
         }
     }

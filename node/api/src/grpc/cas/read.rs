@@ -20,7 +20,7 @@ use crate::grpc::{
     status::{of_blob, short},
 };
 
-/// Largest answer to a batch over the announced limit. gRPC clients refuse messages over 4 MiB unless told otherwise.
+/// Largest answer to a batch over the announced limit. gRPC clients reject messages over 4 MiB unless told otherwise.
 const RESPONSE_BYTES: u64 = (4 << 20) - 1_024;
 
 /// Bytes of a blob's entry in the answer beside its content: hash, size, status, tags.
@@ -55,7 +55,7 @@ impl Cas {
         let mut answers = answers.into_iter();
         let responses = batch.digests.into_iter().zip(asked);
         let responses = responses.map(|(wire, asked)| {
-            let answer = asked.and_then(|_| {
+            let response = asked.and_then(|_| {
                 let lost = || Err(Error::Internal("a store omitted a result".into()));
                 answers
                     .next()
@@ -63,10 +63,10 @@ impl Cas {
                     .map_err(|error| short(&error, &mut explained))
             });
             let (identity, ok) = (compressor::Value::Identity as i32, rpc::Status::default());
-            let (data, compressor, status) = match answer {
+            let (data, compressor, status) = match response {
                 Ok(Content::Plain(bytes)) => (bytes, identity, ok),
                 Ok(Content::Zstd(bytes)) => (bytes, zstd, ok),
-                Err(refused) => (Bytes::new(), identity, of_blob(&Err(refused))),
+                Err(rejected) => (Bytes::new(), identity, of_blob(&Err(rejected))),
             };
             batch_read_blobs_response::Response {
                 digest: Some(wire),
@@ -75,16 +75,16 @@ impl Cas {
                 status: Some(status),
             }
         });
-        let answer = BatchReadBlobsResponse {
+        let response = BatchReadBlobsResponse {
             responses: responses.collect(),
         };
-        Ok(with_permit(answer, permit))
+        Ok(with_permit(response, permit))
     }
 }
 
 /// Returns the size of the response. A batch within the announced limit, which counts the bytes of
 /// blobs alone, gets all of them, even if their digests take the response over 4 MiB. Of a larger
-/// batch the last blobs are refused if they do not fit.
+/// batch the last blobs are rejected if they do not fit.
 fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
     let size = |blob: &Result<Digest, Status>| blob.as_ref().map_or(0, |digest| digest.size);
     let sizes = asked.iter().map(size).fold(0, u64::saturating_add);

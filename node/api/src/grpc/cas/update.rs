@@ -39,7 +39,7 @@ impl Cas {
                     blobs.push((digest, content));
                     outcomes.push(Ok(()));
                 }
-                Err(refused) => outcomes.push(Err(refused)),
+                Err(rejected) => outcomes.push(Err(rejected)),
             }
             total = total.saturating_add(bytes);
         }

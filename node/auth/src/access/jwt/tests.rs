@@ -297,8 +297,8 @@ fn a_refusal_says_what_is_wrong_with_a_token() {
         (json!({"sub": null}), "is missing one of the claims"),
     ] {
         let token = token(HEADER, &claims(changes), &scene.key, Algorithm::ES256);
-        let refusal = format!("{:?}", scene.identify(&token).unwrap_err());
-        assert!(refusal.contains(why), "{refusal}");
+        let rejection = format!("{:?}", scene.identify(&token).unwrap_err());
+        assert!(rejection.contains(why), "{rejection}");
     }
 }
 

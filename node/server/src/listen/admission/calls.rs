@@ -1,7 +1,7 @@
 //! Limit of the calls that one caller has under way, over all its connections.
 //!
 //! A caller is an identity, or without credentials an address. Calls beyond the limit are
-//! refused and do not wait: waiting calls are what the limit bounds.
+//! rejected and do not wait: waiting calls are what the limit bounds.
 
 use std::{net::Ipv4Addr, sync::Arc};
 

@@ -10,7 +10,7 @@ use weir_core::task::spawn_blocking;
 
 /// Longest wait for a thread: about the time to compress 1 MiB with gzip, so that a short burst
 /// is still compressed.
-const PATIENCE: Duration = Duration::from_millis(10);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// One permit for each core. Clones share them.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ impl Compressors {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let permit = timeout(PATIENCE, Arc::clone(&self.0).acquire_owned()).await;
+        let permit = timeout(WAIT_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await;
         let permit = permit.ok()?.ok()?;
         let done = spawn_blocking(move || {
             // Held by the thread, which continues if the call is cancelled.

@@ -37,7 +37,7 @@ const LEFT_TO_OTHERS: u32 = 8;
 const GUESTS_PART: u32 = 2;
 
 /// Least share of a caller: a smaller budget has too few messages to divide them.
-const LEAST_SHARE_BYTES: u32 = 64 << 20;
+const MIN_SHARE_BYTES: u32 = 64 << 20;
 
 /// A limited number of bytes, handed out as permits.
 pub struct MemoryBudget {
@@ -169,7 +169,7 @@ impl Terms {
     }
 
     fn at_least_a_share(self, bytes: u32) -> u32 {
-        bytes.max(LEAST_SHARE_BYTES).min(self.bytes)
+        bytes.max(MIN_SHARE_BYTES).min(self.bytes)
     }
 }
 

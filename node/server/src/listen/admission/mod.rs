@@ -6,7 +6,7 @@
 //! used up. That is backpressure: the client's HTTP/2 window stays closed meanwhile. The
 //! permit is returned when the call's next message begins, or with its answer. Where
 //! messages begin is for the protocol to say ([`Framing`](request::Framing)); one that is
-//! over its limit is refused before a byte of it is buffered.
+//! over its limit is rejected before a byte of it is buffered.
 //!
 //! A call never waits for memory while it holds some of the same budget, or calls could
 //! wait for each other for ever (deadlock). So the permit of the last message is returned

@@ -52,8 +52,8 @@ async fn a_call_waits_for_memory_and_is_refused_in_the_end() {
     let mut second = admitted(body(vec![message(30)]), &limits);
     let mut third = admitted(body(vec![message(30)]), &limits);
     assert!(first.frame().await.unwrap().is_ok());
-    let refused = second.frame().await.unwrap().unwrap_err();
-    assert!(is_overload(&refused), "{refused}");
+    let rejected = second.frame().await.unwrap().unwrap_err();
+    assert!(is_overload(&rejected), "{rejected}");
     let (admitted, ()) = tokio::join!(third.frame(), async {
         tokio::task::yield_now().await;
         drop(first);
@@ -100,8 +100,8 @@ async fn an_upload_that_began_never_waits_for_memory() {
     let (mut second, _share) = begin();
     assert!(second.frame().await.unwrap().is_ok());
     let mut third = admitted(body(vec![message(50)]), &limits);
-    let refused = third.frame().await.unwrap().unwrap_err();
-    assert!(is_overload(&refused), "{refused}");
+    let rejected = third.frame().await.unwrap().unwrap_err();
+    assert!(is_overload(&rejected), "{rejected}");
     for _ in 0..2 {
         assert!(first.frame().await.unwrap().is_ok());
     }
@@ -124,8 +124,8 @@ async fn a_large_upload_holds_memory_for_one_message_at_a_time() {
         uploads.push(upload);
     }
     assert!(uploads[0].frame().await.unwrap().is_ok());
-    let refused = uploads[1].frame().await.unwrap().unwrap_err();
-    assert!(is_overload(&refused), "{refused}");
+    let rejected = uploads[1].frame().await.unwrap().unwrap_err();
+    assert!(is_overload(&rejected), "{rejected}");
 }
 
 #[tokio::test(start_paused = true)]

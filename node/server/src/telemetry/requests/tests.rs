@@ -48,17 +48,17 @@ async fn counted(request: Request<()>, status: Status, client: Client) -> String
             _ => None,
         };
         let body = StreamBody::new(stream::iter([data].into_iter().chain(trailers)));
-        let mut answer = Response::new(body);
+        let mut response = Response::new(body);
         if let Status::InHeaders(code) = status {
-            *answer.headers_mut() = grpc_status(code);
+            *response.headers_mut() = grpc_status(code);
         }
-        Ok::<_, Infallible>(answer)
+        Ok::<_, Infallible>(response)
     }));
-    let answer = service.oneshot(request);
+    let response = service.oneshot(request);
     match client {
-        Client::Reads => _ = answer.await.unwrap().collect().await.unwrap(),
-        Client::LeavesInTheMiddle => _ = answer.await.unwrap().frame().await.unwrap(),
-        Client::LeavesBefore => assert!(answer.now_or_never().is_none()),
+        Client::Reads => _ = response.await.unwrap().collect().await.unwrap(),
+        Client::LeavesInTheMiddle => _ = response.await.unwrap().frame().await.unwrap(),
+        Client::LeavesBefore => assert!(response.now_or_never().is_none()),
     }
     let (mut page, mut text) = (Registry::default(), String::new());
     metrics.register(&mut page);

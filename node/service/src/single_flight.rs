@@ -8,7 +8,7 @@ use tokio::sync::watch;
 type Table<K, V> = Arc<Mutex<HashMap<K, watch::Receiver<V>>>>;
 
 /// At most one flight per key. Its leader publishes a value, which any number of followers watch.
-pub(super) struct Flights<K, V>(Table<K, V>);
+pub(super) struct SingleFlight<K, V>(Table<K, V>);
 
 /// The sending side of a flight. Dropping it ends the flight; followers keep its last value.
 pub(super) struct Leader<K: Hash + Eq, V> {
@@ -17,13 +17,13 @@ pub(super) struct Leader<K: Hash + Eq, V> {
     sender: watch::Sender<V>,
 }
 
-impl<K, V> Default for Flights<K, V> {
+impl<K, V> Default for SingleFlight<K, V> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<K: Hash + Eq + Clone, V> Flights<K, V> {
+impl<K: Hash + Eq + Clone, V> SingleFlight<K, V> {
     pub(super) fn len(&self) -> usize {
         self.0.lock().len()
     }
