@@ -28,6 +28,8 @@ mod manifests;
 mod samples;
 #[path = "docs/scripts.rs"]
 mod scripts;
+#[path = "docs/source_map.rs"]
+mod source_map;
 #[path = "docs/spelling.rs"]
 mod spelling;
 

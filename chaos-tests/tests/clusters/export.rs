@@ -4,8 +4,9 @@
 
 use std::{fs, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use prost::Message;
+use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
     harness::{
@@ -29,12 +30,16 @@ use weir_proto::{
 const LIMIT: Duration = Duration::from_secs(120);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-fn import(fleet: &Fleet, archive: &str) -> Result<String> {
-    fleet.weir(
-        0,
-        &["import", archive, &fleet.node(0).client],
-        COMMAND_LIMIT,
-    )
+/// Returns the report of the command.
+fn import(fleet: &Fleet, archive: &str) -> Result<Value> {
+    let words = ["import", archive, &fleet.node(0).client, "--json"];
+    let printed = fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let start = printed
+        .find("{\n")
+        .or(printed.find("{\""))
+        .context("no JSON")?;
+    let mut documents = serde_json::Deserializer::from_str(&printed[start..]).into_iter();
+    Ok(documents.next().context("no JSON")??)
 }
 
 fn elsewhere() -> Options {
@@ -94,7 +99,7 @@ fn an_export_that_was_cut_off_can_be_used_and_continued() {
             ensure!(list.exists(), "no refs are listed");
             fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
             let said = import(&fleet, &archive)?;
-            ensure!(said.contains("1 of 1 refs are set"), "{said}");
+            ensure!(said["refs"] == 1 && said["refs_set"] == 1, "{said}");
         }
         Ok(())
     });
@@ -120,8 +125,8 @@ fn blobs_of_an_isolated_instance_are_imported_there_alone() {
         fs::rename(away, blobs)?;
 
         let said = import(&far, &archive)?;
-        ensure!(said.contains("2 of 2 refs are set"), "{said}");
-        ensure!(said.contains("1 refs had a pin"), "{said}");
+        ensure!(said["refs"] == 2 && said["refs_set"] == 2, "{said}");
+        ensure!(said["pins_dropped"] == 1, "{said}");
         let shared = BlockingClient::of(far.node(0))?;
         shared.read(Digest::of(&sample(1, 100)))?;
         ensure!(shared.read(Digest::of(&sample(1, 200))).is_err());
@@ -142,7 +147,7 @@ fn refs_of_both_digest_functions_are_copied() {
         ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
         let far = Fleet::on_loopback(trial, elsewhere())?;
         let said = import(&far, &archive)?;
-        ensure!(said.contains("4 of 4 refs are set"), "{said}");
+        ensure!(said["refs"] == 4 && said["refs_set"] == 4, "{said}");
         Ok(())
     });
 }
@@ -202,7 +207,7 @@ fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
         ask(&fleet, 0, &export)?;
         let far = Fleet::on_loopback(trial, elsewhere())?;
         let said = import(&far, &archive)?;
-        ensure!(said.contains("not with their build trees"), "{said}");
+        ensure!(said["partial_refs"] == 1, "{said}");
         let reader = BlockingClient::of(far.node(0))?;
         ensure!(reader.fetch(&uri)? == artifact && reader.read(Digest::of(&file))? == file);
         Ok(())

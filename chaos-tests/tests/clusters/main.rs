@@ -21,5 +21,6 @@ mod outbound;
 mod pins;
 mod savings;
 mod secure_advice;
+mod tasks;
 mod tls;
 mod windows;

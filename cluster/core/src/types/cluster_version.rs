@@ -109,21 +109,20 @@ mod tests {
 
     #[test]
     fn a_program_refuses_clusters_that_are_newer_or_too_old() {
-        let check = |cluster: u32, oldest, newest| {
-            let checked = ClusterVersion(cluster)
-                .check_within(ClusterVersion(oldest), ClusterVersion(newest));
-            checked.map_err(|error| error.to_string())
-        };
+        let (oldest, newest) = (ClusterVersion(4), ClusterVersion(5));
         for version in [0, 4, 5] {
-            assert_eq!(check(version, 4, 5), Ok(()));
+            assert_eq!(ClusterVersion(version).check_within(oldest, newest), Ok(()));
         }
-        let newer = check(6, 4, 5).unwrap_err();
-        assert!(newer.contains("version 6, and this weir supports 4 to 5; start a newer one"));
-        assert!(
-            check(3, 4, 5)
-                .unwrap_err()
-                .contains("`weir finalize` with it")
-        );
+        for (version, advises_finalize) in [(3, true), (6, false)] {
+            let error = ClusterVersion(version)
+                .check_within(oldest, newest)
+                .unwrap_err();
+            assert_eq!(
+                (error.cluster.0, error.oldest, error.newest),
+                (version, oldest, newest)
+            );
+            assert_eq!(error.which.contains("weir finalize"), advises_finalize);
+        }
         assert!(ClusterVersion::OLDEST.check().is_ok() && ClusterVersion::NEWEST.check().is_ok());
     }
 }

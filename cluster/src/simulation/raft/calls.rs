@@ -119,8 +119,8 @@ fn without_a_majority_calls_fail_in_time_and_say_why() {
         let (_, command) = set_ref("refused", 2);
         let error = last.propose(command).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        let error = last.barrier().await.unwrap_err().to_string();
-        assert!(error.contains("cannot confirm a read"), "{error}");
+        let error = last.barrier().await.unwrap_err();
+        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
         // What was applied stays readable.
         assert!(last.applied_ref(&key).unwrap().is_some());
     });

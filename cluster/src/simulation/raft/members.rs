@@ -244,8 +244,8 @@ fn a_copy_from_when_the_node_was_alone_ends_when_another_voter_calls() {
         let process = node::start(&identity, copy, &cluster.network, &apart).await;
         let process = process.expect("the copy can be read");
         until("it is refused", async || process.barred().is_some()).await;
-        let why = process.barred().expect("it is").to_string();
-        assert!(why.contains("is unknown to it"), "{why}");
+        let why = process.barred().expect("it is");
+        assert!(matches!(why, Barred::Outdated { .. }), "{why}");
         process.end(false);
         cluster.network.close(0);
         cluster.agree(set_ref("after", 1).1).await;

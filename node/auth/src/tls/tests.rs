@@ -55,8 +55,14 @@ impl Files {
         Tls::load(&self.config, None)
     }
 
-    fn refusal(&self) -> String {
-        self.load().unwrap_err().to_string()
+    /// The file that is rejected, and what was expected in it.
+    fn fault(&self) -> (String, &'static str) {
+        let (path, expected) = match self.load().unwrap_err() {
+            TlsError::Unreadable { path, .. } => (path, "a readable file"),
+            TlsError::Malformed { path, expected, .. } => (path, expected),
+            TlsError::OtherKey { key, .. } => (key, "the certificate's key"),
+        };
+        (path.file_name().unwrap().display().to_string(), expected)
     }
 }
 
@@ -68,19 +74,11 @@ fn a_refusal_names_the_file_and_what_it_should_hold() {
 
     // Of another certificate.
     files.leaf();
-    let other = files.refusal();
-    assert!(
-        other.contains("key.pem is not the key of the certificate in"),
-        "{other}"
-    );
+    assert_eq!(files.fault(), ("key.pem".into(), "the certificate's key"));
     files.put("key.pem", "no key\n");
-    let none = files.refusal();
-    assert!(
-        none.contains("key.pem: expected a private key: there is none"),
-        "{none}"
-    );
+    assert_eq!(files.fault(), ("key.pem".into(), "a private key"));
     files.config.key = None;
-    assert!(files.refusal().contains("cert.pem: expected a private key"));
+    assert_eq!(files.fault(), ("cert.pem".into(), "a private key"));
     let Issued { certificate, key } = files.leaf();
     files.put("cert.pem", &(certificate + &key));
     assert!(files.load().unwrap().is_some());
@@ -88,13 +86,12 @@ fn a_refusal_names_the_file_and_what_it_should_hold() {
     files.config.client_ca = Some(files.ca.certificate());
     assert!(files.load().unwrap().is_some());
     files.config.client_crl = Some(files.put("crl.pem", "-----BEGIN X509 CRL-----\n"));
-    let broken = files.refusal();
-    assert!(
-        broken.contains("crl.pem: expected a certificate revocation list"),
-        "{broken}"
+    assert_eq!(
+        files.fault(),
+        ("crl.pem".into(), "a certificate revocation list")
     );
     fs::remove_file(files.dir.path().join("crl.pem")).unwrap();
-    assert!(files.refusal().contains("cannot read"));
+    assert_eq!(files.fault(), ("crl.pem".into(), "a readable file"));
 }
 
 #[test]

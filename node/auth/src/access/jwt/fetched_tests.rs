@@ -1,18 +1,19 @@
 //! Protects: keys follow their issuer, the last good set outlives outages and restarts, and callers
 //! cannot make a node flood the issuer.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use jsonwebtoken::Algorithm;
 use parking_lot::Mutex;
 use rustls::{ServerConfig, crypto::aws_lc_rs, pki_types::PrivateKeyDer};
 use serde_json::json;
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::TcpListener,
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional},
+    net::{TcpListener, TcpStream},
     time::{advance, pause, resume, sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
+use weir_net::outbound::{Outbound, OutboundConfig};
 
 use super::{
     fetched::{DEMAND_INTERVAL, REFRESH_INTERVAL},
@@ -28,13 +29,17 @@ const LIMIT: Duration = Duration::from_secs(60);
 struct MockIssuer {
     /// Access rules that name it.
     rules: String,
+    address: SocketAddr,
+    ca: String,
     /// Its response (none to stay silent), and the number of requests so far.
     state: Arc<Mutex<(Option<String>, usize)>>,
 }
 
 impl MockIssuer {
     async fn start() -> Self {
-        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let own =
+            rcgen::generate_simple_self_signed(["127.0.0.1", "issuer.test"].map(String::from))
+                .unwrap();
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).unwrap();
         let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -49,6 +54,7 @@ impl MockIssuer {
             listener.local_addr().unwrap(),
             own.cert.pem()
         );
+        let (address, ca) = (listener.local_addr().unwrap(), own.cert.pem());
         let state = Arc::new(Mutex::new((None::<String>, 0)));
         let served = Arc::clone(&state);
         tokio::spawn(async move {
@@ -74,7 +80,12 @@ impl MockIssuer {
                 }
             }
         });
-        Self { rules, state }
+        Self {
+            rules,
+            address,
+            ca,
+            state,
+        }
     }
 
     fn respond(&self, status: &str, body: &str) {
@@ -260,5 +271,42 @@ fn keys_come_from_one_source_that_nobody_can_change_on_the_way() {
             (Err(error), Some(fault)) => assert!(error.to_string().contains(fault), "{error}"),
             (parsed, _) => panic!("{keys}: {parsed:?}"),
         }
+    }
+}
+
+/// The other tests use loopback and their own CA, so these settings of the process do not affect them.
+#[tokio::test]
+async fn keys_are_fetched_through_a_proxy_and_verified_with_the_outbound_ca() {
+    let (issuer, proxy) = (
+        MockIssuer::start().await,
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+    );
+    let mut ca = tempfile::NamedTempFile::new().unwrap();
+    std::io::Write::write_all(&mut ca, issuer.ca.as_bytes()).unwrap();
+    let mut config = OutboundConfig {
+        proxy: Some(proxy.local_addr().unwrap().to_string()),
+        ..OutboundConfig::default()
+    };
+    let server = issuer.address;
+    tokio::spawn(async move {
+        while let Ok((client, _)) = proxy.accept().await {
+            let (mut client, mut head) = (BufReader::new(client), String::new());
+            while client.read_line(&mut head).await.unwrap() > 2 {}
+            assert!(head.starts_with("CONNECT issuer.test:443 "), "{head}");
+            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            let mut server = TcpStream::connect(server).await.unwrap();
+            drop(copy_bidirectional(&mut client, &mut server).await);
+        }
+    });
+    let rules = format!(
+        "[[jwt]]\nname = 'ci'\nissuer = '{ISSUER}'\naudience = 'weir'\n\
+         keys_url = 'https://issuer.test/keys'\n"
+    );
+    let token = issuer.rotate("one");
+    for file in [None, Some(ca.path().to_owned())] {
+        config.ca = file;
+        Outbound::of_node(&config).unwrap().install();
+        let access = Access::parse(&rules).unwrap();
+        assert_eq!(accepts(&access, &token).await, config.ca.is_some());
     }
 }

@@ -1,0 +1,63 @@
+//! Protects: `weir status` lists a node's background tasks, and shows the error of one that fails
+//! until it works again.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        support::{ask, one_node},
+        wait::until,
+    },
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(300);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+fn wait_for_task(fleet: &Fleet, name: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+    until(name, STEP_LIMIT, || {
+        let status = fleet.status(0)?;
+        let mut tasks = status["tasks"].as_array().into_iter().flatten();
+        Ok(tasks
+            .find(|task| task["name"] == name && holds(task))
+            .cloned())
+    })
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn status_lists_tasks_with_their_last_run_and_error() {
+        Trial::run("tasks", LIMIT, |trial| {
+            let own = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+            let pem = own.cert.pem() + &own.signing_key.serialize_pem();
+            let file = trial.dir().join("server.pem");
+            fs::write(&file, &pem)?;
+            let mut options = one_node(false);
+            options
+                .settings
+                .push(format!("tls.certificate={}", file.display()));
+            let fleet = Fleet::on_loopback(trial, options)?;
+            for name in ["repair", "member-reports", "membership"] {
+                wait_for_task(&fleet, name, |task| task["last_run_ms"].is_u64())?;
+            }
+
+            fs::write(&file, "damaged")?;
+            let failed = wait_for_task(&fleet, "tls-reload", |task| task["failing"] == true)?;
+            ensure!(failed["failures"] == 1, "{failed}");
+            let table = ask(&fleet, 0, &["status", "--tasks"])?;
+            let row = table.lines().find(|row| row.starts_with("tls-reload"));
+            ensure!(row.is_some_and(|row| row.contains("server.pem")), "{table}");
+
+            fs::write(&file, &pem)?;
+            let fixed = wait_for_task(&fleet, "tls-reload", |task| task["failing"] == false)?;
+            ensure!(fixed["last_error"] == failed["last_error"], "{fixed}");
+            Ok(())
+        });
+    }
+}
