@@ -73,55 +73,21 @@ run_tests() {
     return "$status"
 }
 
-# in_tier TIER LOWEST: reads test names, and prints those that .ci/slow-tests assigns to this
-# tier. No test is in a tier below LOWEST.
-in_tier() {
-    awk -v wanted="$1" -v lowest="$2" '
-        FILENAME != "-" {
-            if ($1 ~ /^[0-9]/) { tiers[++rules] = $1; filters[rules] = $2 }
-            next
-        }
-        {
-            tier = 1
-            for (i = 1; i <= rules; i++) if (index($0, filters[i])) tier = tiers[i]
-            if (tier < lowest) tier = lowest
-            if (tier == wanted) print
-        }' .ci/slow-tests -
-}
-
-# run_tier TIER "NAME..." LIBTEST_OPTION...: runs the tests of one tier in these programs.
+# run_tier TIER "NAME..." LIBTEST_OPTION...: runs the tests of one tier in these programs. A test in
+# a module `long` is in tier 3, and one in a module `slow` or in the program `ci` in tier 2.
 run_tier() {
-    local tier=$1 programs=$2 name lowest all tests status=0
+    local tier=$1 programs=$2 name filters status=0
     shift 2
     for name in $programs; do
-        all=$(list_tests "$name") || return
-        lowest=1
-        [ "$name" != ci ] || lowest=2
-        mapfile -t tests < <(in_tier "$tier" "$lowest" <<<"$all" | grep .)
-        [ "${#tests[@]}" -gt 0 ] || continue
+        case $tier:$name in
+        3:*) filters=(::long::) ;;
+        2:ci) filters=(--skip=::long::) ;;
+        2:*) filters=(::slow::) ;;
+        *) filters=(--skip=::slow:: --skip=::long::) ;;
+        esac
         printf -- '--- %s\n' "$name"
-        run_program "$name" "$@" --exact "${tests[@]}" || status=1
+        run_program "$name" "${filters[@]}" "$@" || status=1
     done
-    return "$status"
-}
-
-# Fails for each line of .ci/slow-tests that is malformed or matches no test.
-check_slow_tests() {
-    local name tier filter rest status=0
-    for name in $(in_process_programs) clusters ci; do
-        list_tests "$name" || return
-    done >"$scratch/test-names"
-    while read -r tier filter rest || [ -n "$tier" ]; do
-        if [[ -z $tier || $tier == '#'* ]]; then
-            continue
-        elif [[ ! $tier =~ ^[123]$ || -z $filter || -n $rest ]]; then
-            echo ".ci/slow-tests: expected a tier and a filter: $tier $filter $rest" >&2
-            status=1
-        elif ! grep -qF -- "$filter" "$scratch/test-names"; then
-            echo ".ci/slow-tests: no test matches $filter" >&2
-            status=1
-        fi
-    done <.ci/slow-tests
     return "$status"
 }
 

@@ -249,8 +249,11 @@ fn snapshot(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn kept_inputs_and_changes_of_them_break_nothing() {
-        super::check_kept(super::TARGETS);
+
+    mod slow {
+        #[test]
+        fn kept_inputs_and_changes_of_them_break_nothing() {
+            super::super::check_kept(super::super::TARGETS);
+        }
     }
 }

@@ -360,31 +360,6 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_directory_is_refused_with_what_to_do() {
-        let dir = tempfile::tempdir().unwrap();
-        let refused = |outcome: Result<(), DataDirError>, advice: &str| {
-            let error = outcome.unwrap_err().to_string();
-            assert!(error.contains(advice), "{error}");
-        };
-        let open = || DataDir::open(dir.path()).map(drop);
-        refused(open(), "run `weir init --secure`");
-        create(dir.path()).unwrap();
-        refused(create(dir.path()), "start it with `weir serve`");
-        let held = DataDir::open(dir.path()).unwrap();
-        refused(open(), "in use by another process");
-        drop(held);
-        let file = dir.path().join(IDENTITY_FILE);
-        let text = fs::read_to_string(&file).unwrap();
-        fs::write(&file, text.replace("\"format\": 2", "\"format\": 9")).unwrap();
-        refused(open(), "start it with the weir that wrote it");
-        fs::write(&file, "{").unwrap();
-        refused(open(), "restore the file");
-        fs::remove_file(&file).unwrap();
-        fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
-        refused(create(dir.path()), "it has \"thesis.txt\"");
-    }
-
-    #[test]
     fn what_a_new_volume_has_does_not_make_it_somebodys_directory() {
         for (entry, is_accepted) in [
             ("lost+found", true),
@@ -420,6 +395,35 @@ mod tests {
             fs::write(dir.path().join(half_written), "").unwrap();
             create(dir.path()).unwrap();
             assert!(!dir.path().join(half_written).exists());
+        }
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn each_wrong_directory_is_refused_with_what_to_do() {
+            let dir = tempfile::tempdir().unwrap();
+            let refused = |outcome: Result<(), DataDirError>, advice: &str| {
+                let error = outcome.unwrap_err().to_string();
+                assert!(error.contains(advice), "{error}");
+            };
+            let open = || DataDir::open(dir.path()).map(drop);
+            refused(open(), "run `weir init --secure`");
+            create(dir.path()).unwrap();
+            refused(create(dir.path()), "start it with `weir serve`");
+            let held = DataDir::open(dir.path()).unwrap();
+            refused(open(), "in use by another process");
+            drop(held);
+            let file = dir.path().join(IDENTITY_FILE);
+            let text = fs::read_to_string(&file).unwrap();
+            fs::write(&file, text.replace("\"format\": 2", "\"format\": 9")).unwrap();
+            refused(open(), "start it with the weir that wrote it");
+            fs::write(&file, "{").unwrap();
+            refused(open(), "restore the file");
+            fs::remove_file(&file).unwrap();
+            fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
+            refused(create(dir.path()), "it has \"thesis.txt\"");
         }
     }
 }

@@ -329,8 +329,11 @@ fn open(disk: &SimDisk) -> Result<Arc<LocalStore>, OpenError> {
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn kept_inputs_and_changes_of_them_break_nothing() {
-        weir_cluster::fuzzing::check_kept(super::TARGETS);
+
+    mod slow {
+        #[test]
+        fn kept_inputs_and_changes_of_them_break_nothing() {
+            weir_cluster::fuzzing::check_kept(super::super::TARGETS);
+        }
     }
 }

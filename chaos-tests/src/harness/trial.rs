@@ -300,16 +300,6 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_hangs_is_ended_and_says_where_it_hung() {
-        let body = |trial: &Trial| {
-            let mut process = start(trial)?;
-            trial.step("waiting for ever");
-            process.wait(Duration::from_secs(500)).map(drop)
-        };
-        check(Duration::from_secs(2), body, "in \"waiting for ever\"");
-    }
-
-    #[test]
     fn a_trial_that_fails_leaves_no_process() {
         let long = Duration::from_secs(60);
         let fails = |trial: &Trial| {
@@ -386,5 +376,19 @@ mod tests {
             Ok(tell.send(trial.dir().to_owned())?)
         });
         fs::remove_dir(told.recv().unwrap()).unwrap();
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn a_trial_that_hangs_is_ended_and_says_where_it_hung() {
+            let body = |trial: &Trial| {
+                let mut process = start(trial)?;
+                trial.step("waiting for ever");
+                process.wait(Duration::from_secs(500)).map(drop)
+            };
+            check(Duration::from_secs(2), body, "in \"waiting for ever\"");
+        }
     }
 }

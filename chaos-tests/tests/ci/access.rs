@@ -48,77 +48,81 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
 const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\
                                [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
 
-#[test]
-fn everybody_pulls_and_ci_pushes_with_a_token() {
-    Trial::run("rights-bst2", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let dir = trial.dir().join("project");
-        let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2008)?;
-        let mut options = one_node(true);
-        options.settings.push("log.filter=debug".into());
-        let fleet = Fleet::on_loopback(trial, options)?;
-        let token = new_token(&fleet)?;
-        set_rules(&fleet, EVERYBODY_PULLS)?;
-        let secret = fs::read_to_string(&token)?;
+mod long {
+    use super::*;
 
-        let own = Some(Credentials::Token(token));
-        let ci = Machine::new(trial, &bst, "ci", &tls_remotes(&fleet, own))?;
-        ci.build(&project, "app.bst")?.insist("Push", 3, 0)?;
-        let guest = Machine::new(trial, &bst, "guest", &tls_remotes(&fleet, None))?;
-        guest.pull(&project, "app.bst", Deps::All)?;
+    #[test]
+    fn everybody_pulls_and_ci_pushes_with_a_token() {
+        Trial::run("rights-bst2", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let dir = trial.dir().join("project");
+            let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2008)?;
+            let mut options = one_node(true);
+            options.settings.push("log.filter=debug".into());
+            let fleet = Fleet::on_loopback(trial, options)?;
+            let token = new_token(&fleet)?;
+            set_rules(&fleet, EVERYBODY_PULLS)?;
+            let secret = fs::read_to_string(&token)?;
 
-        // A build that may not push fails, with the number of PERMISSION_DENIED.
-        project.change()?;
-        let Err(refused) = guest.build(&project, "app.bst") else {
-            bail!("a guest has pushed");
-        };
-        let refused = format!("{refused:#}");
-        let mut lines = refused.lines();
-        let says =
-            lines.any(|line| line.contains("Failed to upload blob") && line.ends_with(": 7"));
-        ensure!(says, "{refused}");
+            let own = Some(Credentials::Token(token));
+            let ci = Machine::new(trial, &bst, "ci", &tls_remotes(&fleet, own))?;
+            ci.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            let guest = Machine::new(trial, &bst, "guest", &tls_remotes(&fleet, None))?;
+            guest.pull(&project, "app.bst", Deps::All)?;
 
-        // With this rule it goes on, and nothing is kept.
-        set_rules(&fleet, &format!("{EVERYBODY_PULLS}denied = 'skip'\n"))?;
-        guest.push(&project, "app.bst", Deps::None)?;
-        let other = Machine::new(trial, &bst, "other", &tls_remotes(&fleet, None))?;
-        ensure!(!other.try_pull(&project, "app.bst", Deps::None)?);
-        fleet.check_logs(&secret)
-    });
-}
+            // A build that may not push fails, with the number of PERMISSION_DENIED.
+            project.change()?;
+            let Err(refused) = guest.build(&project, "app.bst") else {
+                bail!("a guest has pushed");
+            };
+            let refused = format!("{refused:#}");
+            let mut lines = refused.lines();
+            let says =
+                lines.any(|line| line.contains("Failed to upload blob") && line.ends_with(": 7"));
+            ensure!(says, "{refused}");
 
-/// `buildbox-casd` asks `weir` for the token, and uploads with it what a client gives it.
-#[test]
-fn casd_gets_its_token_from_weir() {
-    Trial::run("rights-casd", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let fleet = Fleet::on_loopback(trial, one_node(true))?;
-        let token = new_token(&fleet)?;
-        set_rules(&fleet, EVERYBODY_PULLS)?;
-
-        let [address] = ports::free()?;
-        let helper = program::weir(trial)?;
-        let mut casd = Command::new(bst.casd()?);
-        casd.arg(format!("--credential-helper={}", helper.display()))
-            .arg(format!("--cas-remote={}", fleet.node(0).client))
-            .arg("--cas-server-cert")
-            .arg(fleet.certificate("ca.pem"))
-            .arg(format!("--bind={address}"))
-            .arg(trial.dir().join("casd"))
-            .env("WEIR_TOKEN_FILE", token);
-        let log = trial.dir().join("casd.log");
-        let _casd = Process::spawn(trial, "casd", casd, &log)?;
-        let client = BlockingClient::at(&format!("http://{address}"))?;
-        let data = sample(1, 1_000);
-        let begun = until("casd to answer", STEP_LIMIT, || {
-            match client.upload(data.clone()) {
-                Err(refusal) if refusal.code == Code::Unavailable => Ok(None),
-                answer => Ok(Some(answer)),
-            }
+            // With this rule it goes on, and nothing is kept.
+            set_rules(&fleet, &format!("{EVERYBODY_PULLS}denied = 'skip'\n"))?;
+            guest.push(&project, "app.bst", Deps::None)?;
+            let other = Machine::new(trial, &bst, "other", &tls_remotes(&fleet, None))?;
+            ensure!(!other.try_pull(&project, "app.bst", Deps::None)?);
+            fleet.check_logs(&secret)
         });
-        begun??;
-        let status = fleet.status(0)?;
-        ensure!(status["nodes"][0]["blobs"] == 1, "{status}");
-        Ok(())
-    });
+    }
+
+    /// `buildbox-casd` asks `weir` for the token, and uploads with it what a client gives it.
+    #[test]
+    fn casd_gets_its_token_from_weir() {
+        Trial::run("rights-casd", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let fleet = Fleet::on_loopback(trial, one_node(true))?;
+            let token = new_token(&fleet)?;
+            set_rules(&fleet, EVERYBODY_PULLS)?;
+
+            let [address] = ports::free()?;
+            let helper = program::weir(trial)?;
+            let mut casd = Command::new(bst.casd()?);
+            casd.arg(format!("--credential-helper={}", helper.display()))
+                .arg(format!("--cas-remote={}", fleet.node(0).client))
+                .arg("--cas-server-cert")
+                .arg(fleet.certificate("ca.pem"))
+                .arg(format!("--bind={address}"))
+                .arg(trial.dir().join("casd"))
+                .env("WEIR_TOKEN_FILE", token);
+            let log = trial.dir().join("casd.log");
+            let _casd = Process::spawn(trial, "casd", casd, &log)?;
+            let client = BlockingClient::at(&format!("http://{address}"))?;
+            let data = sample(1, 1_000);
+            let begun = until("casd to answer", STEP_LIMIT, || {
+                match client.upload(data.clone()) {
+                    Err(refusal) if refusal.code == Code::Unavailable => Ok(None),
+                    answer => Ok(Some(answer)),
+                }
+            });
+            begun??;
+            let status = fleet.status(0)?;
+            ensure!(status["nodes"][0]["blobs"] == 1, "{status}");
+            Ok(())
+        });
+    }
 }

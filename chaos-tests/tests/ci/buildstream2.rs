@@ -165,32 +165,36 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
     });
 }
 
-/// Sources and artifacts live on the same server, and sources come back from
-/// it when upstream is gone and the machine's own cache is empty.
-#[test]
-fn sources_come_from_the_cluster_when_upstream_is_gone() {
-    Trial::run("bst2-sources", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let project = Project::for_trial(trial, SourceKind::Archive, 2002)?;
-        let fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+mod long {
+    use super::*;
 
-        let builder = Machine::new(trial, &bst, "builder", &Remotes::everything(&one))?;
-        builder.source_track(&project, "src.bst")?;
-        builder.source_fetch(&project, "app.bst")?;
-        builder.source_push(&project, "app.bst")?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
-        let sources = builder.source_checkout(&project, "src.bst")?;
-        let built = builder.checkout(&project, "app.bst")?;
+    /// Sources and artifacts live on the same server, and sources come back from
+    /// it when upstream is gone and the machine's own cache is empty.
+    #[test]
+    fn sources_come_from_the_cluster_when_upstream_is_gone() {
+        Trial::run("bst2-sources", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let project = Project::for_trial(trial, SourceKind::Archive, 2002)?;
+            let fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
 
-        project.unpublish()?;
-        builder.forget()?;
-        builder.point_at(&Remotes::everything(&three))?;
-        builder.source_fetch(&project, "app.bst")?;
-        tree::same(&sources, &builder.source_checkout(&project, "src.bst")?)?;
+            let builder = Machine::new(trial, &bst, "builder", &Remotes::everything(&one))?;
+            builder.source_track(&project, "src.bst")?;
+            builder.source_fetch(&project, "app.bst")?;
+            builder.source_push(&project, "app.bst")?;
+            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            let sources = builder.source_checkout(&project, "src.bst")?;
+            let built = builder.checkout(&project, "app.bst")?;
 
-        let reader = Machine::new(trial, &bst, "reader", &Remotes::everything(&two))?;
-        reader.pull(&project, "app.bst", Deps::All)?;
-        tree::same(&built, &reader.checkout(&project, "app.bst")?)
-    });
+            project.unpublish()?;
+            builder.forget()?;
+            builder.point_at(&Remotes::everything(&three))?;
+            builder.source_fetch(&project, "app.bst")?;
+            tree::same(&sources, &builder.source_checkout(&project, "src.bst")?)?;
+
+            let reader = Machine::new(trial, &bst, "reader", &Remotes::everything(&two))?;
+            reader.pull(&project, "app.bst", Deps::All)?;
+            tree::same(&built, &reader.checkout(&project, "app.bst")?)
+        });
+    }
 }

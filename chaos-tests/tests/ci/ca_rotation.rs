@@ -161,48 +161,52 @@ fn files_with(dir: &Path, text: &str) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-#[test]
-fn an_interrupted_rotation_is_finished_by_the_next_command() {
-    Trial::run("ca-interrupted", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let digest = BlockingClient::of(fleet.node(0))?.upload(sample(1, 1_000))?;
-        let words = [&ROTATE[..], &["--node", &fleet.node(0).admin]].concat();
-        let upload = SlowUpload::begin(&fleet.node(1).client, 2)?;
-        let rotation = fleet.begin_weir(0, &words)?;
-        wait_draining(&fleet)?;
+mod long {
+    use super::*;
 
-        trial.step("all nodes are killed");
-        fleet.kill_all(&[0, 1, 2])?;
-        drop(upload);
-        let (status, said) = rotation.end(STEP_LIMIT)?;
-        ensure!(!status.success() && said.contains("again"), "{said}");
-        fleet.start_all(&[0, 1, 2])?;
-        fleet.wait_status(1, "phase use", |status| status["ca_rotation"] == "use")?;
-        let said = ask(&fleet, 1, &["status"])?;
-        ensure!(said.contains("unfinished (phase use)"), "{said}");
+    #[test]
+    fn an_interrupted_rotation_is_finished_by_the_next_command() {
+        Trial::run("ca-interrupted", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let digest = BlockingClient::of(fleet.node(0))?.upload(sample(1, 1_000))?;
+            let words = [&ROTATE[..], &["--node", &fleet.node(0).admin]].concat();
+            let upload = SlowUpload::begin(&fleet.node(1).client, 2)?;
+            let rotation = fleet.begin_weir(0, &words)?;
+            wait_draining(&fleet)?;
 
-        trial.step("a node joins, and another leaves with the new CA");
-        let late = fleet.add("a")?;
-        fleet.wait_settled()?;
-        fleet.kill(0);
-        fleet.remove_dead(0)?;
-        fleet.wait_members()?;
-        let said = ask(&fleet, 1, &ROTATE)?;
-        ensure!(said.contains("interrupted rotation"), "{said}");
-        let (new, leaked) = (common_ca(&fleet)?, fs::read_to_string(ca_file(&fleet, 0))?);
-        let serial = leaked.lines().nth(1).context("no certificate")?;
-        ensure!(!new.contains(serial) && !new.contains('#'));
-        fleet.wait_status(late, "no rotation", |status| {
-            status["ca_rotation"].is_null()
-        })?;
+            trial.step("all nodes are killed");
+            fleet.kill_all(&[0, 1, 2])?;
+            drop(upload);
+            let (status, said) = rotation.end(STEP_LIMIT)?;
+            ensure!(!status.success() && said.contains("again"), "{said}");
+            fleet.start_all(&[0, 1, 2])?;
+            fleet.wait_status(1, "phase use", |status| status["ca_rotation"] == "use")?;
+            let said = ask(&fleet, 1, &["status"])?;
+            ensure!(said.contains("unfinished (phase use)"), "{said}");
 
-        trial.step("a new cluster begins with the file of an unfinished rotation");
-        let founder = fleet.make()?;
-        let mut init = fleet.with_config("init", founder);
-        init.extend(["--ca".into(), ca_file(&fleet, 0).display().to_string()]);
-        fleet.weir(founder, &init, STEP_LIMIT)?;
-        let begun = fs::read_to_string(ca_file(&fleet, founder))?;
-        ensure!(begun.contains(serial) && !begun.contains("# previous"));
-        BlockingClient::of(fleet.node(late))?.read_all(&[digest])
-    });
+            trial.step("a node joins, and another leaves with the new CA");
+            let late = fleet.add("a")?;
+            fleet.wait_settled()?;
+            fleet.kill(0);
+            fleet.remove_dead(0)?;
+            fleet.wait_members()?;
+            let said = ask(&fleet, 1, &ROTATE)?;
+            ensure!(said.contains("interrupted rotation"), "{said}");
+            let (new, leaked) = (common_ca(&fleet)?, fs::read_to_string(ca_file(&fleet, 0))?);
+            let serial = leaked.lines().nth(1).context("no certificate")?;
+            ensure!(!new.contains(serial) && !new.contains('#'));
+            fleet.wait_status(late, "no rotation", |status| {
+                status["ca_rotation"].is_null()
+            })?;
+
+            trial.step("a new cluster begins with the file of an unfinished rotation");
+            let founder = fleet.make()?;
+            let mut init = fleet.with_config("init", founder);
+            init.extend(["--ca".into(), ca_file(&fleet, 0).display().to_string()]);
+            fleet.weir(founder, &init, STEP_LIMIT)?;
+            let begun = fs::read_to_string(ca_file(&fleet, founder))?;
+            ensure!(begun.contains(serial) && !begun.contains("# previous"));
+            BlockingClient::of(fleet.node(late))?.read_all(&[digest])
+        });
+    }
 }

@@ -28,48 +28,6 @@ fn machine(fleet: &Fleet, bst: &BuildStream, name: &str) -> Result<Machine> {
     Ok(machine)
 }
 
-/// The last node of three, restarted, serves what was pushed and misses the rest. A build that
-/// would push is warned, and succeeds.
-#[test]
-fn a_build_succeeds_through_the_last_node() {
-    Trial::run("degraded-last-node", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let project = Project::for_trial(trial, SourceKind::Local, 4201)?;
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let (builder, reader) = (
-            machine(&fleet, &bst, "builder")?,
-            machine(&fleet, &bst, "reader")?,
-        );
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
-        let built = builder.checkout(&project, "app.bst")?;
-        fleet.wait_settled()?;
-        ask(&fleet, 0, &["ready", "--quorum"])?;
-
-        fleet.kill_all(&[1, 2])?;
-        fleet.stop(0)?;
-        fleet.start_node(0)?;
-        ask(&fleet, 0, &["ready", "--wait", "60s"])?;
-        ensure!(fleet.get(0, "/readyz/quorum")?.0 == 503);
-        ensure!(ask(&fleet, 0, &["ready", "--quorum"]).is_err());
-
-        reader.build(&project, "app.bst")?.insist("Pull", 1, 0)?;
-        tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
-        project.change()?;
-        reader.build(&project, "app.bst")?.insist("Build", 2, 1)?;
-        let log = fs::read_to_string(trial.dir().join("machines/reader/bst-1.log"))?;
-        ensure!(log.contains("this cache cannot accept pushes now"), "{log}");
-        let (_, metrics) = fleet.get(0, "/metrics")?;
-        let counter = "weir_unconfirmed_ref_misses_total{reason=\"no_quorum\"} ";
-        let count = metrics.lines().find_map(|line| line.strip_prefix(counter));
-        ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
-
-        fleet.start_all(&[1, 2])?;
-        until("the quorum to be back", STEP_LIMIT, || {
-            Ok((fleet.get(0, "/readyz/quorum")?.0 == 200).then_some(()))
-        })
-    });
-}
-
 /// The only voter leads, and every upload needs the other node.
 #[test]
 fn a_build_succeeds_without_a_write_quorum_of_volumes() {
@@ -108,4 +66,50 @@ fn a_full_cache_fails_no_build_with_the_printed_configuration() {
         builder.source_track(&project, "src.bst")?;
         builder.build(&project, "app.bst")?.insist("Build", 3, 0)
     });
+}
+
+mod long {
+    use super::*;
+
+    /// The last node of three, restarted, serves what was pushed and misses the rest. A build that
+    /// would push is warned, and succeeds.
+    #[test]
+    fn a_build_succeeds_through_the_last_node() {
+        Trial::run("degraded-last-node", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let project = Project::for_trial(trial, SourceKind::Local, 4201)?;
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let (builder, reader) = (
+                machine(&fleet, &bst, "builder")?,
+                machine(&fleet, &bst, "reader")?,
+            );
+            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            let built = builder.checkout(&project, "app.bst")?;
+            fleet.wait_settled()?;
+            ask(&fleet, 0, &["ready", "--quorum"])?;
+
+            fleet.kill_all(&[1, 2])?;
+            fleet.stop(0)?;
+            fleet.start_node(0)?;
+            ask(&fleet, 0, &["ready", "--wait", "60s"])?;
+            ensure!(fleet.get(0, "/readyz/quorum")?.0 == 503);
+            ensure!(ask(&fleet, 0, &["ready", "--quorum"]).is_err());
+
+            reader.build(&project, "app.bst")?.insist("Pull", 1, 0)?;
+            tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
+            project.change()?;
+            reader.build(&project, "app.bst")?.insist("Build", 2, 1)?;
+            let log = fs::read_to_string(trial.dir().join("machines/reader/bst-1.log"))?;
+            ensure!(log.contains("this cache cannot accept pushes now"), "{log}");
+            let (_, metrics) = fleet.get(0, "/metrics")?;
+            let counter = "weir_unconfirmed_ref_misses_total{reason=\"no_quorum\"} ";
+            let count = metrics.lines().find_map(|line| line.strip_prefix(counter));
+            ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
+
+            fleet.start_all(&[1, 2])?;
+            until("the quorum to be back", STEP_LIMIT, || {
+                Ok((fleet.get(0, "/readyz/quorum")?.0 == 200).then_some(()))
+            })
+        });
+    }
 }

@@ -11,26 +11,30 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Timeout for the pushes of a round.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Every node is killed in the same instant, in the middle of pushes: what
-/// was acknowledged is there again, whole, through every node.
-#[test]
-fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
-    Trial::run("dev-crash", LIMIT, |trial| {
-        let mut cluster = DevCluster::start(trial)?;
-        for round in 0..3 {
-            let seed = 4001 + round;
-            trial.step(format!("pushing through all nodes, seed {seed}"));
-            let load = Load::push_each_once(cluster.urls(), seed)?;
-            load.reach_pushes(40, STEP_LIMIT)?;
-            cluster.kill_all()?;
-            let done = load.finish()?;
+mod long {
+    use super::*;
 
-            cluster.start_again()?;
-            trial.step(format!("looking for {} pushes", done.ledger.refs()));
-            for url in cluster.urls() {
-                promises::check(&done, &url)?;
+    /// Every node is killed in the same instant, in the middle of pushes: what
+    /// was acknowledged is there again, whole, through every node.
+    #[test]
+    fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
+        Trial::run("dev-crash", LIMIT, |trial| {
+            let mut cluster = DevCluster::start(trial)?;
+            for round in 0..3 {
+                let seed = 4001 + round;
+                trial.step(format!("pushing through all nodes, seed {seed}"));
+                let load = Load::push_each_once(cluster.urls(), seed)?;
+                load.reach_pushes(40, STEP_LIMIT)?;
+                cluster.kill_all()?;
+                let done = load.finish()?;
+
+                cluster.start_again()?;
+                trial.step(format!("looking for {} pushes", done.ledger.refs()));
+                for url in cluster.urls() {
+                    promises::check(&done, &url)?;
+                }
             }
-        }
-        Ok(())
-    });
+            Ok(())
+        });
+    }
 }

@@ -64,75 +64,6 @@ fn restore(fleet: &Fleet, number: usize, from: &Path) -> Result<()> {
 }
 
 #[test]
-fn a_node_restored_from_a_newer_snapshot_reloads_refs_and_access_rules_from_the_leader() {
-    Trial::run("divergence-snapshots", LIMIT, |trial| {
-        let mut fleet = settled(trial, Options::plain())?;
-        let saved = |number: usize| trial.dir().join(format!("snapshot-{number}"));
-        push(&fleet, 0, "urn:before")?;
-        for number in 0..2 {
-            wait_found(&fleet, number, "urn:before")?;
-            snapshot(&mut fleet, number, &saved(number))?;
-        }
-        for number in 0..20 {
-            push(&fleet, 2, &format!("urn:between:{number}"))?;
-        }
-        snapshot(&mut fleet, 2, &saved(2))?;
-        fleet.kill_all(&[0, 1, 2])?;
-        (0..3).try_for_each(|number| restore(&fleet, number, &saved(number)))?;
-        fleet.start_all(&[0, 1])?;
-        push(&fleet, 0, "urn:after")?;
-        let rules = trial.dir().join("rules.toml");
-        fs::write(&rules, "[[rule]]\nwho = \"anyone\"\nmay = \"pull\"\n")?;
-        ask(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
-
-        fleet.start_all(&[2])?;
-        wait_found(&fleet, 2, "urn:after")?;
-        let late = BlockingClient::of(fleet.node(2))?;
-        ensure!(late.fetch("urn:between:0").is_err(), "it kept its own refs");
-        let upload = late.upload(sample(1, 100));
-        ensure!(upload.is_err(), "it kept its own access rules");
-        wait_log(&fleet, 2, "differs from the leader")?;
-        let aside = fleet.node(2).data().join("left/diverged/raft/log");
-        ensure!(aside.is_dir(), "its log was not kept");
-        // It votes again, also after a restart.
-        wait_log(&fleet, 2, "may vote again")?;
-        fleet.kill(0);
-        fleet.stop(2)?;
-        fleet.start_all(&[2])?;
-        until("a change without the first node", STEP_LIMIT, || {
-            Ok(ask(&fleet, 2, &["settings", "set", "lease=7h"]).ok())
-        })?;
-        Ok(())
-    });
-}
-
-#[test]
-fn a_founder_without_its_raft_directory_neither_votes_nor_founds_until_it_has_caught_up() {
-    Trial::run("divergence-deleted", LIMIT, |trial| {
-        let mut fleet = settled(trial, Options::plain())?;
-        fleet.stop(2)?;
-        push(&fleet, 0, "urn:acknowledged")?;
-        fleet.stop_all(&[0, 1])?;
-        for directory in ["raft", "state"] {
-            fs::remove_dir_all(fleet.node(0).data().join(directory))?;
-        }
-        // The second start must remember it.
-        fleet.start_node(0)?;
-        wait_log(&fleet, 0, "the Raft log is gone")?;
-        fleet.kill(0);
-        fleet.start_node(0)?;
-        fleet.start_all(&[2])?;
-        let change = ask(&fleet, 2, &["settings", "set", "lease=7h"]);
-        ensure!(change.is_err(), "a node without a log elected a leader");
-        fleet.start_all(&[1])?;
-        (0..3).try_for_each(|number| wait_found(&fleet, number, "urn:acknowledged"))?;
-        fleet.wait_settled()?;
-        fleet.kill(1);
-        push(&fleet, 0, "urn:later")
-    });
-}
-
-#[test]
 fn a_single_node_without_its_raft_directory_says_what_to_do() {
     Trial::run("divergence-single", LIMIT, |trial| {
         let options = Options {
@@ -144,29 +75,6 @@ fn a_single_node_without_its_raft_directory_says_what_to_do() {
         fleet.stop(0)?;
         fs::remove_dir_all(fleet.node(0).data().join("raft"))?;
         says(&fleet.start_refused(0)?, "weir recover")
-    });
-}
-
-#[test]
-fn a_refused_copy_does_not_vote_at_its_next_start() {
-    Trial::run("divergence-refused", LIMIT, |trial| {
-        let mut fleet = settled(trial, Options::plain())?;
-        let leader = fleet.wait_leader()?;
-        let (victim, behind) = ((leader + 1) % 3, (leader + 2) % 3);
-        let saved = trial.dir().join("snapshot");
-        snapshot(&mut fleet, victim, &saved)?;
-        push(&fleet, leader, "urn:seen-by-all")?;
-        wait_found(&fleet, victim, "urn:seen-by-all")?;
-        fleet.kill(victim);
-        restore(&fleet, victim, &saved)?;
-        says(&fleet.start_refused(victim)?, "is an older copy")?;
-        // Only the leader knew better.
-        fleet.kill(leader);
-        fleet.start_node(victim)?;
-        let change = ask(&fleet, behind, &["settings", "set", "lease=7h"]);
-        ensure!(change.is_err(), "the older copy elected a leader");
-        fleet.start_all(&[leader])?;
-        wait_found(&fleet, victim, "urn:seen-by-all")
     });
 }
 
@@ -215,4 +123,100 @@ fn a_node_whose_clock_is_a_year_ahead_ends_no_pin() {
         ensure!(client.fetch(uri)? == pinned, "the pinned ref was replaced");
         Ok(())
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_node_restored_from_a_newer_snapshot_reloads_refs_and_access_rules_from_the_leader() {
+        Trial::run("divergence-snapshots", LIMIT, |trial| {
+            let mut fleet = settled(trial, Options::plain())?;
+            let saved = |number: usize| trial.dir().join(format!("snapshot-{number}"));
+            push(&fleet, 0, "urn:before")?;
+            for number in 0..2 {
+                wait_found(&fleet, number, "urn:before")?;
+                snapshot(&mut fleet, number, &saved(number))?;
+            }
+            for number in 0..20 {
+                push(&fleet, 2, &format!("urn:between:{number}"))?;
+            }
+            snapshot(&mut fleet, 2, &saved(2))?;
+            fleet.kill_all(&[0, 1, 2])?;
+            (0..3).try_for_each(|number| restore(&fleet, number, &saved(number)))?;
+            fleet.start_all(&[0, 1])?;
+            push(&fleet, 0, "urn:after")?;
+            let rules = trial.dir().join("rules.toml");
+            fs::write(&rules, "[[rule]]\nwho = \"anyone\"\nmay = \"pull\"\n")?;
+            ask(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
+
+            fleet.start_all(&[2])?;
+            wait_found(&fleet, 2, "urn:after")?;
+            let late = BlockingClient::of(fleet.node(2))?;
+            ensure!(late.fetch("urn:between:0").is_err(), "it kept its own refs");
+            let upload = late.upload(sample(1, 100));
+            ensure!(upload.is_err(), "it kept its own access rules");
+            wait_log(&fleet, 2, "differs from the leader")?;
+            let aside = fleet.node(2).data().join("left/diverged/raft/log");
+            ensure!(aside.is_dir(), "its log was not kept");
+            // It votes again, also after a restart.
+            wait_log(&fleet, 2, "may vote again")?;
+            fleet.kill(0);
+            fleet.stop(2)?;
+            fleet.start_all(&[2])?;
+            until("a change without the first node", STEP_LIMIT, || {
+                Ok(ask(&fleet, 2, &["settings", "set", "lease=7h"]).ok())
+            })?;
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_founder_without_its_raft_directory_neither_votes_nor_founds_until_it_has_caught_up() {
+        Trial::run("divergence-deleted", LIMIT, |trial| {
+            let mut fleet = settled(trial, Options::plain())?;
+            fleet.stop(2)?;
+            push(&fleet, 0, "urn:acknowledged")?;
+            fleet.stop_all(&[0, 1])?;
+            for directory in ["raft", "state"] {
+                fs::remove_dir_all(fleet.node(0).data().join(directory))?;
+            }
+            // The second start must remember it.
+            fleet.start_node(0)?;
+            wait_log(&fleet, 0, "the Raft log is gone")?;
+            fleet.kill(0);
+            fleet.start_node(0)?;
+            fleet.start_all(&[2])?;
+            let change = ask(&fleet, 2, &["settings", "set", "lease=7h"]);
+            ensure!(change.is_err(), "a node without a log elected a leader");
+            fleet.start_all(&[1])?;
+            (0..3).try_for_each(|number| wait_found(&fleet, number, "urn:acknowledged"))?;
+            fleet.wait_settled()?;
+            fleet.kill(1);
+            push(&fleet, 0, "urn:later")
+        });
+    }
+
+    #[test]
+    fn a_refused_copy_does_not_vote_at_its_next_start() {
+        Trial::run("divergence-refused", LIMIT, |trial| {
+            let mut fleet = settled(trial, Options::plain())?;
+            let leader = fleet.wait_leader()?;
+            let (victim, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+            let saved = trial.dir().join("snapshot");
+            snapshot(&mut fleet, victim, &saved)?;
+            push(&fleet, leader, "urn:seen-by-all")?;
+            wait_found(&fleet, victim, "urn:seen-by-all")?;
+            fleet.kill(victim);
+            restore(&fleet, victim, &saved)?;
+            says(&fleet.start_refused(victim)?, "is an older copy")?;
+            // Only the leader knew better.
+            fleet.kill(leader);
+            fleet.start_node(victim)?;
+            let change = ask(&fleet, behind, &["settings", "set", "lease=7h"]);
+            ensure!(change.is_err(), "the older copy elected a leader");
+            fleet.start_all(&[leader])?;
+            wait_found(&fleet, victim, "urn:seen-by-all")
+        });
+    }
 }

@@ -23,47 +23,6 @@ fn three() -> Options {
     }
 }
 
-#[test]
-fn a_fleet_survives_kill_pause_cut_and_partition() {
-    in_a_testbed("fleet", LIMIT, three(), |fleet| {
-        let usage = fleet.usage(0)?;
-        ensure!(usage.rss_bytes > 1 << 20 && usage.files > 5, "{usage:?}");
-        let leader = fleet.wait_leader()?;
-        fleet.kill(leader);
-        let next = fleet.wait_other_leader(leader)?;
-        fleet.start_node(leader)?;
-        fleet.wait_serving(leader)?;
-
-        fleet.pause(next)?;
-        let third = fleet.wait_other_leader(next)?;
-        fleet.resume(next)?;
-
-        // The leader alone, while clients still reach it.
-        let alone = fleet.namespace_number(third)?;
-        let others = (1..=3).filter(|namespace| *namespace != alone);
-        let cuts = others.flat_map(|namespace| rig::testbed::both(alone, namespace));
-        let layer = fleet
-            .testbed()?
-            .switch()
-            .lay("alone", cuts.map(|pair| (pair, Link::CUT)));
-        until("a leader on the other side", STEP_LIMIT, || {
-            let other = (third + 1) % 3;
-            let status = fleet.status(other)?;
-            let leader = status["leader"].as_str().unwrap_or("none").to_owned();
-            Ok((leader != "none" && leader != fleet.node(third).name).then_some(()))
-        })?;
-        fleet.testbed()?.switch().lift(layer);
-
-        fleet.power_cut(&[0, 1, 2], None)?;
-        for number in 0..3 {
-            fleet.start_node(number)?;
-        }
-        fleet.wait_all_serving()?;
-        fleet.wait_members()?;
-        fleet.stop(1)
-    });
-}
-
 /// A node whose clock is days off serves on, and its log tells the time.
 #[test]
 fn clocks_step_under_a_running_node() {
@@ -88,4 +47,49 @@ fn clocks_step_under_a_running_node() {
         fleet.start_node(0)?;
         fleet.wait_serving(0)
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_fleet_survives_kill_pause_cut_and_partition() {
+        in_a_testbed("fleet", LIMIT, three(), |fleet| {
+            let usage = fleet.usage(0)?;
+            ensure!(usage.rss_bytes > 1 << 20 && usage.files > 5, "{usage:?}");
+            let leader = fleet.wait_leader()?;
+            fleet.kill(leader);
+            let next = fleet.wait_other_leader(leader)?;
+            fleet.start_node(leader)?;
+            fleet.wait_serving(leader)?;
+
+            fleet.pause(next)?;
+            let third = fleet.wait_other_leader(next)?;
+            fleet.resume(next)?;
+
+            // The leader alone, while clients still reach it.
+            let alone = fleet.namespace_number(third)?;
+            let others = (1..=3).filter(|namespace| *namespace != alone);
+            let cuts = others.flat_map(|namespace| rig::testbed::both(alone, namespace));
+            let layer = fleet
+                .testbed()?
+                .switch()
+                .lay("alone", cuts.map(|pair| (pair, Link::CUT)));
+            until("a leader on the other side", STEP_LIMIT, || {
+                let other = (third + 1) % 3;
+                let status = fleet.status(other)?;
+                let leader = status["leader"].as_str().unwrap_or("none").to_owned();
+                Ok((leader != "none" && leader != fleet.node(third).name).then_some(()))
+            })?;
+            fleet.testbed()?.switch().lift(layer);
+
+            fleet.power_cut(&[0, 1, 2], None)?;
+            for number in 0..3 {
+                fleet.start_node(number)?;
+            }
+            fleet.wait_all_serving()?;
+            fleet.wait_members()?;
+            fleet.stop(1)
+        });
+    }
 }

@@ -52,134 +52,139 @@ fn confirm(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> 
     Ok(())
 }
 
-/// A second `init` or `join` never touches a node that is there.
-#[test]
-fn a_directory_is_made_a_node_once() {
-    Trial::run("identity-twice", LIMIT, |trial| {
-        let mut fleet = three_nodes(trial)?;
-        let done = push(trial, &fleet, &[0, 1, 2], 6001)?;
-        let identity = fleet.node(1).data().join("node.json");
-        let before = fs::read(&identity)?;
-        let init = fleet.with_config("init", 1);
-        let serve = fleet.with_config("serve", 1);
-        let mut join = fleet.with_config("join", 1);
-        join.extend(["--node".into(), fleet.node(0).admin.clone()]);
-        let refused =
-            |fleet: &Fleet, words: &[String], why| fleet.weir_refused(1, words, why, STEP_LIMIT);
-        refused(&fleet, &init, "already holds node")?;
-        refused(&fleet, &serve, "in use by another process")?;
-        fleet.kill(1);
-        refused(&fleet, &init, "start it with `weir serve`")?;
-        refused(&fleet, &join, "already holds node")?;
-        ensure!(fs::read(&identity)? == before, "the identity was changed");
-        fleet.start_all(&[1])?;
-        confirm(&fleet, &[0, 1, 2], &[&done])
-    });
-}
+mod long {
+    use super::*;
 
-/// A node that was removed while it was away is told so when it comes back.
-#[test]
-fn a_removed_node_does_not_come_back() {
-    Trial::run("identity-removed", LIMIT, |trial| {
-        let mut fleet = three_nodes(trial)?;
-        let before = push(trial, &fleet, &[0, 1, 2], 6002)?;
-        fleet.kill(2);
-        fleet.remove_dead(2)?;
-        fleet.wait_settled()?;
-        let after = push(trial, &fleet, &[0, 1], 6003)?;
-        for _ in 0..2 {
-            says(&fleet.start_refused(2)?, "was removed from the cluster")?;
-        }
-        let status = fleet.status(0)?;
-        ensure!(row(&status, "n3").is_null(), "n3 is back: {status}");
-        fleet.wait_settled()?;
-        confirm(&fleet, &[0, 1], &[&before, &after])?;
-        // The same machine is welcome as a new node.
-        fleet.erase(2)?;
-        fleet.join(2)?;
-        fleet.start_all(&[2])?;
-        fleet.wait_settled()?;
-        confirm(&fleet, &[2], &[&before, &after])
-    });
-}
+    /// A second `init` or `join` never touches a node that is there.
+    #[test]
+    fn a_directory_is_made_a_node_once() {
+        Trial::run("identity-twice", LIMIT, |trial| {
+            let mut fleet = three_nodes(trial)?;
+            let done = push(trial, &fleet, &[0, 1, 2], 6001)?;
+            let identity = fleet.node(1).data().join("node.json");
+            let before = fs::read(&identity)?;
+            let init = fleet.with_config("init", 1);
+            let serve = fleet.with_config("serve", 1);
+            let mut join = fleet.with_config("join", 1);
+            join.extend(["--node".into(), fleet.node(0).admin.clone()]);
+            let refused = |fleet: &Fleet, words: &[String], why| {
+                fleet.weir_refused(1, words, why, STEP_LIMIT)
+            };
+            refused(&fleet, &init, "already holds node")?;
+            refused(&fleet, &serve, "in use by another process")?;
+            fleet.kill(1);
+            refused(&fleet, &init, "start it with `weir serve`")?;
+            refused(&fleet, &join, "already holds node")?;
+            ensure!(fs::read(&identity)? == before, "the identity was changed");
+            fleet.start_all(&[1])?;
+            confirm(&fleet, &[0, 1, 2], &[&done])
+        });
+    }
 
-/// A voter that forgot what it promised could elect a leader that lacks
-/// acknowledged refs.
-#[test]
-fn a_rolled_back_voter_is_refused_and_does_no_harm() {
-    Trial::run("identity-rollback", LIMIT, |trial| {
-        let mut fleet = three_nodes(trial)?;
-        let first = push(trial, &fleet, &[0, 1, 2], 6004)?;
-        let victim = 0;
-        fleet.kill(victim);
-        let data = fleet.node(victim).data();
-        let (old, new) = (data.with_extension("old"), data.with_extension("new"));
-        copy_dir(&data, &old).context("copying the data directory")?;
-        fleet.start_all(&[victim])?;
-        fleet.wait_settled()?;
-        let second = push(trial, &fleet, &[0, 1, 2], 6005)?;
-        fleet.kill(victim);
-        fs::rename(&data, &new)?;
-        fs::rename(&old, &data)?;
-
-        let said = fleet.start_refused(victim)?;
-        says(&said, "is an older copy")?;
-        says(&said, "weir join")?;
-        // Refused as well with one other node alone, which it could outvote.
-        fleet.kill(1);
-        says(&fleet.start_refused(victim)?, "is an older copy")?;
-        fleet.start_all(&[1])?;
-        let third = push(trial, &fleet, &[1, 2], 6006)?;
-        confirm(&fleet, &[1, 2], &[&first, &second, &third])?;
-
-        // What was moved away is the node, and goes on.
-        fs::rename(&data, &old)?;
-        fs::rename(&new, &data)?;
-        fleet.start_all(&[victim])?;
-        fleet.wait_settled()?;
-        confirm(&fleet, &[0, 1, 2], &[&first, &second, &third])
-    });
-}
-
-/// Two clusters whose nodes have the same names, and one node of each at the
-/// other's address.
-#[test]
-fn clusters_that_meet_at_swapped_addresses_stay_apart() {
-    Trial::run("identity-swap", LIMIT, |trial| {
-        let mut one = three_nodes(trial)?;
-        let other = Options {
-            folder: "other",
-            ..Options::plain()
-        };
-        let mut two = Fleet::on_loopback(trial, other)?;
-        let ours = push(trial, &one, &[0, 1, 2], 6007)?;
-        let theirs = push(trial, &two, &[0, 1, 2], 6008)?;
-        one.kill(2);
-        two.kill(2);
-        Fleet::swap_ports((&mut one, 2), (&mut two, 2))?;
-        // A stranger answers where the first cluster knows its third node.
-        two.start_all(&[2])?;
-        let ours_later = push(trial, &one, &[0, 1], 6009)?;
-        until("a stranger not to pass for n3", STEP_LIMIT, || {
-            let status = one.status(0);
-            let is_down = status.is_ok_and(|status| row(&status, "n3")["state"] == "down");
-            Ok(is_down.then_some(()))
-        })?;
-        two.wait_settled()?;
-        promises::check_absent(&ours_later, &two.node(2).client)?;
-        one.start_all(&[2])?;
-        one.wait_settled()?;
-        let theirs_later = push(trial, &two, &[0, 1, 2], 6010)?;
-        confirm(&one, &[0, 1, 2], &[&ours, &ours_later])?;
-        confirm(&two, &[0, 1, 2], &[&theirs, &theirs_later])?;
-        for index in 0..3 {
-            for done in [&ours, &ours_later] {
-                promises::check_absent(done, &two.node(index).client)?;
+    /// A node that was removed while it was away is told so when it comes back.
+    #[test]
+    fn a_removed_node_does_not_come_back() {
+        Trial::run("identity-removed", LIMIT, |trial| {
+            let mut fleet = three_nodes(trial)?;
+            let before = push(trial, &fleet, &[0, 1, 2], 6002)?;
+            fleet.kill(2);
+            fleet.remove_dead(2)?;
+            fleet.wait_settled()?;
+            let after = push(trial, &fleet, &[0, 1], 6003)?;
+            for _ in 0..2 {
+                says(&fleet.start_refused(2)?, "was removed from the cluster")?;
             }
-            for done in [&theirs, &theirs_later] {
-                promises::check_absent(done, &one.node(index).client)?;
+            let status = fleet.status(0)?;
+            ensure!(row(&status, "n3").is_null(), "n3 is back: {status}");
+            fleet.wait_settled()?;
+            confirm(&fleet, &[0, 1], &[&before, &after])?;
+            // The same machine is welcome as a new node.
+            fleet.erase(2)?;
+            fleet.join(2)?;
+            fleet.start_all(&[2])?;
+            fleet.wait_settled()?;
+            confirm(&fleet, &[2], &[&before, &after])
+        });
+    }
+
+    /// A voter that forgot what it promised could elect a leader that lacks
+    /// acknowledged refs.
+    #[test]
+    fn a_rolled_back_voter_is_refused_and_does_no_harm() {
+        Trial::run("identity-rollback", LIMIT, |trial| {
+            let mut fleet = three_nodes(trial)?;
+            let first = push(trial, &fleet, &[0, 1, 2], 6004)?;
+            let victim = 0;
+            fleet.kill(victim);
+            let data = fleet.node(victim).data();
+            let (old, new) = (data.with_extension("old"), data.with_extension("new"));
+            copy_dir(&data, &old).context("copying the data directory")?;
+            fleet.start_all(&[victim])?;
+            fleet.wait_settled()?;
+            let second = push(trial, &fleet, &[0, 1, 2], 6005)?;
+            fleet.kill(victim);
+            fs::rename(&data, &new)?;
+            fs::rename(&old, &data)?;
+
+            let said = fleet.start_refused(victim)?;
+            says(&said, "is an older copy")?;
+            says(&said, "weir join")?;
+            // Refused as well with one other node alone, which it could outvote.
+            fleet.kill(1);
+            says(&fleet.start_refused(victim)?, "is an older copy")?;
+            fleet.start_all(&[1])?;
+            let third = push(trial, &fleet, &[1, 2], 6006)?;
+            confirm(&fleet, &[1, 2], &[&first, &second, &third])?;
+
+            // What was moved away is the node, and goes on.
+            fs::rename(&data, &old)?;
+            fs::rename(&new, &data)?;
+            fleet.start_all(&[victim])?;
+            fleet.wait_settled()?;
+            confirm(&fleet, &[0, 1, 2], &[&first, &second, &third])
+        });
+    }
+
+    /// Two clusters whose nodes have the same names, and one node of each at the
+    /// other's address.
+    #[test]
+    fn clusters_that_meet_at_swapped_addresses_stay_apart() {
+        Trial::run("identity-swap", LIMIT, |trial| {
+            let mut one = three_nodes(trial)?;
+            let other = Options {
+                folder: "other",
+                ..Options::plain()
+            };
+            let mut two = Fleet::on_loopback(trial, other)?;
+            let ours = push(trial, &one, &[0, 1, 2], 6007)?;
+            let theirs = push(trial, &two, &[0, 1, 2], 6008)?;
+            one.kill(2);
+            two.kill(2);
+            Fleet::swap_ports((&mut one, 2), (&mut two, 2))?;
+            // A stranger answers where the first cluster knows its third node.
+            two.start_all(&[2])?;
+            let ours_later = push(trial, &one, &[0, 1], 6009)?;
+            until("a stranger not to pass for n3", STEP_LIMIT, || {
+                let status = one.status(0);
+                let is_down = status.is_ok_and(|status| row(&status, "n3")["state"] == "down");
+                Ok(is_down.then_some(()))
+            })?;
+            two.wait_settled()?;
+            promises::check_absent(&ours_later, &two.node(2).client)?;
+            one.start_all(&[2])?;
+            one.wait_settled()?;
+            let theirs_later = push(trial, &two, &[0, 1, 2], 6010)?;
+            confirm(&one, &[0, 1, 2], &[&ours, &ours_later])?;
+            confirm(&two, &[0, 1, 2], &[&theirs, &theirs_later])?;
+            for index in 0..3 {
+                for done in [&ours, &ours_later] {
+                    promises::check_absent(done, &two.node(index).client)?;
+                }
+                for done in [&theirs, &theirs_later] {
+                    promises::check_absent(done, &one.node(index).client)?;
+                }
             }
-        }
-        Ok(())
-    });
+            Ok(())
+        });
+    }
 }

@@ -2,7 +2,7 @@
 //! and a short chaos selection.
 //!
 //! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing belongs
-//! in `exclusive`. List one that takes more than about 20 seconds in `.ci/slow-tests`.
+//! in `exclusive`. Put one that takes more than about 20 seconds into a module `long`.
 
 mod access;
 mod actions;

@@ -152,95 +152,6 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
 }
 
 #[test]
-fn the_smaller_zone_recovers_from_its_newest_node_and_loses_no_ref_while_the_other_is_away() {
-    Trial::run("recovery-zone", LIMIT, |trial| {
-        let options = Options {
-            nodes: 5,
-            zones: ["large", "small"].map(String::from).to_vec(),
-            ..Options::plain()
-        };
-        let (large, older, newer) = ([0, 2, 4], 1, 3);
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        fleet.wait_settled()?;
-        push(&fleet, 0, 0..40)?;
-        fleet.stop(older)?;
-        until("a pin", STEP_LIMIT, || {
-            Ok(ask(&fleet, newer, &["ref", "pin", "*"]).ok())
-        })?;
-        fleet.kill_all(&large)?;
-        until("the leader to be forgotten", STEP_LIMIT, || {
-            Ok(says(&ask(&fleet, newer, &["status"])?, "weir recover").ok())
-        })?;
-
-        says(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
-        refused(&fleet, older, &["--yes"], "add --force-lose")?;
-        fleet.stop(newer)?;
-        refused(&fleet, newer, &["--yes"], "name it with --survivor")?;
-        refused(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
-        says(
-            &recover(&fleet, newer, &["--survivor", "n2", "--yes"])?,
-            "(40 pinned)",
-        )?;
-        fleet.start_node(newer)?;
-        fleet.wait_status(newer, "a leader", |status| status["leader"].is_string())?;
-
-        // A failed fetch has its ref withdrawn if the blob is on no node.
-        let client = BlockingClient::of(fleet.node(newer))?;
-        let misses = (0..40).filter(|number| client.fetch(&uri(*number)).is_err());
-        ensure!(
-            misses.count() > 0,
-            "the other survivor has nothing of its own"
-        );
-        rejoin(&mut fleet, older, newer)?;
-        wait_served(&fleet, newer, 0..40)?;
-        push(&fleet, older, 40..41)?;
-        says(
-            &ask(&fleet, older, &["ref", "list", "--pinned"])?,
-            "40 refs",
-        )
-    });
-}
-
-#[test]
-fn the_second_of_two_nodes_recovers_wherever_the_command_is_killed() {
-    Trial::run("recovery-founder", LIMIT, |trial| {
-        let options = Options {
-            nodes: 2,
-            ..Options::plain()
-        };
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        push(&fleet, 1, 0..30)?;
-        fleet.wait_settled()?;
-        fleet.kill_all(&[0, 1])?;
-        let (data, intact) = (fleet.node(1).data(), trial.dir().join("intact"));
-        copy_dir(&data, &intact)?;
-        for stage in [
-            "recovering.new",
-            "recovering.new/raft/agreed",
-            "recovering",
-            "left",
-        ] {
-            fs::remove_dir_all(&data)?;
-            copy_dir(&intact, &data)?;
-            let running = fleet.begin_weir(1, &words(&fleet, 1, &["--yes"]))?;
-            // No pause, since each stage lasts for a few milliseconds. The last one stays.
-            let began = Instant::now();
-            while !data.join(stage).exists() && !data.join("left").exists() {
-                ensure!(began.elapsed() < STEP_LIMIT, "it never reached {stage}");
-                thread::yield_now();
-            }
-            drop(running);
-            says(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
-            let backup = ["backup", "-", "--data", &data.display().to_string()];
-            says(&fleet.weir(1, &backup, STEP_LIMIT)?, "30 refs were written")?;
-        }
-        fleet.start_all(&[1])?;
-        wait_served(&fleet, 1, 0..30)?;
-        push(&fleet, 1, 30..31)
-    });
-}
-
-#[test]
 fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
     Trial::run("recovery-journal", LIMIT, |trial| {
         let options = Options {
@@ -285,4 +196,97 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
         }
         Ok(())
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_smaller_zone_recovers_from_its_newest_node_and_loses_no_ref_while_the_other_is_away() {
+        Trial::run("recovery-zone", LIMIT, |trial| {
+            let options = Options {
+                nodes: 5,
+                zones: ["large", "small"].map(String::from).to_vec(),
+                ..Options::plain()
+            };
+            let (large, older, newer) = ([0, 2, 4], 1, 3);
+            let mut fleet = Fleet::on_loopback(trial, options)?;
+            fleet.wait_settled()?;
+            push(&fleet, 0, 0..40)?;
+            fleet.stop(older)?;
+            until("a pin", STEP_LIMIT, || {
+                Ok(ask(&fleet, newer, &["ref", "pin", "*"]).ok())
+            })?;
+            fleet.kill_all(&large)?;
+            until("the leader to be forgotten", STEP_LIMIT, || {
+                Ok(says(&ask(&fleet, newer, &["status"])?, "weir recover").ok())
+            })?;
+
+            says(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
+            refused(&fleet, older, &["--yes"], "add --force-lose")?;
+            fleet.stop(newer)?;
+            refused(&fleet, newer, &["--yes"], "name it with --survivor")?;
+            refused(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
+            says(
+                &recover(&fleet, newer, &["--survivor", "n2", "--yes"])?,
+                "(40 pinned)",
+            )?;
+            fleet.start_node(newer)?;
+            fleet.wait_status(newer, "a leader", |status| status["leader"].is_string())?;
+
+            // A failed fetch has its ref withdrawn if the blob is on no node.
+            let client = BlockingClient::of(fleet.node(newer))?;
+            let misses = (0..40).filter(|number| client.fetch(&uri(*number)).is_err());
+            ensure!(
+                misses.count() > 0,
+                "the other survivor has nothing of its own"
+            );
+            rejoin(&mut fleet, older, newer)?;
+            wait_served(&fleet, newer, 0..40)?;
+            push(&fleet, older, 40..41)?;
+            says(
+                &ask(&fleet, older, &["ref", "list", "--pinned"])?,
+                "40 refs",
+            )
+        });
+    }
+
+    #[test]
+    fn the_second_of_two_nodes_recovers_wherever_the_command_is_killed() {
+        Trial::run("recovery-founder", LIMIT, |trial| {
+            let options = Options {
+                nodes: 2,
+                ..Options::plain()
+            };
+            let mut fleet = Fleet::on_loopback(trial, options)?;
+            push(&fleet, 1, 0..30)?;
+            fleet.wait_settled()?;
+            fleet.kill_all(&[0, 1])?;
+            let (data, intact) = (fleet.node(1).data(), trial.dir().join("intact"));
+            copy_dir(&data, &intact)?;
+            for stage in [
+                "recovering.new",
+                "recovering.new/raft/agreed",
+                "recovering",
+                "left",
+            ] {
+                fs::remove_dir_all(&data)?;
+                copy_dir(&intact, &data)?;
+                let running = fleet.begin_weir(1, &words(&fleet, 1, &["--yes"]))?;
+                // No pause, since each stage lasts for a few milliseconds. The last one stays.
+                let began = Instant::now();
+                while !data.join(stage).exists() && !data.join("left").exists() {
+                    ensure!(began.elapsed() < STEP_LIMIT, "it never reached {stage}");
+                    thread::yield_now();
+                }
+                drop(running);
+                says(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
+                let backup = ["backup", "-", "--data", &data.display().to_string()];
+                says(&fleet.weir(1, &backup, STEP_LIMIT)?, "30 refs were written")?;
+            }
+            fleet.start_all(&[1])?;
+            wait_served(&fleet, 1, 0..30)?;
+            push(&fleet, 1, 30..31)
+        });
+    }
 }

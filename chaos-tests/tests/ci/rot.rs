@@ -247,80 +247,85 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
 /// A way to damage a file: its name and the function that does it.
 type Damage = (&'static str, fn(&mut Vec<u8>));
 
-#[test]
-fn damaged_applied_state_is_built_anew() {
-    Trial::run("rot-rows", LIMIT, |trial| {
-        let mut fleet = three(trial)?;
-        // More than a snapshot's worth, so that both that and the journal count.
-        let mut refs = push_refs(&fleet, 1, 30)?;
-        let damages: [Damage; 3] = [
-            ("changed", |bytes| {
-                bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0x55)
-            }),
-            ("cut off", |bytes| bytes.truncate(bytes.len() / 3)),
-            ("emptied", Vec::clear),
-        ];
-        for (round, (how, damage)) in (1..).zip(damages) {
-            trial.step(format!("the applied state is {how}"));
+mod long {
+    use super::*;
+
+    #[test]
+    fn damaged_applied_state_is_built_anew() {
+        Trial::run("rot-rows", LIMIT, |trial| {
+            let mut fleet = three(trial)?;
+            // More than a snapshot's worth, so that both that and the journal count.
+            let mut refs = push_refs(&fleet, 1, 30)?;
+            let damages: [Damage; 3] = [
+                ("changed", |bytes| {
+                    bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0x55)
+                }),
+                ("cut off", |bytes| bytes.truncate(bytes.len() / 3)),
+                ("emptied", Vec::clear),
+            ];
+            for (round, (how, damage)) in (1..).zip(damages) {
+                trial.step(format!("the applied state is {how}"));
+                fleet.stop(0)?;
+                let file = rows(&fleet)?;
+                let mut bytes = fs::read(&file)?;
+                damage(&mut bytes);
+                fs::write(&file, bytes)?;
+                bring_back(&mut fleet)?;
+                find(&fleet, &[0], &refs)?;
+                fleet.insist_running(0)?;
+                refs.extend(push_refs(&fleet, 100 * round, 2)?);
+            }
+            find(&fleet, &[0, 1, 2], &refs)
+        });
+    }
+
+    /// While the applied state is there, its snapshot is not needed. Without both the node
+    /// gets them from the others, or says that it cannot go on.
+    #[test]
+    fn a_damaged_snapshot_costs_no_ref() {
+        Trial::run("rot-snapshot", LIMIT, |trial| {
+            let mut fleet = three(trial)?;
+            let refs = push_refs(&fleet, 1, 45)?;
+            let snapshot = |fleet: &Fleet| {
+                until("a snapshot", STEP_LIMIT, || {
+                    Ok(files(fleet, "raft/snapshots", ".snapshot")?.pop())
+                })
+            };
+            snapshot(&fleet)?;
             fleet.stop(0)?;
-            let file = rows(&fleet)?;
-            let mut bytes = fs::read(&file)?;
-            damage(&mut bytes);
-            fs::write(&file, bytes)?;
+            let file = snapshot(&fleet)?;
+            let middle = fs::metadata(&file)?.len() as usize / 2;
+            flip(&file, middle)?;
             bring_back(&mut fleet)?;
             find(&fleet, &[0], &refs)?;
-            fleet.insist_running(0)?;
-            refs.extend(push_refs(&fleet, 100 * round, 2)?);
-        }
-        find(&fleet, &[0, 1, 2], &refs)
-    });
-}
-
-/// While the applied state is there, its snapshot is not needed. Without both the node
-/// gets them from the others, or says that it cannot go on.
-#[test]
-fn a_damaged_snapshot_costs_no_ref() {
-    Trial::run("rot-snapshot", LIMIT, |trial| {
-        let mut fleet = three(trial)?;
-        let refs = push_refs(&fleet, 1, 45)?;
-        let snapshot = |fleet: &Fleet| {
-            until("a snapshot", STEP_LIMIT, || {
-                Ok(files(fleet, "raft/snapshots", ".snapshot")?.pop())
-            })
-        };
-        snapshot(&fleet)?;
-        fleet.stop(0)?;
-        let file = snapshot(&fleet)?;
-        let middle = fs::metadata(&file)?.len() as usize / 2;
-        flip(&file, middle)?;
-        bring_back(&mut fleet)?;
-        find(&fleet, &[0], &refs)?;
-        fleet.stop(0)?;
-
-        // Its head, and a place further on.
-        for at in [24, middle] {
-            let file = snapshot(&fleet)?;
-            flip(&file, at)?;
-            fs::write(rows(&fleet)?, b"no rows")?;
-            fleet.start_node(0)?;
-            until("the node to be back, or to end", STEP_LIMIT, || {
-                let is_up = |status: Value| row(&status, "n1")["state"] == "active";
-                let leads = |status: Value| !status["leader"].is_null();
-                let is_back = fleet.status(1).is_ok_and(is_up) && fleet.status(0).is_ok_and(leads);
-                Ok((fleet.has_ended(0)? || is_back).then_some(()))
-            })?;
-            if let Err(ended) = fleet.insist_running(0) {
-                let said = ended.to_string();
-                ensure!(!said.contains("exit status: 0"), "{said}");
-                let name = file.file_name().unwrap_or_default().to_string_lossy();
-                for part in [&*name, "weir join"] {
-                    ensure!(said.contains(part), "{part:?} is not in: {said}");
-                }
-                break;
-            }
-            find(&fleet, &[0], &refs)?;
             fleet.stop(0)?;
-        }
-        find(&fleet, &[1, 2], &refs)
-    });
+
+            // Its head, and a place further on.
+            for at in [24, middle] {
+                let file = snapshot(&fleet)?;
+                flip(&file, at)?;
+                fs::write(rows(&fleet)?, b"no rows")?;
+                fleet.start_node(0)?;
+                until("the node to be back, or to end", STEP_LIMIT, || {
+                    let is_up = |status: Value| row(&status, "n1")["state"] == "active";
+                    let leads = |status: Value| !status["leader"].is_null();
+                    let is_back =
+                        fleet.status(1).is_ok_and(is_up) && fleet.status(0).is_ok_and(leads);
+                    Ok((fleet.has_ended(0)? || is_back).then_some(()))
+                })?;
+                if let Err(ended) = fleet.insist_running(0) {
+                    let said = ended.to_string();
+                    ensure!(!said.contains("exit status: 0"), "{said}");
+                    let name = file.file_name().unwrap_or_default().to_string_lossy();
+                    for part in [&*name, "weir join"] {
+                        ensure!(said.contains(part), "{part:?} is not in: {said}");
+                    }
+                    break;
+                }
+                find(&fleet, &[0], &refs)?;
+                fleet.stop(0)?;
+            }
+            find(&fleet, &[1, 2], &refs)
+        });
+    }
 }

@@ -162,107 +162,112 @@ fn a_chunked_blob_is_written_and_read_through_every_protocol() {
     });
 }
 
-#[test]
-fn another_node_resumes_an_upload_whose_gateway_was_killed() {
-    const SIZE: usize = 20 << 20;
-    const SENT: usize = 18 << 20;
-    Trial::run("chunked-resume", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let data = sample(1, SIZE);
-        let digest = Digest::of(&data);
-        let upload = upload_name(digest, 1);
-        // Its threads keep the upload going while this one waits.
-        let runtime = Runtime::new()?;
-        let (gateway, other) = {
-            let _inside = runtime.enter();
-            let connect = |node: usize| Connection::at(0, &fleet.node(node).client, LIMIT);
-            (connect(0)?, connect(1)?)
-        };
-        let messages = (0..SENT).step_by(MESSAGE_BYTES).map(|offset| WriteRequest {
-            resource_name: upload.clone(),
-            write_offset: offset as i64,
-            finish_write: false,
-            data: data.slice(offset..offset + MESSAGE_BYTES),
+mod slow {
+    use super::*;
+
+    #[test]
+    fn another_node_resumes_an_upload_whose_gateway_was_killed() {
+        const SIZE: usize = 20 << 20;
+        const SENT: usize = 18 << 20;
+        Trial::run("chunked-resume", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let data = sample(1, SIZE);
+            let digest = Digest::of(&data);
+            let upload = upload_name(digest, 1);
+            // Its threads keep the upload going while this one waits.
+            let runtime = Runtime::new()?;
+            let (gateway, other) = {
+                let _inside = runtime.enter();
+                let connect = |node: usize| Connection::at(0, &fleet.node(node).client, LIMIT);
+                (connect(0)?, connect(1)?)
+            };
+            let messages = (0..SENT).step_by(MESSAGE_BYTES).map(|offset| WriteRequest {
+                resource_name: upload.clone(),
+                write_offset: offset as i64,
+                finish_write: false,
+                data: data.slice(offset..offset + MESSAGE_BYTES),
+            });
+            let messages =
+                tokio_stream::iter(Vec::from_iter(messages)).chain(tokio_stream::pending());
+            let mut client = ByteStreamClient::new(gateway.channel);
+            runtime.spawn(async move { client.write(messages).await });
+            let reported = until("progress that another node sees", STEP_LIMIT, || {
+                // NOT_FOUND until the first progress is durable.
+                let status = runtime.block_on(other.query_write(&upload)).ok();
+                Ok(status.filter(|(committed, _)| *committed > 0))
+            })?;
+
+            fleet.kill(0);
+            let (committed, complete) = eventually("the progress", STEP_LIMIT, || {
+                Ok(runtime.block_on(other.query_write(&upload))?)
+            })?;
+            trial.step(format!("resuming at {committed}"));
+            ensure!(!complete && (reported.0..=SENT as u64).contains(&committed));
+            ensure!(runtime.block_on(other.find_missing(&[digest]))? == [digest]);
+            runtime.block_on(other.write(&upload, data, committed))?;
+            BlockingClient::of(fleet.node(2))?.download(digest)?;
+            Ok(())
         });
-        let messages = tokio_stream::iter(Vec::from_iter(messages)).chain(tokio_stream::pending());
-        let mut client = ByteStreamClient::new(gateway.channel);
-        runtime.spawn(async move { client.write(messages).await });
-        let reported = until("progress that another node sees", STEP_LIMIT, || {
-            // NOT_FOUND until the first progress is durable.
-            let status = runtime.block_on(other.query_write(&upload)).ok();
-            Ok(status.filter(|(committed, _)| *committed > 0))
-        })?;
+    }
 
-        fleet.kill(0);
-        let (committed, complete) = eventually("the progress", STEP_LIMIT, || {
-            Ok(runtime.block_on(other.query_write(&upload))?)
-        })?;
-        trial.step(format!("resuming at {committed}"));
-        ensure!(!complete && (reported.0..=SENT as u64).contains(&committed));
-        ensure!(runtime.block_on(other.find_missing(&[digest]))? == [digest]);
-        runtime.block_on(other.write(&upload, data, committed))?;
-        BlockingClient::of(fleet.node(2))?.download(digest)?;
-        Ok(())
-    });
-}
+    #[test]
+    fn chunks_of_an_isolated_instance_are_invisible_to_others() {
+        Trial::run("chunked-isolated", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
+            let rules = "[[instance]]\nname = 'secret'\ncas = 'isolated'\n";
+            let rules = write_file(trial, "access.toml", rules)?;
+            ask(&fleet, 0, &["access", "set", &rules])?;
+            let (digest, data) = large(1);
+            single_threaded()?.block_on(async {
+                let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+                let path = format!("/secret/cas/{}", digest.hex());
+                let (status, _) = http(&node, Request::put(&path), data.clone()).await?;
+                ensure!(status.is_success(), "PUT: {status}");
+                let (_, body) = http(&node, Request::get(&path), Bytes::new()).await?;
+                ensure!(body == data, "its own instance cannot read it");
+                let shared = Request::get(format!("/cas/{}", digest.hex()));
+                let (status, _) = http(&node, shared, Bytes::new()).await?;
+                ensure!(status == StatusCode::NOT_FOUND, "GET: {status}");
+                Ok(())
+            })?;
+            fleet.stop(0)?;
+            fleet.ensure_chunked(&[0], &[digest])?;
+            let mut stored = fleet.blobs(&[0])?.remove(0);
+            stored.push(digest);
 
-#[test]
-fn chunks_of_an_isolated_instance_are_invisible_to_others() {
-    Trial::run("chunked-isolated", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
-        let rules = "[[instance]]\nname = 'secret'\ncas = 'isolated'\n";
-        let rules = write_file(trial, "access.toml", rules)?;
-        ask(&fleet, 0, &["access", "set", &rules])?;
-        let (digest, data) = large(1);
-        single_threaded()?.block_on(async {
-            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
-            let path = format!("/secret/cas/{}", digest.hex());
-            let (status, _) = http(&node, Request::put(&path), data.clone()).await?;
-            ensure!(status.is_success(), "PUT: {status}");
-            let (_, body) = http(&node, Request::get(&path), Bytes::new()).await?;
-            ensure!(body == data, "its own instance cannot read it");
-            let shared = Request::get(format!("/cas/{}", digest.hex()));
-            let (status, _) = http(&node, shared, Bytes::new()).await?;
-            ensure!(status == StatusCode::NOT_FOUND, "GET: {status}");
-            Ok(())
-        })?;
-        fleet.stop(0)?;
-        fleet.ensure_chunked(&[0], &[digest])?;
-        let mut stored = fleet.blobs(&[0])?.remove(0);
-        stored.push(digest);
+            fleet.start_all(&[0])?;
+            single_threaded()?.block_on(async {
+                let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+                let missing = node.find_missing(&stored).await?;
+                ensure!(
+                    missing.len() == stored.len(),
+                    "only {missing:?} are missing"
+                );
+                Ok(())
+            })
+        });
+    }
 
-        fleet.start_all(&[0])?;
-        single_threaded()?.block_on(async {
-            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
-            let missing = node.find_missing(&stored).await?;
-            ensure!(
-                missing.len() == stored.len(),
-                "only {missing:?} are missing"
-            );
-            Ok(())
-        })
-    });
-}
+    #[test]
+    fn chunked_blobs_are_exported_whole_and_chunked_again_by_an_import() {
+        Trial::run("chunked-export", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, low_threshold("here"))?;
+            let (digest, data) = large(1);
+            let client = BlockingClient::of(fleet.node(0))?;
+            client.push("urn:image", client.write(data)?)?;
+            let archive = trial.dir().join("archive").display().to_string();
+            let exported = ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+            says(&exported, "1 refs,")?;
 
-#[test]
-fn chunked_blobs_are_exported_whole_and_chunked_again_by_an_import() {
-    Trial::run("chunked-export", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, low_threshold("here"))?;
-        let (digest, data) = large(1);
-        let client = BlockingClient::of(fleet.node(0))?;
-        client.push("urn:image", client.write(data)?)?;
-        let archive = trial.dir().join("archive").display().to_string();
-        let exported = ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
-        says(&exported, "1 refs,")?;
-
-        let mut far = Fleet::on_loopback(trial, low_threshold("elsewhere"))?;
-        let imported = far.weir(0, &["import", &archive, &far.node(0).client], STEP_LIMIT)?;
-        says(&imported, "1 of 1 refs are set")?;
-        let client = BlockingClient::of(far.node(0))?;
-        ensure!(client.fetch("urn:image")? == digest);
-        client.download(digest)?;
-        drop(client);
-        far.stop(0)?;
-        far.ensure_chunked(&[0], &[digest])
-    });
+            let mut far = Fleet::on_loopback(trial, low_threshold("elsewhere"))?;
+            let imported = far.weir(0, &["import", &archive, &far.node(0).client], STEP_LIMIT)?;
+            says(&imported, "1 of 1 refs are set")?;
+            let client = BlockingClient::of(far.node(0))?;
+            ensure!(client.fetch("urn:image")? == digest);
+            client.download(digest)?;
+            drop(client);
+            far.stop(0)?;
+            far.ensure_chunked(&[0], &[digest])
+        });
+    }
 }

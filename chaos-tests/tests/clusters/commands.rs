@@ -96,91 +96,6 @@ impl<'a> Operator<'a> {
 }
 
 #[test]
-fn a_wrong_start_is_refused_with_what_to_do() {
-    Trial::run("start-wrong", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
-        let node = fleet.make()?;
-        let with = |command: &str, more: &[&str]| {
-            let mut words = fleet.with_config(command, node);
-            words.extend(more.iter().copied().map(String::from));
-            words
-        };
-        let (serve, init) = (with("serve", &[]), with("init", &[]));
-        let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
-        for (words, why) in [
-            (nowhere.to_vec(), "name the file with --config"),
-            (serve.clone(), "run `weir init --secure`"),
-            (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
-            (
-                with("init", &["--setting", "write_quorum=4"]),
-                "write_quorum is 4",
-            ),
-            (
-                with("join", &["--node", "http://127.0.0.1:1"]),
-                "no node responds",
-            ),
-            (
-                ["status", "--node", "127.0.0.1:1"]
-                    .map(String::from)
-                    .to_vec(),
-                "unless listen.admin says otherwise",
-            ),
-            (serve.clone(), "run `weir init --secure`"),
-        ] {
-            fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
-        }
-        fleet.init(node)?;
-        let refused = |fleet: &Fleet, words: &[String], why| {
-            fleet.weir_refused(node, words, why, COMMAND_LIMIT)
-        };
-        refused(&fleet, &init, "start it with `weir serve`")?;
-        fleet.start_node(node)?;
-        let is_active = |status: &Value| row(status, "n1")["state"] == "active";
-        let status = fleet.wait_status(node, "itself active", is_active)?;
-        ensure!(status["weaker"] == json!([]), "it is meant to be one");
-        let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
-        let ask = |node: &str| ["status", "--node", node].map(String::from);
-        refused(&fleet, &ask(client), "not the admin address")?;
-        let bare = ask(admin.trim_start_matches("http://"));
-        fleet.weir(node, &bare, COMMAND_LIMIT)?;
-        refused(&fleet, &serve, "in use by another process")?;
-        let data = fleet.node(node).data();
-        let fsck = ["fsck".to_owned(), data.display().to_string()];
-        refused(&fleet, &fsck, "in use by another process")?;
-        fleet.stop(node)?;
-
-        let check = |more: &[&str]| {
-            let words = [&[&*fsck[0], &*fsck[1]], more].concat();
-            fleet.weir(node, &words, COMMAND_LIMIT)
-        };
-        says(&check(&[])?, "0 damaged")?;
-        let listed: Value = serde_json::from_str(&check(&["--list", "--json"])?)?;
-        ensure!(listed["damaged"] == 0 && listed["blobs"] == json!([]));
-        // A file without the bytes that its name promises.
-        let folder = data.join("blobs/files/ab");
-        fs::create_dir_all(&folder)?;
-        fs::write(
-            folder.join(format!("{}-2097152", "ab".repeat(32))),
-            "no blob",
-        )?;
-        let damaged = check(&[]).expect_err("a blob is damaged");
-        says(&damaged.to_string(), "exit status: 3")?;
-        check(&["--repair"])?;
-        check(&[])?;
-        let nothing = fleet.weir(node, &["fsck", "/nowhere"], COMMAND_LIMIT);
-        says(
-            &nothing.expect_err("no store").to_string(),
-            "exit status: 1",
-        )?;
-
-        let identity = data.join("node.json");
-        let text = fs::read_to_string(&identity)?;
-        fs::write(&identity, text.replace("\"format\": 2", "\"format\": 3"))?;
-        refused(&fleet, &serve, "start it with the weir that wrote it")
-    });
-}
-
-#[test]
 fn a_token_that_cannot_be_read_leaves_a_node_in_its_cluster() {
     Trial::run("join-unread", LIMIT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
@@ -240,134 +155,6 @@ fn a_folder_whose_name_is_no_text_is_refused() {
 }
 
 #[test]
-fn operators_look_before_they_change_and_are_told_what_a_change_does() {
-    Trial::run("operator-looks", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
-        let operator = Operator::of(&fleet);
-        let listed = operator.document(&["node", "list"])?;
-        ensure!(listed[2]["name"] == "n3" && listed[2]["slots"] == 16_384);
-        says(&operator.runs(&["node", "list"])?, "REPAIR")?;
-
-        let plan = operator.document(&["plan", "join", "--zone", "d"])?;
-        let (moved, ideal) = (plan["moved"].as_u64(), plan["ideal"].as_u64());
-        ensure!(moved.is_some() && moved.map(|moved| moved * 10) <= ideal.map(|ideal| ideal * 12));
-        ensure!(plan["copies_after"] == 3, "{plan}");
-        let plan = operator.runs(&["plan", "drain", "n2"])?;
-        says(&plan, "copies of each blob: 3 now, 2 then")?;
-        says(&operator.runs(&["plan"])?, "nothing moves")?;
-        operator.refuses(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
-        let too_many = ["plan", "settings", "replicas=99"];
-        operator.refuses(&too_many, "expected a number from 1 to 9")?;
-
-        let change = ["settings", "set", "lease=1h", "repair.rate=20MiB"];
-        says(&operator.runs(&change)?, "lease: 3h -> 1h")?;
-        let settings = operator.document(&["settings"])?;
-        ensure!(settings["repair.rate"] == "20MiB", "{settings}");
-        says(
-            &operator.runs(&["settings"])?,
-            "repair.rate             20MiB",
-        )?;
-        operator.refuses(&["settings", "set", "zonk=1"], "expected one of")?;
-
-        let scrub = operator.document(&["scrub", "n1"])?;
-        ensure!(scrub[0]["name"] == "n1" && scrub.as_array().map(Vec::len) == Some(1));
-        // A note on standard error comes first, and the fleet keeps both streams in one log.
-        let begun = operator.runs(&["scrub", "--now", "--json"])?;
-        let document = &begun[begun.find('[').context("no document")?..];
-        ensure!(serde_json::from_str::<Value>(document)?[2]["name"] == "n3");
-
-        let (code, page) = fleet.get(0, "/metrics")?;
-        ensure!(code == 200);
-        says(&page, "\nweir_epoch 1\n")?;
-        says(&page, "weir_members{state=\"active\"} 3")?;
-        ensure!(fleet.get(0, "/readyz")?.0 == 200);
-
-        // Every node says the same of a cluster that is whole.
-        fleet.wait_settled()?;
-        for at in 0..3 {
-            let fleet = &fleet;
-            let status = Operator { fleet, at }.document(&["status"])?;
-            ensure!(status["epoch"] == 1 && status["under_replicated"] == 0);
-            ensure!(status["weaker"] == json!([]), "{status}");
-            for key in ["name", "id", "zone", "state", "role", "blobs", "bytes"] {
-                ensure!(status["nodes"][0].get(key).is_some(), "{key}");
-            }
-        }
-        // Without a node it says what is weaker, and a leader is found.
-        fleet.stop(0)?;
-        let status = fleet.wait_status(1, "n1 down and another leader", |status| {
-            let leader = &status["leader"];
-            row(status, "n1")["state"] == "down" && !leader.is_null() && leader != "n1"
-        })?;
-        ensure!(status["under_replicated"] == 16_384, "{status}");
-        says(&status["weaker"][0].to_string(), "n1 is down")
-    });
-}
-
-#[test]
-fn members_leave_only_by_the_way_that_loses_nothing() {
-    Trial::run("operator-removes", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
-        let double = fleet.make()?;
-        let operator = Operator::of(&fleet);
-        let drain_first = "drain it first: weir node drain n2 --wait";
-        operator.refuses(&["node", "remove", "n2"], drain_first)?;
-        let alive = "n2 is running; drain it";
-        operator.refuses(&["node", "remove", "--dead", "n2"], alive)?;
-        operator.refuses(&["node", "drain", "zonk"], "there are n1, n2, n3")?;
-
-        // A name that a living node has stays its own, a node that the others could not
-        // connect to is refused as well, and nothing is left behind.
-        for (setting, why) in [
-            (
-                "node.name=n2",
-                "the name \"n2\" is taken by a node that is running",
-            ),
-            ("advertise.peer=127.0.0.1:1", "\"127.0.0.1:1\""),
-        ] {
-            let join = fleet.with_config("join", double);
-            let mut join: Vec<&str> = join.iter().map(String::as_str).collect();
-            join.extend(["--set", setting]);
-            operator.refuses(&join, why)?;
-            let serve = fleet.with_config("serve", double);
-            fleet.weir_refused(double, &serve, "run `weir init --secure`", COMMAND_LIMIT)?;
-        }
-
-        // Once that node is dead, a new one on an empty directory takes its place.
-        let before = row(&fleet.status(0)?, "n2")["id"].clone();
-        fleet.stop(1)?;
-        let operator = Operator::of(&fleet);
-        operator.refuses(&["node", "remove", "n2"], "does not respond")?;
-        fleet.replace(1)?;
-        let after = fleet.wait_status(0, "another n2", |status| {
-            let row = row(status, "n2");
-            row["state"] == "active" && row["id"] != before
-        })?;
-        ensure!(after["nodes"].as_array().map(Vec::len) == Some(3));
-        fleet.wait_status(0, "all copies", |status| status["under_replicated"] == 0)?;
-
-        // A dead one is removed where the others have what it had.
-        fleet.stop(1)?;
-        let said = fleet.wait_status(0, "what n2 weakens", |status| {
-            let promises = status["promises"].as_array().cloned().unwrap_or_default();
-            let down = |entry: &Value| entry["until"] == "n2 responds or is removed";
-            promises.iter().any(down)
-        })?;
-        ensure!(row(&said, "n2")["state"] == "down", "{said}");
-        let operator = Operator::of(&fleet);
-        let removed = operator.runs(&["node", "remove", "--dead", "n2"])?;
-        says(&removed, "n2 was removed")?;
-        let status = fleet.wait_status(0, "no n2", |status| row(status, "n2").is_null())?;
-        ensure!(status["nodes"].as_array().map(Vec::len) == Some(2));
-        ensure!(
-            status["weaker"] != json!([]),
-            "two nodes are not three copies"
-        );
-        Ok(())
-    });
-}
-
-#[test]
 fn a_drained_node_leaves_and_nothing_is_lost() {
     const BLOBS: u64 = 200;
     Trial::run("operator-drains", LIMIT, |trial| {
@@ -419,24 +206,6 @@ fn founded(trial: &Trial) -> Result<Fleet> {
     Ok(fleet)
 }
 
-#[test]
-fn the_first_upload_waits_until_the_node_can_take_it() {
-    Trial::run("first-upload", LIMIT, |trial| {
-        let mut fleet = founded(trial)?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        let address = fleet.node(0).client.trim_start_matches("http://");
-        // More often than other waits look: the first moment is what counts.
-        while TcpStream::connect(address).is_err() {
-            thread::sleep(Duration::from_millis(2));
-        }
-        client.upload(sample(1, 1_000))?;
-        // `systemctl reload` does that, whether or not there is something to read again.
-        fleet.reload(0)?;
-        fleet.wait_serving(0)?;
-        fleet.insist_running(0)
-    });
-}
-
 /// A client that never finishes holds no node up for longer than that.
 #[test]
 fn a_node_with_uploads_under_way_stops_in_time() {
@@ -469,4 +238,241 @@ fn a_node_with_uploads_under_way_stops_in_time() {
         drop(begun);
         Ok(())
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_wrong_start_is_refused_with_what_to_do() {
+        Trial::run("start-wrong", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
+            let node = fleet.make()?;
+            let with = |command: &str, more: &[&str]| {
+                let mut words = fleet.with_config(command, node);
+                words.extend(more.iter().copied().map(String::from));
+                words
+            };
+            let (serve, init) = (with("serve", &[]), with("init", &[]));
+            let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
+            for (words, why) in [
+                (nowhere.to_vec(), "name the file with --config"),
+                (serve.clone(), "run `weir init --secure`"),
+                (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
+                (
+                    with("init", &["--setting", "write_quorum=4"]),
+                    "write_quorum is 4",
+                ),
+                (
+                    with("join", &["--node", "http://127.0.0.1:1"]),
+                    "no node responds",
+                ),
+                (
+                    ["status", "--node", "127.0.0.1:1"]
+                        .map(String::from)
+                        .to_vec(),
+                    "unless listen.admin says otherwise",
+                ),
+                (serve.clone(), "run `weir init --secure`"),
+            ] {
+                fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
+            }
+            fleet.init(node)?;
+            let refused = |fleet: &Fleet, words: &[String], why| {
+                fleet.weir_refused(node, words, why, COMMAND_LIMIT)
+            };
+            refused(&fleet, &init, "start it with `weir serve`")?;
+            fleet.start_node(node)?;
+            let is_active = |status: &Value| row(status, "n1")["state"] == "active";
+            let status = fleet.wait_status(node, "itself active", is_active)?;
+            ensure!(status["weaker"] == json!([]), "it is meant to be one");
+            let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
+            let ask = |node: &str| ["status", "--node", node].map(String::from);
+            refused(&fleet, &ask(client), "not the admin address")?;
+            let bare = ask(admin.trim_start_matches("http://"));
+            fleet.weir(node, &bare, COMMAND_LIMIT)?;
+            refused(&fleet, &serve, "in use by another process")?;
+            let data = fleet.node(node).data();
+            let fsck = ["fsck".to_owned(), data.display().to_string()];
+            refused(&fleet, &fsck, "in use by another process")?;
+            fleet.stop(node)?;
+
+            let check = |more: &[&str]| {
+                let words = [&[&*fsck[0], &*fsck[1]], more].concat();
+                fleet.weir(node, &words, COMMAND_LIMIT)
+            };
+            says(&check(&[])?, "0 damaged")?;
+            let listed: Value = serde_json::from_str(&check(&["--list", "--json"])?)?;
+            ensure!(listed["damaged"] == 0 && listed["blobs"] == json!([]));
+            // A file without the bytes that its name promises.
+            let folder = data.join("blobs/files/ab");
+            fs::create_dir_all(&folder)?;
+            fs::write(
+                folder.join(format!("{}-2097152", "ab".repeat(32))),
+                "no blob",
+            )?;
+            let damaged = check(&[]).expect_err("a blob is damaged");
+            says(&damaged.to_string(), "exit status: 3")?;
+            check(&["--repair"])?;
+            check(&[])?;
+            let nothing = fleet.weir(node, &["fsck", "/nowhere"], COMMAND_LIMIT);
+            says(
+                &nothing.expect_err("no store").to_string(),
+                "exit status: 1",
+            )?;
+
+            let identity = data.join("node.json");
+            let text = fs::read_to_string(&identity)?;
+            fs::write(&identity, text.replace("\"format\": 2", "\"format\": 3"))?;
+            refused(&fleet, &serve, "start it with the weir that wrote it")
+        });
+    }
+
+    #[test]
+    fn operators_look_before_they_change_and_are_told_what_a_change_does() {
+        Trial::run("operator-looks", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
+            let operator = Operator::of(&fleet);
+            let listed = operator.document(&["node", "list"])?;
+            ensure!(listed[2]["name"] == "n3" && listed[2]["slots"] == 16_384);
+            says(&operator.runs(&["node", "list"])?, "REPAIR")?;
+
+            let plan = operator.document(&["plan", "join", "--zone", "d"])?;
+            let (moved, ideal) = (plan["moved"].as_u64(), plan["ideal"].as_u64());
+            ensure!(
+                moved.is_some() && moved.map(|moved| moved * 10) <= ideal.map(|ideal| ideal * 12)
+            );
+            ensure!(plan["copies_after"] == 3, "{plan}");
+            let plan = operator.runs(&["plan", "drain", "n2"])?;
+            says(&plan, "copies of each blob: 3 now, 2 then")?;
+            says(&operator.runs(&["plan"])?, "nothing moves")?;
+            operator.refuses(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
+            let too_many = ["plan", "settings", "replicas=99"];
+            operator.refuses(&too_many, "expected a number from 1 to 9")?;
+
+            let change = ["settings", "set", "lease=1h", "repair.rate=20MiB"];
+            says(&operator.runs(&change)?, "lease: 3h -> 1h")?;
+            let settings = operator.document(&["settings"])?;
+            ensure!(settings["repair.rate"] == "20MiB", "{settings}");
+            says(
+                &operator.runs(&["settings"])?,
+                "repair.rate             20MiB",
+            )?;
+            operator.refuses(&["settings", "set", "zonk=1"], "expected one of")?;
+
+            let scrub = operator.document(&["scrub", "n1"])?;
+            ensure!(scrub[0]["name"] == "n1" && scrub.as_array().map(Vec::len) == Some(1));
+            // A note on standard error comes first, and the fleet keeps both streams in one log.
+            let begun = operator.runs(&["scrub", "--now", "--json"])?;
+            let document = &begun[begun.find('[').context("no document")?..];
+            ensure!(serde_json::from_str::<Value>(document)?[2]["name"] == "n3");
+
+            let (code, page) = fleet.get(0, "/metrics")?;
+            ensure!(code == 200);
+            says(&page, "\nweir_epoch 1\n")?;
+            says(&page, "weir_members{state=\"active\"} 3")?;
+            ensure!(fleet.get(0, "/readyz")?.0 == 200);
+
+            // Every node says the same of a cluster that is whole.
+            fleet.wait_settled()?;
+            for at in 0..3 {
+                let fleet = &fleet;
+                let status = Operator { fleet, at }.document(&["status"])?;
+                ensure!(status["epoch"] == 1 && status["under_replicated"] == 0);
+                ensure!(status["weaker"] == json!([]), "{status}");
+                for key in ["name", "id", "zone", "state", "role", "blobs", "bytes"] {
+                    ensure!(status["nodes"][0].get(key).is_some(), "{key}");
+                }
+            }
+            // Without a node it says what is weaker, and a leader is found.
+            fleet.stop(0)?;
+            let status = fleet.wait_status(1, "n1 down and another leader", |status| {
+                let leader = &status["leader"];
+                row(status, "n1")["state"] == "down" && !leader.is_null() && leader != "n1"
+            })?;
+            ensure!(status["under_replicated"] == 16_384, "{status}");
+            says(&status["weaker"][0].to_string(), "n1 is down")
+        });
+    }
+
+    #[test]
+    fn members_leave_only_by_the_way_that_loses_nothing() {
+        Trial::run("operator-removes", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
+            let double = fleet.make()?;
+            let operator = Operator::of(&fleet);
+            let drain_first = "drain it first: weir node drain n2 --wait";
+            operator.refuses(&["node", "remove", "n2"], drain_first)?;
+            let alive = "n2 is running; drain it";
+            operator.refuses(&["node", "remove", "--dead", "n2"], alive)?;
+            operator.refuses(&["node", "drain", "zonk"], "there are n1, n2, n3")?;
+
+            // A name that a living node has stays its own, a node that the others could not
+            // connect to is refused as well, and nothing is left behind.
+            for (setting, why) in [
+                (
+                    "node.name=n2",
+                    "the name \"n2\" is taken by a node that is running",
+                ),
+                ("advertise.peer=127.0.0.1:1", "\"127.0.0.1:1\""),
+            ] {
+                let join = fleet.with_config("join", double);
+                let mut join: Vec<&str> = join.iter().map(String::as_str).collect();
+                join.extend(["--set", setting]);
+                operator.refuses(&join, why)?;
+                let serve = fleet.with_config("serve", double);
+                fleet.weir_refused(double, &serve, "run `weir init --secure`", COMMAND_LIMIT)?;
+            }
+
+            // Once that node is dead, a new one on an empty directory takes its place.
+            let before = row(&fleet.status(0)?, "n2")["id"].clone();
+            fleet.stop(1)?;
+            let operator = Operator::of(&fleet);
+            operator.refuses(&["node", "remove", "n2"], "does not respond")?;
+            fleet.replace(1)?;
+            let after = fleet.wait_status(0, "another n2", |status| {
+                let row = row(status, "n2");
+                row["state"] == "active" && row["id"] != before
+            })?;
+            ensure!(after["nodes"].as_array().map(Vec::len) == Some(3));
+            fleet.wait_status(0, "all copies", |status| status["under_replicated"] == 0)?;
+
+            // A dead one is removed where the others have what it had.
+            fleet.stop(1)?;
+            let said = fleet.wait_status(0, "what n2 weakens", |status| {
+                let promises = status["promises"].as_array().cloned().unwrap_or_default();
+                let down = |entry: &Value| entry["until"] == "n2 responds or is removed";
+                promises.iter().any(down)
+            })?;
+            ensure!(row(&said, "n2")["state"] == "down", "{said}");
+            let operator = Operator::of(&fleet);
+            let removed = operator.runs(&["node", "remove", "--dead", "n2"])?;
+            says(&removed, "n2 was removed")?;
+            let status = fleet.wait_status(0, "no n2", |status| row(status, "n2").is_null())?;
+            ensure!(status["nodes"].as_array().map(Vec::len) == Some(2));
+            ensure!(
+                status["weaker"] != json!([]),
+                "two nodes are not three copies"
+            );
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn the_first_upload_waits_until_the_node_can_take_it() {
+        Trial::run("first-upload", LIMIT, |trial| {
+            let mut fleet = founded(trial)?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let address = fleet.node(0).client.trim_start_matches("http://");
+            // More often than other waits look: the first moment is what counts.
+            while TcpStream::connect(address).is_err() {
+                thread::sleep(Duration::from_millis(2));
+            }
+            client.upload(sample(1, 1_000))?;
+            // `systemctl reload` does that, whether or not there is something to read again.
+            fleet.reload(0)?;
+            fleet.wait_serving(0)?;
+            fleet.insist_running(0)
+        });
+    }
 }

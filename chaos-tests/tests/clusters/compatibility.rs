@@ -16,37 +16,41 @@ const LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
 /// Environment variable with the name of a list to record, from the program under test.
 const RECORD_VARIABLE: &str = "WEIR_RECORD_SURFACE";
 
-#[test]
-fn nothing_that_was_released_has_disappeared() {
-    Trial::run("compatibility", LIMIT, |trial| {
-        let folder = program::workspace().join("chaos-tests/released");
-        let mut present = surface::collect(trial)?;
-        if let Ok(name) = env::var(RECORD_VARIABLE) {
-            let file = folder.join(format!("{name}.txt"));
-            ensure!(!file.exists(), "{} is recorded already", file.display());
-            let lines: Vec<_> = present.into_iter().collect();
-            return Ok(fs::write(file, lines.join("\n") + "\n")?);
-        }
-        let version = env!("CARGO_PKG_VERSION");
-        ensure!(
-            folder.join(format!("{version}.txt")).exists(),
-            "this version has no list: run this test with {RECORD_VARIABLE}={version}, and commit it"
-        );
-        present.extend(surface::conditional_metrics()?);
-        let mut missing = Vec::new();
-        for entry in fs::read_dir(&folder)? {
-            let entry = entry?;
-            for line in fs::read_to_string(entry.path())?.lines() {
-                if !present.contains(line) && !surface::is_hidden(trial, line)? {
-                    missing.push(format!("{}: {line}", entry.file_name().display()));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn nothing_that_was_released_has_disappeared() {
+        Trial::run("compatibility", LIMIT, |trial| {
+            let folder = program::workspace().join("chaos-tests/released");
+            let mut present = surface::collect(trial)?;
+            if let Ok(name) = env::var(RECORD_VARIABLE) {
+                let file = folder.join(format!("{name}.txt"));
+                ensure!(!file.exists(), "{} is recorded already", file.display());
+                let lines: Vec<_> = present.into_iter().collect();
+                return Ok(fs::write(file, lines.join("\n") + "\n")?);
+            }
+            let version = env!("CARGO_PKG_VERSION");
+            ensure!(
+                folder.join(format!("{version}.txt")).exists(),
+                "this version has no list: run this test with {RECORD_VARIABLE}={version}, and commit it"
+            );
+            present.extend(surface::conditional_metrics()?);
+            let mut missing = Vec::new();
+            for entry in fs::read_dir(&folder)? {
+                let entry = entry?;
+                for line in fs::read_to_string(entry.path())?.lines() {
+                    if !present.contains(line) && !surface::is_hidden(trial, line)? {
+                        missing.push(format!("{}: {line}", entry.file_name().display()));
+                    }
                 }
             }
-        }
-        ensure!(
-            missing.is_empty(),
-            "released, and gone:\n{}",
-            missing.join("\n")
-        );
-        Ok(())
-    });
+            ensure!(
+                missing.is_empty(),
+                "released, and gone:\n{}",
+                missing.join("\n")
+            );
+            Ok(())
+        });
+    }
 }

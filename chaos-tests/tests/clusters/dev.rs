@@ -16,45 +16,49 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// its pushes are acknowledged: bounds for a hang, not expectations.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// SIGTERM to `weir dev` ends its nodes too, by themselves.
-#[test]
-fn sigterm_leaves_no_process_behind() {
-    Trial::run("dev-stop", LIMIT, |trial| {
-        let mut cluster = DevCluster::start(trial)?;
-        let nodes: Vec<u32> = cluster.nodes().iter().map(|node| node.pid).collect();
-        ensure!(
-            nodes.iter().all(|pid| is_running(*pid)),
-            "dev.json names dead processes"
-        );
-        cluster.stop()?;
-        ensure!(
-            !nodes.iter().any(|pid| is_running(*pid)),
-            "a node runs on without weir dev"
-        );
-        Ok(())
-    });
-}
+mod slow {
+    use super::*;
 
-/// A node that dies is reported by name, and the others go on.
-#[test]
-fn a_node_that_dies_is_reported() {
-    Trial::run("dev-death", LIMIT, |trial| {
-        let mut cluster = DevCluster::start(trial)?;
-        let name = cluster.nodes()[1].name.clone();
-        cluster.kill(1)?;
-        let dev = cluster.dev()?;
-        until(
-            format!("weir dev to report that {name} died"),
-            STEP_LIMIT,
-            || {
-                dev.still_runs()?;
-                let report = format!("{name} exited by signal 9");
-                Ok(dev.output().contains(&report).then_some(()))
-            },
-        )?;
-        let urls = cluster.urls();
-        let load = Load::push_each_once(urls[..1].to_vec(), 5001)?;
-        load.reach_pushes(5, STEP_LIMIT)?;
-        promises::check(&load.finish()?, &urls[2])
-    });
+    /// SIGTERM to `weir dev` ends its nodes too, by themselves.
+    #[test]
+    fn sigterm_leaves_no_process_behind() {
+        Trial::run("dev-stop", LIMIT, |trial| {
+            let mut cluster = DevCluster::start(trial)?;
+            let nodes: Vec<u32> = cluster.nodes().iter().map(|node| node.pid).collect();
+            ensure!(
+                nodes.iter().all(|pid| is_running(*pid)),
+                "dev.json names dead processes"
+            );
+            cluster.stop()?;
+            ensure!(
+                !nodes.iter().any(|pid| is_running(*pid)),
+                "a node runs on without weir dev"
+            );
+            Ok(())
+        });
+    }
+
+    /// A node that dies is reported by name, and the others go on.
+    #[test]
+    fn a_node_that_dies_is_reported() {
+        Trial::run("dev-death", LIMIT, |trial| {
+            let mut cluster = DevCluster::start(trial)?;
+            let name = cluster.nodes()[1].name.clone();
+            cluster.kill(1)?;
+            let dev = cluster.dev()?;
+            until(
+                format!("weir dev to report that {name} died"),
+                STEP_LIMIT,
+                || {
+                    dev.still_runs()?;
+                    let report = format!("{name} exited by signal 9");
+                    Ok(dev.output().contains(&report).then_some(()))
+                },
+            )?;
+            let urls = cluster.urls();
+            let load = Load::push_each_once(urls[..1].to_vec(), 5001)?;
+            load.reach_pushes(5, STEP_LIMIT)?;
+            promises::check(&load.finish()?, &urls[2])
+        });
+    }
 }

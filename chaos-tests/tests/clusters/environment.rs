@@ -60,78 +60,83 @@ fn restart_after(fleet: &mut Fleet, prepare: &str) -> Result<Process> {
     Ok(node)
 }
 
-#[test]
-fn a_node_serves_and_stops_while_its_standard_error_is_full() {
-    Trial::run("blocked-log", LIMIT, |trial| {
-        let mut fleet = one_node(trial)?;
-        let fifo = trial.dir().join("stderr");
-        mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
-        let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let mut pipe = File::from(rustix::fs::open(&fifo, flags, Mode::empty())?);
-        while pipe.write(b"\n").is_ok() {}
-        let mut node = restart_after(&mut fleet, "exec 2>stderr")?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        client.read(client.upload(sample(1, 1_000))?)?;
-        node.signal(Signal::TERM)?;
-        ensure!(node.wait(STEP_LIMIT)?.success());
-        Ok(())
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn idle_clients_leave_open_files_for_the_admin_port_and_for_uploads() {
-    Trial::run("few-open-files", LIMIT, |trial| {
-        let mut fleet = one_node(trial)?;
-        let node = restart_after(&mut fleet, "ulimit -n 256")?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        client.upload(sample(1, 1_000))?;
-        let address = fleet.node(0).client.trim_start_matches("http://");
-        let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(address)).collect();
-        ensure!(idle.iter().all(Result::is_ok));
-        until("connections to be refused", STEP_LIMIT, || {
-            let (_, metrics) = fleet.get(0, "/metrics")?;
-            let counts = |line: &str| line.contains("refused_connections_total{port=\"client\"}");
-            let refused = metrics.lines().find(|line| counts(line));
-            Ok((!refused.context("no such metric")?.ends_with(" 0")).then_some(()))
-        })?;
-        client.upload(sample(2, 2 << 20))?;
-        let log = node.output();
-        ensure!(log.contains("the limit of 256 open files"), "{log}");
-        ensure!(!log.contains("Too many open files"), "{log}");
-        Ok(())
-    });
-}
-
-#[test]
-fn fsck_reports_a_missing_segment_and_a_damaged_raft_journal() {
-    Trial::run("fsck-missing", LIMIT, |trial| {
-        let mut fleet = one_node(trial)?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        client.push("urn:kept", client.upload(sample(1, 1_000))?)?;
-        drop(client);
-        fleet.stop(0)?;
-        let data = fleet.node(0).data();
-        let fsck = |options: &[&str], code: i32, says: &str| -> Result<()> {
-            let data = data.display().to_string();
-            let words = [&["fsck", &data], options].concat();
-            let (status, text) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
-            let is_right = status.code() == Some(code) && text.contains(says);
-            ensure!(is_right, "{words:?}: {status}: {text}");
+    #[test]
+    fn a_node_serves_and_stops_while_its_standard_error_is_full() {
+        Trial::run("blocked-log", LIMIT, |trial| {
+            let mut fleet = one_node(trial)?;
+            let fifo = trial.dir().join("stderr");
+            mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
+            let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let mut pipe = File::from(rustix::fs::open(&fifo, flags, Mode::empty())?);
+            while pipe.write(b"\n").is_ok() {}
+            let mut node = restart_after(&mut fleet, "exec 2>stderr")?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            client.read(client.upload(sample(1, 1_000))?)?;
+            node.signal(Signal::TERM)?;
+            ensure!(node.wait(STEP_LIMIT)?.success());
             Ok(())
-        };
-        fsck(&[], 0, "0 damaged")?;
-        fs::remove_file(data.join("blobs/segments/00000001"))?;
-        fsck(&[], 3, "segments/00000001 is missing")?;
-        fsck(&["--repair"], 0, "1 damaged")?;
-        fsck(&[], 0, "0 damaged")?;
+        });
+    }
 
-        let journal = data.join("raft/log/0000000000000001.segment");
-        let file = File::options().write(true).open(&journal)?;
-        file.write_all_at(&[0xff; 16], 48)?;
-        let damaged = fs::read(&journal)?;
-        fsck(&[], 3, "Raft journal")?;
-        fsck(&["--repair"], 3, "Raft journal")?;
-        ensure!(fs::read(&journal)? == damaged, "the journal was changed");
-        Ok(())
-    });
+    #[test]
+    fn idle_clients_leave_open_files_for_the_admin_port_and_for_uploads() {
+        Trial::run("few-open-files", LIMIT, |trial| {
+            let mut fleet = one_node(trial)?;
+            let node = restart_after(&mut fleet, "ulimit -n 256")?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            client.upload(sample(1, 1_000))?;
+            let address = fleet.node(0).client.trim_start_matches("http://");
+            let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(address)).collect();
+            ensure!(idle.iter().all(Result::is_ok));
+            until("connections to be refused", STEP_LIMIT, || {
+                let (_, metrics) = fleet.get(0, "/metrics")?;
+                let counts =
+                    |line: &str| line.contains("refused_connections_total{port=\"client\"}");
+                let refused = metrics.lines().find(|line| counts(line));
+                Ok((!refused.context("no such metric")?.ends_with(" 0")).then_some(()))
+            })?;
+            client.upload(sample(2, 2 << 20))?;
+            let log = node.output();
+            ensure!(log.contains("the limit of 256 open files"), "{log}");
+            ensure!(!log.contains("Too many open files"), "{log}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn fsck_reports_a_missing_segment_and_a_damaged_raft_journal() {
+        Trial::run("fsck-missing", LIMIT, |trial| {
+            let mut fleet = one_node(trial)?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            client.push("urn:kept", client.upload(sample(1, 1_000))?)?;
+            drop(client);
+            fleet.stop(0)?;
+            let data = fleet.node(0).data();
+            let fsck = |options: &[&str], code: i32, says: &str| -> Result<()> {
+                let data = data.display().to_string();
+                let words = [&["fsck", &data], options].concat();
+                let (status, text) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
+                let is_right = status.code() == Some(code) && text.contains(says);
+                ensure!(is_right, "{words:?}: {status}: {text}");
+                Ok(())
+            };
+            fsck(&[], 0, "0 damaged")?;
+            fs::remove_file(data.join("blobs/segments/00000001"))?;
+            fsck(&[], 3, "segments/00000001 is missing")?;
+            fsck(&["--repair"], 0, "1 damaged")?;
+            fsck(&[], 0, "0 damaged")?;
+
+            let journal = data.join("raft/log/0000000000000001.segment");
+            let file = File::options().write(true).open(&journal)?;
+            file.write_all_at(&[0xff; 16], 48)?;
+            let damaged = fs::read(&journal)?;
+            fsck(&[], 3, "Raft journal")?;
+            fsck(&["--repair"], 3, "Raft journal")?;
+            ensure!(fs::read(&journal)? == damaged, "the journal was changed");
+            Ok(())
+        });
+    }
 }

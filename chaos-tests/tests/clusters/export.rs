@@ -83,133 +83,137 @@ fn push(fleet: &Fleet, instance: &str, function: DigestFunction, len: usize) -> 
     })
 }
 
-#[test]
-fn an_export_that_was_cut_off_can_be_used_and_continued() {
-    Trial::run("export-cut-off", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        client.push("urn:a", client.upload(sample(1, 100))?)?;
-        let dir = trial.dir().join("archive");
-        let archive = dir.display().to_string();
-        // With this in its way, no export comes to its end.
-        fs::create_dir_all(dir.join("refs.part"))?;
-        for _ in 0..2 {
-            ensure!(ask(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
-            let list = dir.join("refs.jsonl");
-            ensure!(list.exists(), "no refs are listed");
-            fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
-            let said = import(&fleet, &archive)?;
-            ensure!(said["refs"] == 1 && said["refs_set"] == 1, "{said}");
-        }
-        Ok(())
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn blobs_of_an_isolated_instance_are_imported_there_alone() {
-    Trial::run("export-isolated", LIMIT, |trial| {
-        let far = Fleet::on_loopback(trial, elsewhere())?;
-        let rules = trial.dir().join("access.toml");
-        fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
-        ask(&far, 0, &["access", "set", &rules.display().to_string()])?;
-        let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        push(&fleet, "", DigestFunction::Sha256, 100)?;
-        push(&fleet, "secret", DigestFunction::Sha256, 200)?;
-        ask(&fleet, 0, &["ref", "pin", "urn:100"])?;
-        let archive = trial.dir().join("archive").display().to_string();
-        ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+    #[test]
+    fn an_export_that_was_cut_off_can_be_used_and_continued() {
+        Trial::run("export-cut-off", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            client.push("urn:a", client.upload(sample(1, 100))?)?;
+            let dir = trial.dir().join("archive");
+            let archive = dir.display().to_string();
+            // With this in its way, no export comes to its end.
+            fs::create_dir_all(dir.join("refs.part"))?;
+            for _ in 0..2 {
+                ensure!(ask(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
+                let list = dir.join("refs.jsonl");
+                ensure!(list.exists(), "no refs are listed");
+                fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
+                let said = import(&fleet, &archive)?;
+                ensure!(said["refs"] == 1 && said["refs_set"] == 1, "{said}");
+            }
+            Ok(())
+        });
+    }
 
-        let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
-        fs::rename(&blobs, &away)?;
-        ensure!(import(&far, &archive).is_err(), "no ref can be set");
-        fs::rename(away, blobs)?;
+    #[test]
+    fn blobs_of_an_isolated_instance_are_imported_there_alone() {
+        Trial::run("export-isolated", LIMIT, |trial| {
+            let far = Fleet::on_loopback(trial, elsewhere())?;
+            let rules = trial.dir().join("access.toml");
+            fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
+            ask(&far, 0, &["access", "set", &rules.display().to_string()])?;
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            push(&fleet, "", DigestFunction::Sha256, 100)?;
+            push(&fleet, "secret", DigestFunction::Sha256, 200)?;
+            ask(&fleet, 0, &["ref", "pin", "urn:100"])?;
+            let archive = trial.dir().join("archive").display().to_string();
+            ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
 
-        let said = import(&far, &archive)?;
-        ensure!(said["refs"] == 2 && said["refs_set"] == 2, "{said}");
-        ensure!(said["pins_dropped"] == 1, "{said}");
-        let shared = BlockingClient::of(far.node(0))?;
-        shared.read(Digest::of(&sample(1, 100)))?;
-        ensure!(shared.read(Digest::of(&sample(1, 200))).is_err());
-        Ok(())
-    });
-}
+            let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
+            fs::rename(&blobs, &away)?;
+            ensure!(import(&far, &archive).is_err(), "no ref can be set");
+            fs::rename(away, blobs)?;
 
-#[test]
-fn refs_of_both_digest_functions_are_copied() {
-    Trial::run("export-functions", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        // The small ones are imported in batches, the large ones as streams.
-        for (function, len) in DigestFunction::ALL.into_iter().zip([100, 200]) {
-            push(&fleet, "", function, len)?;
-            push(&fleet, "", function, len + (1 << 20))?;
-        }
-        let archive = trial.dir().join("archive").display().to_string();
-        ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
-        let far = Fleet::on_loopback(trial, elsewhere())?;
-        let said = import(&far, &archive)?;
-        ensure!(said["refs"] == 4 && said["refs_set"] == 4, "{said}");
-        Ok(())
-    });
-}
+            let said = import(&far, &archive)?;
+            ensure!(said["refs"] == 2 && said["refs_set"] == 2, "{said}");
+            ensure!(said["pins_dropped"] == 1, "{said}");
+            let shared = BlockingClient::of(far.node(0))?;
+            shared.read(Digest::of(&sample(1, 100)))?;
+            ensure!(shared.read(Digest::of(&sample(1, 200))).is_err());
+            Ok(())
+        });
+    }
 
-#[test]
-fn a_repeated_export_replaces_a_damaged_file() {
-    Trial::run("export-damaged", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        push(&fleet, "", DigestFunction::Sha256, 100)?;
-        let archive = trial.dir().join("archive").display().to_string();
-        let export = ["ref", "export", &archive, "urn:*"];
-        ask(&fleet, 0, &export)?;
-        let hash = Digest::of(&sample(1, 100)).hex();
-        let file = format!("{archive}/cas/objects/{}/{}", &hash[..2], &hash[2..]);
-        fs::write(&file, sample(2, 100))?;
-        ask(&fleet, 0, &export)?;
-        ensure!(fs::read(&file)? == sample(1, 100), "it is still damaged");
-        Ok(())
-    });
-}
+    #[test]
+    fn refs_of_both_digest_functions_are_copied() {
+        Trial::run("export-functions", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            // The small ones are imported in batches, the large ones as streams.
+            for (function, len) in DigestFunction::ALL.into_iter().zip([100, 200]) {
+                push(&fleet, "", function, len)?;
+                push(&fleet, "", function, len + (1 << 20))?;
+            }
+            let archive = trial.dir().join("archive").display().to_string();
+            ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+            let far = Fleet::on_loopback(trial, elsewhere())?;
+            let said = import(&far, &archive)?;
+            ensure!(said["refs"] == 4 && said["refs_set"] == 4, "{said}");
+            Ok(())
+        });
+    }
 
-#[test]
-fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
-    Trial::run("export-incomplete", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        let file = sample(1, 100);
-        let files = reapi::Directory {
-            files: vec![reapi::FileNode {
-                name: "a".into(),
-                digest: Some(Digest::of(&file).to_wire()),
+    #[test]
+    fn a_repeated_export_replaces_a_damaged_file() {
+        Trial::run("export-damaged", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            push(&fleet, "", DigestFunction::Sha256, 100)?;
+            let archive = trial.dir().join("archive").display().to_string();
+            let export = ["ref", "export", &archive, "urn:*"];
+            ask(&fleet, 0, &export)?;
+            let hash = Digest::of(&sample(1, 100)).hex();
+            let file = format!("{archive}/cas/objects/{}/{}", &hash[..2], &hash[2..]);
+            fs::write(&file, sample(2, 100))?;
+            ask(&fleet, 0, &export)?;
+            ensure!(fs::read(&file)? == sample(1, 100), "it is still damaged");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
+        Trial::run("export-incomplete", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let file = sample(1, 100);
+            let files = reapi::Directory {
+                files: vec![reapi::FileNode {
+                    name: "a".into(),
+                    digest: Some(Digest::of(&file).to_wire()),
+                    ..Default::default()
+                }],
                 ..Default::default()
-            }],
-            ..Default::default()
-        };
-        let files = client.upload(files.encode_to_vec().into())?;
-        let artifact = Artifact {
-            files: Some(files.to_wire()),
-            low_diversity_meta: Some(client.upload(sample(2, 10))?.to_wire()),
-            // BuildStream names build trees that it does not have.
-            buildtree: Some(Digest::of(b"a build tree").to_wire()),
-            ..Artifact::default()
-        };
-        let artifact = client.upload(artifact.encode_to_vec().into())?;
-        let uri = format!("{}project/app/0a1b", artifact_name::PREFIX);
-        client.push_with_trees(&uri, artifact, &[files])?;
-        let archive = trial.dir().join("archive").display().to_string();
-        let export = ["ref", "export", &archive, "urn:*"];
-        refused(&fleet, 0, &export, &Digest::of(&file).hex())?;
-        let listed = fs::read_to_string(format!("{archive}/refs.jsonl"))?;
-        ensure!(listed.is_empty(), "{listed}");
-        for command in ["pin", "verify"] {
-            refused(&fleet, 0, &["ref", command, &uri], &Digest::of(&file).hex())?;
-        }
+            };
+            let files = client.upload(files.encode_to_vec().into())?;
+            let artifact = Artifact {
+                files: Some(files.to_wire()),
+                low_diversity_meta: Some(client.upload(sample(2, 10))?.to_wire()),
+                // BuildStream names build trees that it does not have.
+                buildtree: Some(Digest::of(b"a build tree").to_wire()),
+                ..Artifact::default()
+            };
+            let artifact = client.upload(artifact.encode_to_vec().into())?;
+            let uri = format!("{}project/app/0a1b", artifact_name::PREFIX);
+            client.push_with_trees(&uri, artifact, &[files])?;
+            let archive = trial.dir().join("archive").display().to_string();
+            let export = ["ref", "export", &archive, "urn:*"];
+            refused(&fleet, 0, &export, &Digest::of(&file).hex())?;
+            let listed = fs::read_to_string(format!("{archive}/refs.jsonl"))?;
+            ensure!(listed.is_empty(), "{listed}");
+            for command in ["pin", "verify"] {
+                refused(&fleet, 0, &["ref", command, &uri], &Digest::of(&file).hex())?;
+            }
 
-        client.upload(file.clone())?;
-        ask(&fleet, 0, &export)?;
-        let far = Fleet::on_loopback(trial, elsewhere())?;
-        let said = import(&far, &archive)?;
-        ensure!(said["partial_refs"] == 1, "{said}");
-        let reader = BlockingClient::of(far.node(0))?;
-        ensure!(reader.fetch(&uri)? == artifact && reader.read(Digest::of(&file))? == file);
-        Ok(())
-    });
+            client.upload(file.clone())?;
+            ask(&fleet, 0, &export)?;
+            let far = Fleet::on_loopback(trial, elsewhere())?;
+            let said = import(&far, &archive)?;
+            ensure!(said["partial_refs"] == 1, "{said}");
+            let reader = BlockingClient::of(far.node(0))?;
+            ensure!(reader.fetch(&uri)? == artifact && reader.read(Digest::of(&file))? == file);
+            Ok(())
+        });
+    }
 }

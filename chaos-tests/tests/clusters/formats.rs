@@ -39,41 +39,6 @@ const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
 const ACCESS: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
 const RETENTION: &str = "[[rule]]\nname = \"releases\"\nkeep_last = 3\n";
 
-#[test]
-fn data_directories_of_all_versions_are_opened() {
-    Trial::run("formats", LIMIT, |trial| {
-        let folder = program::workspace().join("chaos-tests/data-directories");
-        let own = folder.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
-        let fresh = archive(trial)?;
-        let wanted = env::var(WRITE_VARIABLE).map(|name| match &*name {
-            "1" => own.clone(),
-            commit => folder.join(format!("{commit}.tar.gz")),
-        });
-        if let Some(file) = wanted.ok().filter(|file| !file.exists()) {
-            fs::copy(&fresh, file)?;
-        }
-        ensure!(
-            own.exists(),
-            "this version has no archive: run this test with {WRITE_VARIABLE}=1, and commit {}",
-            own.display()
-        );
-        let options = Options {
-            nodes: 0,
-            folder: "readers",
-            ..Options::plain()
-        };
-        let mut readers = Fleet::on_loopback(trial, options)?;
-        check(&mut readers, &fresh)?;
-        for entry in fs::read_dir(&folder)? {
-            let path = entry?.path();
-            if path.is_file() {
-                check(&mut readers, &path)?;
-            }
-        }
-        Ok(())
-    });
-}
-
 /// Action and result of a life.
 fn result(life: &str) -> (Digest, ActionResult) {
     let result = ActionResult {
@@ -173,4 +138,43 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     drop(client);
     fleet.stop(node)?;
     fleet.ensure_chunked(&[node], &chunked)
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn data_directories_of_all_versions_are_opened() {
+        Trial::run("formats", LIMIT, |trial| {
+            let folder = program::workspace().join("chaos-tests/data-directories");
+            let own = folder.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
+            let fresh = archive(trial)?;
+            let wanted = env::var(WRITE_VARIABLE).map(|name| match &*name {
+                "1" => own.clone(),
+                commit => folder.join(format!("{commit}.tar.gz")),
+            });
+            if let Some(file) = wanted.ok().filter(|file| !file.exists()) {
+                fs::copy(&fresh, file)?;
+            }
+            ensure!(
+                own.exists(),
+                "this version has no archive: run this test with {WRITE_VARIABLE}=1, and commit {}",
+                own.display()
+            );
+            let options = Options {
+                nodes: 0,
+                folder: "readers",
+                ..Options::plain()
+            };
+            let mut readers = Fleet::on_loopback(trial, options)?;
+            check(&mut readers, &fresh)?;
+            for entry in fs::read_dir(&folder)? {
+                let path = entry?.path();
+                if path.is_file() {
+                    check(&mut readers, &path)?;
+                }
+            }
+            Ok(())
+        });
+    }
 }

@@ -71,78 +71,82 @@ fn a_join_token_admits_one_node() {
     });
 }
 
-#[test]
-fn machines_that_start_by_themselves_join_by_a_secret() {
-    Trial::run("join-secret", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
-        for _ in 0..3 {
-            fleet.make()?;
-        }
-        let secret = trial.dir().join("secret");
-        fs::write(&secret, format!("{}\n", "5ec2e7".repeat(8)))?;
-        let secret = secret.display().to_string();
-        let founder = fleet.node(0).peer().to_owned();
-        let by_secret = ["--secret", &secret, "--peer", &founder];
-        fleet.init_with(0, &["--join-secret", &secret, "--join-uses", "1"])?;
-        fleet.start_node(0)?;
-        // It does not even listen yet.
-        fleet.join_with(1, &by_secret)?;
-        fleet.start_node(1)?;
-        fleet.wait_members()?;
-        refuses(&fleet, 2, &by_secret, "was used already")?;
-        is_private(&fleet.node(0).data())?;
-        is_private(&fleet.node(1).data())
-    });
-}
+mod slow {
+    use super::*;
 
-/// The first node proposes the token of its secret at every start.
-#[test]
-fn a_revoked_secret_admits_nobody_after_a_restart() {
-    Trial::run("join-revoked", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
-        let (first, second) = (fleet.make()?, fleet.make()?);
-        let secret = trial.dir().join("secret");
-        fs::write(&secret, "5ec2e7".repeat(8))?;
-        let secret = secret.display().to_string();
-        fleet.init_with(first, &["--join-secret", &secret])?;
-        fleet.start_node(first)?;
-        fleet.wait_members()?;
-        let admin = fleet.node(first).admin.clone();
-        fleet.weir(first, &["token", "revoke", "--node", &admin], COMMAND_LIMIT)?;
-        fleet.kill(first);
-        fleet.start_node(first)?;
-        fleet.wait_members()?;
-        let founder = fleet.node(first).peer().to_owned();
-        let by_secret = ["--secret", &secret, "--peer", &founder];
-        refuses(&fleet, second, &by_secret, "was revoked")?;
-        let token = fleet.weir(first, &["token", "create", "--node", &admin], COMMAND_LIMIT)?;
-        fleet.join_with(second, &[token.trim()]).map(drop)
-    });
-}
-
-#[test]
-fn tls_between_nodes_comes_and_goes_without_a_stop() {
-    Trial::run("peer-tls", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, nodes(3))?;
-        let configs = [0, 1, 2].map(|number| fleet.node(number).config());
-        let plain: Vec<String> = configs
-            .iter()
-            .map(fs::read_to_string)
-            .collect::<Result<_, _>>()?;
-        let mut blobs = Vec::new();
-        for mode in ["preferred", "off", "preferred", "required"] {
-            for number in 0..3 {
-                let section = format!("[tls]\npeer = {mode:?}\n");
-                fs::write(&configs[number], plain[number].replace("[tls]\n", &section))?;
-                fleet.stop(number)?;
-                // The others go on, by whatever each of them speaks.
-                let through = BlockingClient::of(fleet.node((number + 1) % 3))?;
-                blobs.push(through.upload(sample(blobs.len() as u64, 1_000))?);
-                fleet.start_all(&[number])?;
-                fleet.wait_members()?;
-                BlockingClient::of(fleet.node(number))?.read_all(&blobs)?;
+    #[test]
+    fn machines_that_start_by_themselves_join_by_a_secret() {
+        Trial::run("join-secret", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
+            for _ in 0..3 {
+                fleet.make()?;
             }
-        }
-        Ok(())
-    });
+            let secret = trial.dir().join("secret");
+            fs::write(&secret, format!("{}\n", "5ec2e7".repeat(8)))?;
+            let secret = secret.display().to_string();
+            let founder = fleet.node(0).peer().to_owned();
+            let by_secret = ["--secret", &secret, "--peer", &founder];
+            fleet.init_with(0, &["--join-secret", &secret, "--join-uses", "1"])?;
+            fleet.start_node(0)?;
+            // It does not even listen yet.
+            fleet.join_with(1, &by_secret)?;
+            fleet.start_node(1)?;
+            fleet.wait_members()?;
+            refuses(&fleet, 2, &by_secret, "was used already")?;
+            is_private(&fleet.node(0).data())?;
+            is_private(&fleet.node(1).data())
+        });
+    }
+
+    /// The first node proposes the token of its secret at every start.
+    #[test]
+    fn a_revoked_secret_admits_nobody_after_a_restart() {
+        Trial::run("join-revoked", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
+            let (first, second) = (fleet.make()?, fleet.make()?);
+            let secret = trial.dir().join("secret");
+            fs::write(&secret, "5ec2e7".repeat(8))?;
+            let secret = secret.display().to_string();
+            fleet.init_with(first, &["--join-secret", &secret])?;
+            fleet.start_node(first)?;
+            fleet.wait_members()?;
+            let admin = fleet.node(first).admin.clone();
+            fleet.weir(first, &["token", "revoke", "--node", &admin], COMMAND_LIMIT)?;
+            fleet.kill(first);
+            fleet.start_node(first)?;
+            fleet.wait_members()?;
+            let founder = fleet.node(first).peer().to_owned();
+            let by_secret = ["--secret", &secret, "--peer", &founder];
+            refuses(&fleet, second, &by_secret, "was revoked")?;
+            let token = fleet.weir(first, &["token", "create", "--node", &admin], COMMAND_LIMIT)?;
+            fleet.join_with(second, &[token.trim()]).map(drop)
+        });
+    }
+
+    #[test]
+    fn tls_between_nodes_comes_and_goes_without_a_stop() {
+        Trial::run("peer-tls", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, nodes(3))?;
+            let configs = [0, 1, 2].map(|number| fleet.node(number).config());
+            let plain: Vec<String> = configs
+                .iter()
+                .map(fs::read_to_string)
+                .collect::<Result<_, _>>()?;
+            let mut blobs = Vec::new();
+            for mode in ["preferred", "off", "preferred", "required"] {
+                for number in 0..3 {
+                    let section = format!("[tls]\npeer = {mode:?}\n");
+                    fs::write(&configs[number], plain[number].replace("[tls]\n", &section))?;
+                    fleet.stop(number)?;
+                    // The others go on, by whatever each of them speaks.
+                    let through = BlockingClient::of(fleet.node((number + 1) % 3))?;
+                    blobs.push(through.upload(sample(blobs.len() as u64, 1_000))?);
+                    fleet.start_all(&[number])?;
+                    fleet.wait_members()?;
+                    BlockingClient::of(fleet.node(number))?.read_all(&blobs)?;
+                }
+            }
+            Ok(())
+        });
+    }
 }

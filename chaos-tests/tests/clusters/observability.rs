@@ -45,43 +45,6 @@ fn every_alert_has_its_section_and_its_test() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn nodes_export_what_alerts_and_panels_ask_for_on_a_short_page() {
-    Trial::run("observability-metrics", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        fleet.wait_settled()?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        let blob = client.upload(sample(1, 4_096))?;
-        client.read(blob)?;
-        client.push("urn:observed", blob)?;
-        client.fetch("urn:observed")?;
-
-        let asked = [read(RULES)?, read(DASHBOARD)?].concat();
-        let documented = read(METRICS_PAGE)?;
-        let conditional: BTreeSet<&str> = documented
-            .lines()
-            .filter(|row| row.contains("; absent "))
-            .filter_map(|row| row.split('|').nth(1))
-            .flat_map(metrics)
-            .collect();
-        for number in fleet.members() {
-            let (code, page) = fleet.get(number, "/metrics")?;
-            ensure!(code == 200, "{code}: {page}");
-            let lines = page.lines().count();
-            ensure!(lines < PAGE_LINES, "{lines} lines: {page}");
-            let values = page.lines().filter(|line| !line.starts_with('#'));
-            let exported: BTreeSet<&str> = values.flat_map(metrics).collect();
-            for name in metrics(&asked) {
-                ensure!(
-                    exported.contains(name) || conditional.contains(name),
-                    "{name} is not exported, and {METRICS_PAGE} does not say when it is absent"
-                );
-            }
-        }
-        Ok(())
-    });
-}
-
 /// Names of Weir's metrics in a text.
 fn metrics(text: &str) -> Vec<&str> {
     text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
@@ -91,4 +54,45 @@ fn metrics(text: &str) -> Vec<&str> {
 
 fn read(file: &str) -> Result<String> {
     fs::read_to_string(program::workspace().join(file)).with_context(|| file.to_owned())
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn nodes_export_what_alerts_and_panels_ask_for_on_a_short_page() {
+        Trial::run("observability-metrics", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            fleet.wait_settled()?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let blob = client.upload(sample(1, 4_096))?;
+            client.read(blob)?;
+            client.push("urn:observed", blob)?;
+            client.fetch("urn:observed")?;
+
+            let asked = [read(RULES)?, read(DASHBOARD)?].concat();
+            let documented = read(METRICS_PAGE)?;
+            let conditional: BTreeSet<&str> = documented
+                .lines()
+                .filter(|row| row.contains("; absent "))
+                .filter_map(|row| row.split('|').nth(1))
+                .flat_map(metrics)
+                .collect();
+            for number in fleet.members() {
+                let (code, page) = fleet.get(number, "/metrics")?;
+                ensure!(code == 200, "{code}: {page}");
+                let lines = page.lines().count();
+                ensure!(lines < PAGE_LINES, "{lines} lines: {page}");
+                let values = page.lines().filter(|line| !line.starts_with('#'));
+                let exported: BTreeSet<&str> = values.flat_map(metrics).collect();
+                for name in metrics(&asked) {
+                    ensure!(
+                        exported.contains(name) || conditional.contains(name),
+                        "{name} is not exported, and {METRICS_PAGE} does not say when it is absent"
+                    );
+                }
+            }
+            Ok(())
+        });
+    }
 }

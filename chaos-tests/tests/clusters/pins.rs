@@ -31,182 +31,188 @@ fn with_refs(trial: &Trial, uris: &[&str]) -> Result<Fleet> {
     Ok(fleet)
 }
 
-#[test]
-fn verify_reports_the_fewest_copies_and_zones() {
-    Trial::run("pins-verify", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let release = SyntheticArtifact::new("urn:release", [sample(1, 99), sample(2, 2 << 20)]);
-        release.push(&BlockingClient::of(fleet.node(0))?)?;
-        ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
-        let wait_for = |fleet: &Fleet, copies: u64| {
-            until(format!("{copies} copies"), STEP_LIMIT, || {
-                let verify = ["ref", "verify", "--pin", "1.0", "--read", "--stale"];
-                let found = documents(fleet, &verify)?.remove(0);
-                ensure!(
-                    found["state"] == "ok" && found["archive"] == "none",
-                    "{found}"
-                );
-                Ok((found["copies"] == copies && found["zones"] == copies).then_some(()))
-            })
-        };
-        wait_for(&fleet, 3)?;
-        fleet.kill_all(&[2])?;
-        wait_for(&fleet, 2)?;
-        refused(
-            &fleet,
-            0,
-            &["ref", "verify", "--pin", "2.0", "--stale"],
-            "no ref matches",
-        )
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
-    Trial::run("pins-of-ci", LIMIT, |trial| {
-        let fleet = Fleet::on_loopback(trial, one_node(true))?;
-        fleet.certs(&["client", "ci"])?;
-        let uri = fleet.change_state(0)?;
-        let secret = Digest::of(&sample(1, 32)).hex();
-        let token = write_file(trial, "token", &secret)?;
-        let hash = Digest::of(secret.as_bytes()).hex();
-        let rules = format!(
-            "[[token]]\nname = 'ci'\nsha256 = '{hash}'\n\
+    #[test]
+    fn verify_reports_the_fewest_copies_and_zones() {
+        Trial::run("pins-verify", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let release =
+                SyntheticArtifact::new("urn:release", [sample(1, 99), sample(2, 2 << 20)]);
+            release.push(&BlockingClient::of(fleet.node(0))?)?;
+            ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
+            let wait_for = |fleet: &Fleet, copies: u64| {
+                until(format!("{copies} copies"), STEP_LIMIT, || {
+                    let verify = ["ref", "verify", "--pin", "1.0", "--read", "--stale"];
+                    let found = documents(fleet, &verify)?.remove(0);
+                    ensure!(
+                        found["state"] == "ok" && found["archive"] == "none",
+                        "{found}"
+                    );
+                    Ok((found["copies"] == copies && found["zones"] == copies).then_some(()))
+                })
+            };
+            wait_for(&fleet, 3)?;
+            fleet.kill_all(&[2])?;
+            wait_for(&fleet, 2)?;
+            refused(
+                &fleet,
+                0,
+                &["ref", "verify", "--pin", "2.0", "--stale"],
+                "no ref matches",
+            )
+        });
+    }
+
+    #[test]
+    fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
+        Trial::run("pins-of-ci", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(true))?;
+            fleet.certs(&["client", "ci"])?;
+            let uri = fleet.change_state(0)?;
+            let secret = Digest::of(&sample(1, 32)).hex();
+            let token = write_file(trial, "token", &secret)?;
+            let hash = Digest::of(secret.as_bytes()).hex();
+            let rules = format!(
+                "[[token]]\nname = 'ci'\nsha256 = '{hash}'\n\
              [[rule]]\nwho = ['token:ci', 'certificate:ci']\nmay = 'push'\n\
              [[rule]]\nwho = 'anyone'\nmay = 'pull'\n"
-        );
-        ask(
-            &fleet,
-            0,
-            &["access", "set", &write_file(trial, "rules", &rules)?],
-        )?;
+            );
+            ask(
+                &fleet,
+                0,
+                &["access", "set", &write_file(trial, "rules", &rules)?],
+            )?;
 
-        let files = ["ca.pem", "ci.crt", "ci.key"];
-        let [ca, cert, key] = files.map(|file| fleet.certificate(file).display().to_string());
-        let url = fleet.node(0).client.replace("https://", "grpcs://");
-        let node = ["--node", &url, "--ca", &ca];
-        let pin = [&["ref", "pin", &uri, "--name", "4.2"][..], &node].concat();
-        let unpin = [&["ref", "unpin", "--name", "4.2"][..], &node].concat();
-        let by_token = ["--token-file", &token];
-        let by_certificate = ["--cert", &cert, "--key", &key];
-        fleet.weir_refused(0, &pin, "may not push", STEP_LIMIT)?;
-        fleet.weir(0, &[&pin[..], &by_token].concat(), STEP_LIMIT)?;
-        let foreign = [&unpin[..], &by_certificate].concat();
-        fleet.weir_refused(0, &foreign, "no pin \"4.2\" that you may", STEP_LIMIT)?;
-        fleet.weir(0, &[&pin[..], &by_certificate].concat(), STEP_LIMIT)?;
-        fleet.weir(0, &[&unpin[..], &by_token].concat(), STEP_LIMIT)?;
-        let pins = documents(&fleet, &["ref", "pins", "--pin", "4.2"])?;
-        let owners: Vec<_> = pins.iter().map(|pin| &pin["owner"]).collect();
-        ensure!(owners == [&json!("certificate:ci")], "{pins:?}");
-        Ok(())
-    });
-}
+            let files = ["ca.pem", "ci.crt", "ci.key"];
+            let [ca, cert, key] = files.map(|file| fleet.certificate(file).display().to_string());
+            let url = fleet.node(0).client.replace("https://", "grpcs://");
+            let node = ["--node", &url, "--ca", &ca];
+            let pin = [&["ref", "pin", &uri, "--name", "4.2"][..], &node].concat();
+            let unpin = [&["ref", "unpin", "--name", "4.2"][..], &node].concat();
+            let by_token = ["--token-file", &token];
+            let by_certificate = ["--cert", &cert, "--key", &key];
+            fleet.weir_refused(0, &pin, "may not push", STEP_LIMIT)?;
+            fleet.weir(0, &[&pin[..], &by_token].concat(), STEP_LIMIT)?;
+            let foreign = [&unpin[..], &by_certificate].concat();
+            fleet.weir_refused(0, &foreign, "no pin \"4.2\" that you may", STEP_LIMIT)?;
+            fleet.weir(0, &[&pin[..], &by_certificate].concat(), STEP_LIMIT)?;
+            fleet.weir(0, &[&unpin[..], &by_token].concat(), STEP_LIMIT)?;
+            let pins = documents(&fleet, &["ref", "pins", "--pin", "4.2"])?;
+            let owners: Vec<_> = pins.iter().map(|pin| &pin["owner"]).collect();
+            ensure!(owners == [&json!("certificate:ci")], "{pins:?}");
+            Ok(())
+        });
+    }
 
-#[test]
-fn a_pin_without_a_name_shortens_none() {
-    Trial::run("pins-unnamed", LIMIT, |trial| {
-        let fleet = with_refs(trial, &["urn:base"])?;
-        let end = || anyhow::Ok(documents(&fleet, &["ref", "list"])?[0]["pin"]["until"].clone());
-        ask(&fleet, 0, &["ref", "pin", "*", "--note", "4.2"])?;
-        let shorter = ["ref", "pin", "*", "--until", "2999-01-01"];
-        let said = ask(&fleet, 0, &shorter)?;
-        ensure!(end()?.is_null(), "the pin was shortened");
-        says(&said, "1 refs stay pinned forever: 4.2")?;
-        let said = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
-        says(&said, "1 refs are pinned until 2999-01-01T00:00:00Z")?;
-        ensure!(end()? == "2999-01-01T00:00:00Z");
-        Ok(())
-    });
-}
+    #[test]
+    fn a_pin_without_a_name_shortens_none() {
+        Trial::run("pins-unnamed", LIMIT, |trial| {
+            let fleet = with_refs(trial, &["urn:base"])?;
+            let end =
+                || anyhow::Ok(documents(&fleet, &["ref", "list"])?[0]["pin"]["until"].clone());
+            ask(&fleet, 0, &["ref", "pin", "*", "--note", "4.2"])?;
+            let shorter = ["ref", "pin", "*", "--until", "2999-01-01"];
+            let said = ask(&fleet, 0, &shorter)?;
+            ensure!(end()?.is_null(), "the pin was shortened");
+            says(&said, "1 refs stay pinned forever: 4.2")?;
+            let said = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
+            says(&said, "1 refs are pinned until 2999-01-01T00:00:00Z")?;
+            ensure!(end()? == "2999-01-01T00:00:00Z");
+            Ok(())
+        });
+    }
 
-#[test]
-fn a_command_that_keeps_or_removes_nothing_says_so() {
-    Trial::run("pins-nothing", LIMIT, |trial| {
-        let artifact = "urn:fdc:buildstream.build:2020:artifact:p/base/";
-        let key = "3710ab12".repeat(8);
-        let fleet = with_refs(trial, &[&format!("{artifact}{key}"), "urn:other"])?;
-        let archive = trial.dir().join("archive").display().to_string();
-        for (words, why) in [
-            (
-                &["ref", "pin", "--element", "bsae.bst"][..],
-                "no ref matches",
-            ),
-            (&["ref", "rm", "--by", "ci"], "--by token:ci"),
-            (&["ref", "export", &archive, "--pinned"], "no ref matches"),
-            (&["ref", "unpin", "urn:none"], "no ref matches"),
-            (&["ref", "unpin", "--name", "4.2"], "there is no pin"),
-        ] {
-            refused(&fleet, 0, words, why)?;
-            ask(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
-        }
-        let past = ["ref", "pin", "*", "--until", "2021-01-01"];
-        refused(&fleet, 0, &past, "in the past")?;
+    #[test]
+    fn a_command_that_keeps_or_removes_nothing_says_so() {
+        Trial::run("pins-nothing", LIMIT, |trial| {
+            let artifact = "urn:fdc:buildstream.build:2020:artifact:p/base/";
+            let key = "3710ab12".repeat(8);
+            let fleet = with_refs(trial, &[&format!("{artifact}{key}"), "urn:other"])?;
+            let archive = trial.dir().join("archive").display().to_string();
+            for (words, why) in [
+                (
+                    &["ref", "pin", "--element", "bsae.bst"][..],
+                    "no ref matches",
+                ),
+                (&["ref", "rm", "--by", "ci"], "--by token:ci"),
+                (&["ref", "export", &archive, "--pinned"], "no ref matches"),
+                (&["ref", "unpin", "urn:none"], "no ref matches"),
+                (&["ref", "unpin", "--name", "4.2"], "there is no pin"),
+            ] {
+                refused(&fleet, 0, words, why)?;
+                ask(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
+            }
+            let past = ["ref", "pin", "*", "--until", "2021-01-01"];
+            refused(&fleet, 0, &past, "in the past")?;
 
-        let keys = "\u{feff}# release\r\n\x1b[33m3710ab12\x1b[0m base.bst\r\n";
-        let keys = write_file(trial, "keys", keys)?;
-        let pin = [
-            "ref", "pin", "--keys", &keys, "--name", "4.2", "--until", "6m",
-        ];
-        says(&ask(&fleet, 0, &pin)?, "6m means 6 minutes")?;
-        let unpin = ["ref", "unpin", "--keys", &keys];
-        refused(&fleet, 0, &unpin, "select one with --name")?;
-        says(&ask(&fleet, 0, &["ref", "ls", "--pinned"])?, "as 4.2 until")?;
-        let pinned = documents(&fleet, &["ref", "list", "--pin", "4.2"])?;
-        ensure!(pinned[0]["kept_by"] == json!(["pins"]), "{pinned:?}");
+            let keys = "\u{feff}# release\r\n\x1b[33m3710ab12\x1b[0m base.bst\r\n";
+            let keys = write_file(trial, "keys", keys)?;
+            let pin = [
+                "ref", "pin", "--keys", &keys, "--name", "4.2", "--until", "6m",
+            ];
+            says(&ask(&fleet, 0, &pin)?, "6m means 6 minutes")?;
+            let unpin = ["ref", "unpin", "--keys", &keys];
+            refused(&fleet, 0, &unpin, "select one with --name")?;
+            says(&ask(&fleet, 0, &["ref", "ls", "--pinned"])?, "as 4.2 until")?;
+            let pinned = documents(&fleet, &["ref", "list", "--pin", "4.2"])?;
+            ensure!(pinned[0]["kept_by"] == json!(["pins"]), "{pinned:?}");
 
-        let dry_run = ask(&fleet, 0, &["ref", "remove", "urn:other", "--dry-run"])?;
-        says(&dry_run, "1 refs would be removed")?;
-        says(&ask(&fleet, 0, &["ref", "list"])?, "2 refs")?;
+            let dry_run = ask(&fleet, 0, &["ref", "remove", "urn:other", "--dry-run"])?;
+            says(&dry_run, "1 refs would be removed")?;
+            says(&ask(&fleet, 0, &["ref", "list"])?, "2 refs")?;
 
-        let rules = "[[rule]]\nname = 'everything'\ninstance = '*'\nkeep = '6m'\n";
-        let plan = ask(
-            &fleet,
-            0,
-            &["retention", "plan", &write_file(trial, "rules", rules)?],
-        )?;
-        ["leave it out", "6 minutes", "\"everything\" keeps nothing"]
-            .into_iter()
-            .try_for_each(|warning| says(&plan, warning))
-    });
-}
+            let rules = "[[rule]]\nname = 'everything'\ninstance = '*'\nkeep = '6m'\n";
+            let plan = ask(
+                &fleet,
+                0,
+                &["retention", "plan", &write_file(trial, "rules", rules)?],
+            )?;
+            ["leave it out", "6 minutes", "\"everything\" keeps nothing"]
+                .into_iter()
+                .try_for_each(|warning| says(&plan, warning))
+        });
+    }
 
-#[test]
-fn a_backup_keeps_every_pin() {
-    Trial::run("pins-backup", LIMIT, |trial| {
-        let mut fleet = with_refs(trial, &["urn:base", "urn:app"])?;
-        ask(&fleet, 0, &["ref", "pin", "urn:app", "--note", "audit"])?;
-        ask(&fleet, 0, &["ref", "pin", "*", "--name", "4.2"])?;
-        let of_client = ["ref", "pin", "urn:base", "--name", "4.3", "--until", "30d"];
-        let of_client = [&of_client[..], &["--node", &fleet.node(0).client]].concat();
-        fleet.weir(0, &of_client, STEP_LIMIT)?;
-        let pins = documents(&fleet, &["ref", "pins"])?;
-        let rows = pins
-            .iter()
-            .map(|pin| json!([pin["name"], pin["refs"], pin["bytes"]]));
-        let expected = json!([[null, 1, 99], ["4.2", 2, 99], ["4.3", 1, 99]]);
-        ensure!(Value::from_iter(rows) == expected, "{pins:?}");
+    #[test]
+    fn a_backup_keeps_every_pin() {
+        Trial::run("pins-backup", LIMIT, |trial| {
+            let mut fleet = with_refs(trial, &["urn:base", "urn:app"])?;
+            ask(&fleet, 0, &["ref", "pin", "urn:app", "--note", "audit"])?;
+            ask(&fleet, 0, &["ref", "pin", "*", "--name", "4.2"])?;
+            let of_client = ["ref", "pin", "urn:base", "--name", "4.3", "--until", "30d"];
+            let of_client = [&of_client[..], &["--node", &fleet.node(0).client]].concat();
+            fleet.weir(0, &of_client, STEP_LIMIT)?;
+            let pins = documents(&fleet, &["ref", "pins"])?;
+            let rows = pins
+                .iter()
+                .map(|pin| json!([pin["name"], pin["refs"], pin["bytes"]]));
+            let expected = json!([[null, 1, 99], ["4.2", 2, 99], ["4.3", 1, 99]]);
+            ensure!(Value::from_iter(rows) == expected, "{pins:?}");
 
-        let archive = trial.dir().join("archive").display().to_string();
-        let exported = documents(&fleet, &["ref", "export", &archive, "--pin", "4.3"])?;
-        ensure!(exported[0]["new_refs"] == 1, "{exported:?}");
-        let file = trial.dir().join("backup.json").display().to_string();
-        ensure!(documents(&fleet, &["backup", &file])?[0]["pinned_refs"] == 2);
-        ask(&fleet, 0, &["ref", "unpin", "--name", "*"])?;
-        ask(&fleet, 0, &["ref", "rm", "urn:base"])?;
-        let restored = documents(&fleet, &["restore", &file])?;
-        ensure!(restored[0]["restored"] == 1, "{restored:?}");
-        ensure!(documents(&fleet, &["ref", "pins"])? == pins);
+            let archive = trial.dir().join("archive").display().to_string();
+            let exported = documents(&fleet, &["ref", "export", &archive, "--pin", "4.3"])?;
+            ensure!(exported[0]["new_refs"] == 1, "{exported:?}");
+            let file = trial.dir().join("backup.json").display().to_string();
+            ensure!(documents(&fleet, &["backup", &file])?[0]["pinned_refs"] == 2);
+            ask(&fleet, 0, &["ref", "unpin", "--name", "*"])?;
+            ask(&fleet, 0, &["ref", "rm", "urn:base"])?;
+            let restored = documents(&fleet, &["restore", &file])?;
+            ensure!(restored[0]["restored"] == 1, "{restored:?}");
+            ensure!(documents(&fleet, &["ref", "pins"])? == pins);
 
-        fleet.stop(0)?;
-        let mut init = fleet.with_config("init", 0);
-        init.extend(["--keep-blobs", "--restore", &file].map(String::from));
-        says(&fleet.weir(0, &init, STEP_LIMIT)?, "(2 pinned)")?;
-        fleet.start_node(0)?;
-        until("the pins of the backup", STEP_LIMIT, || {
-            Ok(documents(&fleet, &["ref", "pins"])
-                .ok()
-                .filter(|now| *now == pins))
-        })
-        .map(drop)
-    });
+            fleet.stop(0)?;
+            let mut init = fleet.with_config("init", 0);
+            init.extend(["--keep-blobs", "--restore", &file].map(String::from));
+            says(&fleet.weir(0, &init, STEP_LIMIT)?, "(2 pinned)")?;
+            fleet.start_node(0)?;
+            until("the pins of the backup", STEP_LIMIT, || {
+                Ok(documents(&fleet, &["ref", "pins"])
+                    .ok()
+                    .filter(|now| *now == pins))
+            })
+            .map(drop)
+        });
+    }
 }

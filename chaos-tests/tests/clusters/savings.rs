@@ -52,64 +52,68 @@ fn number(document: &Value, key: &str) -> u64 {
     document[key].as_u64().unwrap_or(0)
 }
 
-#[test]
-fn both_savings_appear_in_status_metrics_and_plan() {
-    Trial::run("savings", LIMIT, |trial| {
-        let mut options = Options::plain();
-        let threshold = "api.chunk_above_bytes=1048576";
-        options.settings.push(threshold.into());
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        fleet.wait_settled()?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        let mut last = String::new();
-        for night in 0..IMAGES {
-            let digest = upload(&fleet.node(0).client, image(night))?;
-            client.push(&format!("urn:nightly:{night}"), digest)?;
-            last = digest.hex();
-        }
+mod slow {
+    use super::*;
 
-        // A chunk has at most 1 MiB.
-        let shared = (IMAGES - 1) * (IMAGE_BYTES - (1 << 20));
-        let status = fleet.wait_status(1, "both savings", |status| {
+    #[test]
+    fn both_savings_appear_in_status_metrics_and_plan() {
+        Trial::run("savings", LIMIT, |trial| {
+            let mut options = Options::plain();
+            let threshold = "api.chunk_above_bytes=1048576";
+            options.settings.push(threshold.into());
+            let mut fleet = Fleet::on_loopback(trial, options)?;
+            fleet.wait_settled()?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let mut last = String::new();
+            for night in 0..IMAGES {
+                let digest = upload(&fleet.node(0).client, image(night))?;
+                client.push(&format!("urn:nightly:{night}"), digest)?;
+                last = digest.hex();
+            }
+
+            // A chunk has at most 1 MiB.
+            let shared = (IMAGES - 1) * (IMAGE_BYTES - (1 << 20));
+            let status = fleet.wait_status(1, "both savings", |status| {
+                let data = &status["data"];
+                number(data, "deduplication_saved_bytes") >= COPIES * shared
+                    && number(data, "compression_saved_bytes") > number(data, "stored_bytes")
+            })?;
             let data = &status["data"];
-            number(data, "deduplication_saved_bytes") >= COPIES * shared
-                && number(data, "compression_saved_bytes") > number(data, "stored_bytes")
-        })?;
-        let data = &status["data"];
-        ensure!(number(data, "chunked_upload_bytes") == IMAGES * IMAGE_BYTES);
-        ensure!(number(data, "chunked_upload_new_bytes") <= IMAGES * IMAGE_BYTES - shared);
-        let text = ask(&fleet, 1, &["status"])?;
-        says(&text, "compression saves")?;
-        says(&text, " in refs")?;
+            ensure!(number(data, "chunked_upload_bytes") == IMAGES * IMAGE_BYTES);
+            ensure!(number(data, "chunked_upload_new_bytes") <= IMAGES * IMAGE_BYTES - shared);
+            let text = ask(&fleet, 1, &["status"])?;
+            says(&text, "compression saves")?;
+            says(&text, " in refs")?;
 
-        let (_, metrics) = fleet.get(1, "/metrics")?;
-        for kind in ["compression_saved", "deduplication_saved"] {
-            let series = format!("weir_data_bytes{{kind=\"{kind}\"}} ");
-            let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
-            ensure!(value.context(kind)?.parse::<u64>()? > 0, "{kind}");
-        }
-        says(&fleet.get(1, "/")?.1, "in the blobs of refs, counted at")?;
-        let (_, found) = fleet.get(1, &format!("/search?q={last}"))?;
-        says(&found, " chunks, 0 missing")?;
+            let (_, metrics) = fleet.get(1, "/metrics")?;
+            for kind in ["compression_saved", "deduplication_saved"] {
+                let series = format!("weir_data_bytes{{kind=\"{kind}\"}} ");
+                let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+                ensure!(value.context(kind)?.parse::<u64>()? > 0, "{kind}");
+            }
+            says(&fleet.get(1, "/")?.1, "in the blobs of refs, counted at")?;
+            let (_, found) = fleet.get(1, &format!("/search?q={last}"))?;
+            says(&found, " chunks, 0 missing")?;
 
-        let rules = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
-        let rules = write_file(trial, "retention.toml", rules)?;
-        let plan = ask(&fleet, 1, &["retention", "plan", &rules, "--json"])?;
-        // Progress precedes the document.
-        let document = &plan[plan.find('{').context("no document")?..];
-        let plan: Value = serde_json::from_str(document)?;
-        let stored = &plan["stored"];
-        ensure!(
-            number(&plan, "kept_bytes") >= IMAGES * IMAGE_BYTES,
-            "{plan}"
-        );
-        ensure!(
-            number(stored, "deduplication_saved_bytes") >= shared,
-            "{plan}"
-        );
-        ensure!(number(stored, "compression_saved_bytes") > 0, "{plan}");
-        ensure!(number(stored, "kept_bytes") < IMAGE_BYTES, "{plan}");
-        ensure!(stored["rules"]["all"] == stored["kept_bytes"], "{plan}");
-        Ok(())
-    });
+            let rules = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
+            let rules = write_file(trial, "retention.toml", rules)?;
+            let plan = ask(&fleet, 1, &["retention", "plan", &rules, "--json"])?;
+            // Progress precedes the document.
+            let document = &plan[plan.find('{').context("no document")?..];
+            let plan: Value = serde_json::from_str(document)?;
+            let stored = &plan["stored"];
+            ensure!(
+                number(&plan, "kept_bytes") >= IMAGES * IMAGE_BYTES,
+                "{plan}"
+            );
+            ensure!(
+                number(stored, "deduplication_saved_bytes") >= shared,
+                "{plan}"
+            );
+            ensure!(number(stored, "compression_saved_bytes") > 0, "{plan}");
+            ensure!(number(stored, "kept_bytes") < IMAGE_BYTES, "{plan}");
+            ensure!(stored["rules"]["all"] == stored["kept_bytes"], "{plan}");
+            Ok(())
+        });
+    }
 }

@@ -61,81 +61,86 @@ fn commands_that_cannot_connect_say_what_to_do() {
     });
 }
 
-#[test]
-fn a_client_certificate_has_its_lifetime_and_names_no_ca_for_the_server() {
-    Trial::run("tls-certs", LIMIT, |trial| {
-        let certs = |words: &str| {
-            let mut command =
-                std::process::Command::new(weir_chaos_tests::harness::program::weir(trial)?);
-            command
-                .arg("certs")
-                .args(words.split(' '))
-                .current_dir(trial.dir());
-            let output = command.output()?;
-            ensure!(output.status.success(), "{output:?}");
-            Ok(String::from_utf8(output.stdout)?)
-        };
-        let said = certs("client ci")?;
-        ensure!(
-            said.contains("client_crl = ") && !said.contains("server-cert:"),
-            "{said}"
-        );
-        for (options, days) in [("--valid 2w", 14), ("--days 3", 3)] {
-            let now = || anyhow::Ok(std::time::UNIX_EPOCH.elapsed()?.as_secs());
-            let (before, issued) = (now()?, certs(&format!("client ci --json {options}"))?);
-            let end = serde_json::from_str::<serde_json::Value>(&issued)?["expires_at"].as_u64();
-            let start = end.unwrap_or_default().saturating_sub(days * 86_400);
-            ensure!((before..=now()?).contains(&start), "{issued}");
-        }
-        Ok(())
-    });
-}
+mod slow {
+    use super::*;
 
-/// As certbot and Kubernetes renew: by a symbolic link that is switched.
-#[test]
-fn a_new_certificate_breaks_no_upload() {
-    Trial::run("tls-renewal", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, one_node(true))?;
-        let url = fleet.node(0).client.clone();
-        let new = trial.dir().join("new");
-        let dir = new.display().to_string();
-        let words = ["certs", "server", "localhost", "127.0.0.1", "--dir", &dir];
-        fleet.weir(0, &words, STEP_LIMIT)?;
-
-        let data = sample(1, 2 << 20);
-        let name = upload_name(Digest::of(&data), 1);
-        let halves = [0, data.len() / 2].map(|start| WriteRequest {
-            resource_name: name.clone(),
-            write_offset: start as i64,
-            finish_write: start > 0,
-            data: data.slice(start..start + data.len() / 2),
-        });
-        let [first, second] = halves;
-        let written = single_threaded()?.block_on(async {
-            let mut client = tls_client(&url, &fleet.certificate("ca.pem")).await?;
-            let (messages, received) = mpsc::channel(1);
-            let upload = tokio::spawn(async move {
-                let messages = ReceiverStream::new(received);
-                client.write(messages).await
-            });
-            messages.send(first).await?;
-
-            let (link, file) = (trial.dir().join("link"), fleet.certificate("localhost.pem"));
-            symlink(new.join("localhost.pem"), &link)?;
-            fs::rename(link, file)?;
-            fleet.reload(0)?;
-            let renewed = async {
-                while tls_client(&url, &new.join("ca.pem")).await.is_err() {
-                    sleep(Duration::from_millis(50)).await;
-                }
+    #[test]
+    fn a_client_certificate_has_its_lifetime_and_names_no_ca_for_the_server() {
+        Trial::run("tls-certs", LIMIT, |trial| {
+            let certs = |words: &str| {
+                let mut command =
+                    std::process::Command::new(weir_chaos_tests::harness::program::weir(trial)?);
+                command
+                    .arg("certs")
+                    .args(words.split(' '))
+                    .current_dir(trial.dir());
+                let output = command.output()?;
+                ensure!(output.status.success(), "{output:?}");
+                Ok(String::from_utf8(output.stdout)?)
             };
-            timeout(STEP_LIMIT, renewed).await?;
-            ensure!(!upload.is_finished(), "it has ended early");
-            messages.send(second).await?;
-            drop(messages);
-            anyhow::Ok(upload.await??.into_inner().committed_size)
-        })?;
-        ensure!(written == data.len() as i64, "{written} bytes");
-        Ok(())
-    });
+            let said = certs("client ci")?;
+            ensure!(
+                said.contains("client_crl = ") && !said.contains("server-cert:"),
+                "{said}"
+            );
+            for (options, days) in [("--valid 2w", 14), ("--days 3", 3)] {
+                let now = || anyhow::Ok(std::time::UNIX_EPOCH.elapsed()?.as_secs());
+                let (before, issued) = (now()?, certs(&format!("client ci --json {options}"))?);
+                let end =
+                    serde_json::from_str::<serde_json::Value>(&issued)?["expires_at"].as_u64();
+                let start = end.unwrap_or_default().saturating_sub(days * 86_400);
+                ensure!((before..=now()?).contains(&start), "{issued}");
+            }
+            Ok(())
+        });
+    }
+
+    /// As certbot and Kubernetes renew: by a symbolic link that is switched.
+    #[test]
+    fn a_new_certificate_breaks_no_upload() {
+        Trial::run("tls-renewal", LIMIT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, one_node(true))?;
+            let url = fleet.node(0).client.clone();
+            let new = trial.dir().join("new");
+            let dir = new.display().to_string();
+            let words = ["certs", "server", "localhost", "127.0.0.1", "--dir", &dir];
+            fleet.weir(0, &words, STEP_LIMIT)?;
+
+            let data = sample(1, 2 << 20);
+            let name = upload_name(Digest::of(&data), 1);
+            let halves = [0, data.len() / 2].map(|start| WriteRequest {
+                resource_name: name.clone(),
+                write_offset: start as i64,
+                finish_write: start > 0,
+                data: data.slice(start..start + data.len() / 2),
+            });
+            let [first, second] = halves;
+            let written = single_threaded()?.block_on(async {
+                let mut client = tls_client(&url, &fleet.certificate("ca.pem")).await?;
+                let (messages, received) = mpsc::channel(1);
+                let upload = tokio::spawn(async move {
+                    let messages = ReceiverStream::new(received);
+                    client.write(messages).await
+                });
+                messages.send(first).await?;
+
+                let (link, file) = (trial.dir().join("link"), fleet.certificate("localhost.pem"));
+                symlink(new.join("localhost.pem"), &link)?;
+                fs::rename(link, file)?;
+                fleet.reload(0)?;
+                let renewed = async {
+                    while tls_client(&url, &new.join("ca.pem")).await.is_err() {
+                        sleep(Duration::from_millis(50)).await;
+                    }
+                };
+                timeout(STEP_LIMIT, renewed).await?;
+                ensure!(!upload.is_finished(), "it has ended early");
+                messages.send(second).await?;
+                drop(messages);
+                anyhow::Ok(upload.await??.into_inner().committed_size)
+            })?;
+            ensure!(written == data.len() as i64, "{written} bytes");
+            Ok(())
+        });
+    }
 }

@@ -30,51 +30,6 @@ use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref,
 const CALLS: u64 = 50;
 const BLOBS_PER_NODE: usize = 20;
 
-#[test]
-fn placement_is_balanced_and_changes_move_little() {
-    println!("| nodes | fullest to mean | moved by a join | by a loss | new view | repair plan |");
-    // docs/performance.md summarises these bounds.
-    for (count, fullest_limit, moved_limit) in
-        [(10, 1.05, 1.35), (100, 1.05, 1.25), (1_000, 1.06, 1.75)]
-    {
-        // Five zones, so that all have the same size.
-        let zones = Vec::from_iter(
-            ["a", "b", "c", "d", "e"]
-                .into_iter()
-                .cycle()
-                .take(count + 1),
-        );
-        let all = state_of(&zones, 3, 2);
-        let view_of = |nodes: usize| {
-            let mut state = Arc::unwrap_or_clone(epoch_of(&all, &Vec::from_iter(1..=nodes as u64)));
-            state.epochs.remove(0);
-            View::from_state(NodeId(1), &Arc::new(state), None)
-        };
-        let (view, viewing) = timed(|| view_of(count));
-        let (more, fewer) = (view_of(count + 1), view_of(count - 1));
-        let [now, joined, lost] = [&view, &more, &fewer].map(|view| view.current().unwrap());
-
-        let mean = |placement: &Placement| {
-            (3 * Slot::all().count()) as f64 / placement.nodes().len() as f64
-        };
-        let fullest = now.nodes().map(|node| now.slots_of(node)).max().unwrap() as f64 / mean(now);
-        let by_join = moved(now, joined) / joined.slots_of(NodeId(count as u64 + 1)) as f64;
-        let by_loss = moved(now, lost) / now.slots_of(NodeId(count as u64)) as f64;
-
-        let mut held: PeerSummaries = lost
-            .nodes()
-            .map(|node| (node, summaries(now, node)))
-            .collect();
-        let own = held.remove(&NodeId(1)).unwrap();
-        let (_, planning) = timed(|| plan::comparisons(&fewer, &own, &held, &Default::default()));
-        println!(
-            "| {count} | {fullest:.3} | {by_join:.2} | {by_loss:.2} | {viewing:.0?} | {planning:.0?} |"
-        );
-        assert!(fullest <= fullest_limit);
-        assert!(by_join.max(by_loss) <= moved_limit);
-    }
-}
-
 fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let begun = Instant::now();
     (work(), begun.elapsed())
@@ -101,28 +56,6 @@ fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
     });
     let (version, slots) = (Version::default(), slots.collect());
     Arc::new(SparseSummaries::of(&Summaries { version, slots }))
-}
-
-/// `WEIR_NODES` says how many nodes; ten if it is not set.
-#[test]
-fn a_large_cluster_serves_grows_and_heals() {
-    let nodes = std::env::var("WEIR_NODES").map_or(10, |nodes| nodes.parse().unwrap());
-    let outcome = simulate(1, |cluster| async move {
-        cluster.begin(nodes).await;
-        count_messages(&cluster, nodes).await;
-
-        let begun = Instant::now();
-        operator::join(&cluster).await;
-        cluster.converge().await;
-        println!("whole after a join in {:.1?}", begun.elapsed());
-
-        let (begun, id) = (Instant::now(), cluster.nodes()[&(nodes - 1)].identity.id);
-        cluster.retire(nodes - 1);
-        cluster.agree(Command::Remove { id, force: true }).await;
-        cluster.converge().await;
-        println!("whole after a loss in {:.1?}", begun.elapsed());
-    });
-    assert_eq!(outcome.violations, [""; 0]);
 }
 
 /// Prints the calls between nodes, by method, that calls of clients to a learner cause.
@@ -203,4 +136,80 @@ async fn calls_of(cluster: &Cluster, what: &str, work: impl AsyncFn(u64)) -> BTr
         begun.elapsed() / CALLS as u32
     );
     calls
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn placement_is_balanced_and_changes_move_little() {
+        println!(
+            "| nodes | fullest to mean | moved by a join | by a loss | new view | repair plan |"
+        );
+        // docs/performance.md summarises these bounds.
+        for (count, fullest_limit, moved_limit) in
+            [(10, 1.05, 1.35), (100, 1.05, 1.25), (1_000, 1.06, 1.75)]
+        {
+            // Five zones, so that all have the same size.
+            let zones = Vec::from_iter(
+                ["a", "b", "c", "d", "e"]
+                    .into_iter()
+                    .cycle()
+                    .take(count + 1),
+            );
+            let all = state_of(&zones, 3, 2);
+            let view_of = |nodes: usize| {
+                let mut state =
+                    Arc::unwrap_or_clone(epoch_of(&all, &Vec::from_iter(1..=nodes as u64)));
+                state.epochs.remove(0);
+                View::from_state(NodeId(1), &Arc::new(state), None)
+            };
+            let (view, viewing) = timed(|| view_of(count));
+            let (more, fewer) = (view_of(count + 1), view_of(count - 1));
+            let [now, joined, lost] = [&view, &more, &fewer].map(|view| view.current().unwrap());
+
+            let mean = |placement: &Placement| {
+                (3 * Slot::all().count()) as f64 / placement.nodes().len() as f64
+            };
+            let fullest =
+                now.nodes().map(|node| now.slots_of(node)).max().unwrap() as f64 / mean(now);
+            let by_join = moved(now, joined) / joined.slots_of(NodeId(count as u64 + 1)) as f64;
+            let by_loss = moved(now, lost) / now.slots_of(NodeId(count as u64)) as f64;
+
+            let mut held: PeerSummaries = lost
+                .nodes()
+                .map(|node| (node, summaries(now, node)))
+                .collect();
+            let own = held.remove(&NodeId(1)).unwrap();
+            let (_, planning) =
+                timed(|| plan::comparisons(&fewer, &own, &held, &Default::default()));
+            println!(
+                "| {count} | {fullest:.3} | {by_join:.2} | {by_loss:.2} | {viewing:.0?} | {planning:.0?} |"
+            );
+            assert!(fullest <= fullest_limit);
+            assert!(by_join.max(by_loss) <= moved_limit);
+        }
+    }
+
+    /// `WEIR_NODES` says how many nodes; ten if it is not set.
+    #[test]
+    fn a_large_cluster_serves_grows_and_heals() {
+        let nodes = std::env::var("WEIR_NODES").map_or(10, |nodes| nodes.parse().unwrap());
+        let outcome = simulate(1, |cluster| async move {
+            cluster.begin(nodes).await;
+            count_messages(&cluster, nodes).await;
+
+            let begun = Instant::now();
+            operator::join(&cluster).await;
+            cluster.converge().await;
+            println!("whole after a join in {:.1?}", begun.elapsed());
+
+            let (begun, id) = (Instant::now(), cluster.nodes()[&(nodes - 1)].identity.id);
+            cluster.retire(nodes - 1);
+            cluster.agree(Command::Remove { id, force: true }).await;
+            cluster.converge().await;
+            println!("whole after a loss in {:.1?}", begun.elapsed());
+        });
+        assert_eq!(outcome.violations, [""; 0]);
+    }
 }

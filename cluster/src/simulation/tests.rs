@@ -69,77 +69,12 @@ fn complaint(seed: u64, outcome: &Outcome) -> Option<String> {
     if outcome.violations.is_empty() {
         return None;
     }
-    let mut text = format!(
-        "seed {seed}; again: {SEED_VARIABLE}={seed} cargo test -p weir-cluster --lib simulation::tests::seeds\n"
-    );
+    let mut text =
+        format!("seed {seed}; again: {SEED_VARIABLE}={seed} bash .ci/test seeds_of_faults\n");
     for violation in outcome.violations.iter().take(VIOLATIONS) {
         let _ = writeln!(text, "  {violation}");
     }
     Some(text)
-}
-
-/// P1 to P4, P8 and P9 under faults of network, power and membership.
-#[test]
-fn seeds_of_faults_break_no_promise() {
-    if let Some(seed) = number(SEED_VARIABLE) {
-        let outcome = run(seed);
-        if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
-            std::fs::write(file, &outcome.trace).unwrap();
-        }
-        let events: Vec<_> = outcome
-            .trace
-            .lines()
-            .filter(|line| !line.contains(" > "))
-            .collect();
-        let from = events.len().saturating_sub(LINES);
-        eprintln!("{}", events[from..].join("\n"));
-        eprintln!("{:?} of {:?}", outcome.counts, outcome.simulated);
-        assert_eq!(complaint(seed, &outcome), None);
-        return;
-    }
-    let seeds = seeds();
-    let begun = Instant::now();
-    let (next, failed) = (AtomicUsize::new(0), std::sync::Mutex::new(Vec::new()));
-    let total = std::sync::Mutex::new((Duration::ZERO, 0, 0, 0, 0));
-    let work = || loop {
-        let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else {
-            return;
-        };
-        let outcome = run(seed);
-        let mut total = total.lock().unwrap();
-        total.0 += outcome.simulated;
-        total.1 += outcome.counts.messages;
-        total.2 += outcome.counts.answers;
-        total.3 += outcome.counts.faults;
-        total.4 += outcome.counts.refs;
-        if let Some(text) = complaint(seed, &outcome) {
-            eprintln!("{text}");
-            failed.lock().unwrap().push(seed);
-        }
-    };
-    let threads = thread::available_parallelism().map_or(2, usize::from);
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(work);
-        }
-    });
-    let (simulated, messages, answers, faults, refs) = total.into_inner().unwrap();
-    let took = begun.elapsed();
-    let seeds = seeds.len() as u64;
-    eprintln!(
-        "{seeds} seeds: {:.0} s simulated in {:.1} s ({:.0} times), {messages} messages, \
-         {answers} answers, {refs} of refs checked, {faults} faults",
-        simulated.as_secs_f64(),
-        took.as_secs_f64(),
-        simulated.as_secs_f64() / took.as_secs_f64(),
-    );
-    let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "seeds that fail: {failed:?}");
-    // A run in which nothing happens shows nothing.
-    assert!(
-        answers > 20 * seeds && faults > seeds,
-        "too little happened"
-    );
 }
 
 /// Insists that a script breaks no promise with any of these seeds.
@@ -150,101 +85,173 @@ fn all_hold(seeds: std::ops::Range<u64>, script: fn(u64) -> Outcome) {
     }
 }
 
-/// P1, P2, P5, P7 and P8 for chunked blobs. A run moves many megabytes, so it takes every eighth seed.
-#[test]
-fn chunked_blobs_keep_their_guarantees_under_faults() {
-    let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
-    for seed in given.unwrap_or_else(seeds).into_iter().step_by(8) {
-        let outcome = near_duplicates(seed);
-        if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
-            std::fs::write(file, &outcome.trace).unwrap();
+mod slow {
+    use super::*;
+
+    /// P1 to P4, P8 and P9 under faults of network, power and membership.
+    #[test]
+    fn seeds_of_faults_break_no_promise() {
+        if let Some(seed) = number(SEED_VARIABLE) {
+            let outcome = run(seed);
+            if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
+                std::fs::write(file, &outcome.trace).unwrap();
+            }
+            let events: Vec<_> = outcome
+                .trace
+                .lines()
+                .filter(|line| !line.contains(" > "))
+                .collect();
+            let from = events.len().saturating_sub(LINES);
+            eprintln!("{}", events[from..].join("\n"));
+            eprintln!("{:?} of {:?}", outcome.counts, outcome.simulated);
+            assert_eq!(complaint(seed, &outcome), None);
+            return;
         }
-        let violations = outcome.violations;
-        assert!(
-            violations.is_empty(),
-            "{SEED_VARIABLE}={seed}: {violations:#?}"
+        let seeds = seeds();
+        let begun = Instant::now();
+        let (next, failed) = (AtomicUsize::new(0), std::sync::Mutex::new(Vec::new()));
+        let total = std::sync::Mutex::new((Duration::ZERO, 0, 0, 0, 0));
+        let work = || loop {
+            let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else {
+                return;
+            };
+            let outcome = run(seed);
+            let mut total = total.lock().unwrap();
+            total.0 += outcome.simulated;
+            total.1 += outcome.counts.messages;
+            total.2 += outcome.counts.answers;
+            total.3 += outcome.counts.faults;
+            total.4 += outcome.counts.refs;
+            if let Some(text) = complaint(seed, &outcome) {
+                eprintln!("{text}");
+                failed.lock().unwrap().push(seed);
+            }
+        };
+        let threads = thread::available_parallelism().map_or(2, usize::from);
+        thread::scope(|scope| {
+            for _ in 0..threads {
+                scope.spawn(work);
+            }
+        });
+        let (simulated, messages, answers, faults, refs) = total.into_inner().unwrap();
+        let took = begun.elapsed();
+        let seeds = seeds.len() as u64;
+        eprintln!(
+            "{seeds} seeds: {:.0} s simulated in {:.1} s ({:.0} times), {messages} messages, \
+         {answers} answers, {refs} of refs checked, {faults} faults",
+            simulated.as_secs_f64(),
+            took.as_secs_f64(),
+            simulated.as_secs_f64() / took.as_secs_f64(),
         );
+        let failed = failed.into_inner().unwrap();
+        assert!(failed.is_empty(), "seeds that fail: {failed:?}");
+        // A run in which nothing happens shows nothing.
+        assert!(
+            answers > 20 * seeds && faults > seeds,
+            "too little happened"
+        );
+    }
+
+    /// P1, P2, P5, P7 and P8 for chunked blobs. A run moves many megabytes, so it takes every eighth seed.
+    #[test]
+    fn chunked_blobs_keep_their_guarantees_under_faults() {
+        let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
+        for seed in given.unwrap_or_else(seeds).into_iter().step_by(8) {
+            let outcome = near_duplicates(seed);
+            if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
+                std::fs::write(file, &outcome.trace).unwrap();
+            }
+            let violations = outcome.violations;
+            assert!(
+                violations.is_empty(),
+                "{SEED_VARIABLE}={seed}: {violations:#?}"
+            );
+        }
+    }
+
+    /// P3: what was acknowledged outlives a power cut of all nodes at once, also if
+    /// the leader had not synced it itself.
+    #[test]
+    fn power_cuts_of_all_nodes_lose_nothing() {
+        all_hold(0..3, power_cuts);
     }
 }
 
-#[test]
-fn the_same_seed_gives_the_same_run_with_chunks() {
-    let (once, again) = (near_duplicates(1_000).trace, near_duplicates(1_000).trace);
-    let first_difference = once.lines().zip(again.lines()).find(|(a, b)| a != b);
-    assert_eq!(first_difference, None);
-    assert_eq!(once.len(), again.len());
-}
+mod long {
+    use super::*;
 
-/// P3: what was acknowledged outlives a power cut of all nodes at once, also if
-/// the leader had not synced it itself.
-#[test]
-fn power_cuts_of_all_nodes_lose_nothing() {
-    all_hold(0..3, power_cuts);
-}
+    #[test]
+    fn the_same_seed_gives_the_same_run_with_chunks() {
+        let (once, again) = (near_duplicates(1_000).trace, near_duplicates(1_000).trace);
+        let first_difference = once.lines().zip(again.lines()).find(|(a, b)| a != b);
+        assert_eq!(first_difference, None);
+        assert_eq!(once.len(), again.len());
+    }
 
-/// P1: whoever is answered while a lone node becomes a cluster has W copies.
-#[test]
-fn an_acknowledged_upload_has_its_copies_while_a_cluster_grows() {
-    all_hold(0..6, growth);
-}
+    /// P1: whoever is answered while a lone node becomes a cluster has W copies.
+    #[test]
+    fn an_acknowledged_upload_has_its_copies_while_a_cluster_grows() {
+        all_hold(0..6, growth);
+    }
 
-/// P2, P9: who is dead for good, or never came, holds up no handoff.
-#[test]
-fn a_death_in_a_handoff_is_made_up_for() {
-    all_hold(0..1, death_in_a_handoff);
-}
+    /// P2, P9: who is dead for good, or never came, holds up no handoff.
+    #[test]
+    fn a_death_in_a_handoff_is_made_up_for() {
+        all_hold(0..1, death_in_a_handoff);
+    }
 
-/// P10: a node whose part in Raft has ended goes on with the others.
-#[test]
-fn a_journal_error_holds_no_handoff_up() {
-    all_hold(0..4, journal_error);
-}
+    /// P10: a node whose part in Raft has ended goes on with the others.
+    #[test]
+    fn a_journal_error_holds_no_handoff_up() {
+        all_hold(0..4, journal_error);
+    }
 
-/// P8: what can be reached is read, although what led there before is dead.
-#[test]
-fn broken_connections_cost_no_read() {
-    all_hold(0..3, broken_connections);
-}
+    /// P8: what can be reached is read, although what led there before is dead.
+    #[test]
+    fn broken_connections_cost_no_read() {
+        all_hold(0..3, broken_connections);
+    }
 
-/// P9: a majority knows of each start; a copy from before it waits to be heard.
-#[test]
-fn an_older_copy_never_takes_part() {
-    all_hold(0..2, older_copy);
-}
+    /// P9: a majority knows of each start; a copy from before it waits to be heard.
+    #[test]
+    fn an_older_copy_never_takes_part() {
+        all_hold(0..2, older_copy);
+    }
 
-/// P7: refs are removed when every node has lost a blob of theirs, and no sooner.
-#[test]
-fn refs_go_when_their_blobs_are_gone_from_every_node() {
-    all_hold(0..4, evicted);
-}
+    /// P7: refs are removed when every node has lost a blob of theirs, and no sooner.
+    #[test]
+    fn refs_go_when_their_blobs_are_gone_from_every_node() {
+        all_hold(0..4, evicted);
+    }
 
-/// P12: a leader is told of where something can be agreed, and nowhere else.
-#[test]
-fn a_minority_tells_of_no_leader() {
-    all_hold(0..4, minority);
-}
+    /// P12: a leader is told of where something can be agreed, and nowhere else.
+    #[test]
+    fn a_minority_tells_of_no_leader() {
+        all_hold(0..4, minority);
+    }
 
-/// P4: a leader that no majority answers does not keep others from being elected.
-#[test]
-fn a_leader_that_hears_nobody_makes_way() {
-    all_hold(0..4, leader_in_the_way);
-}
+    /// P4: a leader that no majority answers does not keep others from being elected.
+    #[test]
+    fn a_leader_that_hears_nobody_makes_way() {
+        all_hold(0..4, leader_in_the_way);
+    }
 
-/// Without this no failure could be looked at again.
-#[test]
-fn the_same_seed_gives_the_same_run() {
-    let twice = |seed| {
-        let (once, again) = (run(seed), run(seed));
-        let lines = once.trace.lines().zip(again.trace.lines()).enumerate();
-        for (line, (a, b)) in lines {
-            assert_eq!(a, b, "seed {seed}, line {line}");
-        }
-        assert_eq!(once.trace.len(), again.trace.len(), "seed {seed}");
-        assert!(once.trace.lines().count() > 500, "seed {seed} is no run");
-    };
-    thread::scope(|scope| {
-        for seed in 1_000..1_000 + SAME {
-            scope.spawn(move || twice(seed));
-        }
-    });
+    /// Without this no failure could be looked at again.
+    #[test]
+    fn the_same_seed_gives_the_same_run() {
+        let twice = |seed| {
+            let (once, again) = (run(seed), run(seed));
+            let lines = once.trace.lines().zip(again.trace.lines()).enumerate();
+            for (line, (a, b)) in lines {
+                assert_eq!(a, b, "seed {seed}, line {line}");
+            }
+            assert_eq!(once.trace.len(), again.trace.len(), "seed {seed}");
+            assert!(once.trace.lines().count() > 500, "seed {seed} is no run");
+        };
+        thread::scope(|scope| {
+            for seed in 1_000..1_000 + SAME {
+                scope.spawn(move || twice(seed));
+            }
+        });
+    }
 }

@@ -241,24 +241,6 @@ mod tests {
     }
 
     #[test]
-    fn invalid_purges_and_those_over_the_limit_change_nothing() {
-        let mut purges = BlobPurges::default();
-        let empty = ContentHash(DigestFunction::Blake3.hash_of_nothing());
-        for invalid in [hashes(&[]), hashes(&[1, 2, 3]), [empty].into()] {
-            assert!(purges.add(&invalid, 0).is_err());
-        }
-        assert!(purges.is_unused());
-        for number in 1..=MAX_BLOB_PURGES as u16 {
-            purges.add(&hashes(&[number]), 0).unwrap();
-        }
-        let full = purges.clone();
-        let rejection = purges.add(&hashes(&[0]), 0).unwrap_err();
-        assert!(rejection.contains("weir blob unpurge"), "{rejection}");
-        assert_eq!(purges, full);
-        purges.add(&hashes(&[1]), 0).unwrap();
-    }
-
-    #[test]
     fn only_members_report_erasure_and_only_of_known_purges() {
         let (mut state, id) = (ClusterState::default(), NodeId(1));
         state.members.insert(id, member(1));
@@ -270,5 +252,27 @@ mod tests {
         mark_erased(&mut state, id, 2).unwrap();
         mark_erased(&mut state, id, 1).unwrap();
         assert_eq!(state.blob_purges.erased_by(id), 2);
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn invalid_purges_and_those_over_the_limit_change_nothing() {
+            let mut purges = BlobPurges::default();
+            let empty = ContentHash(DigestFunction::Blake3.hash_of_nothing());
+            for invalid in [hashes(&[]), hashes(&[1, 2, 3]), [empty].into()] {
+                assert!(purges.add(&invalid, 0).is_err());
+            }
+            assert!(purges.is_unused());
+            for number in 1..=MAX_BLOB_PURGES as u16 {
+                purges.add(&hashes(&[number]), 0).unwrap();
+            }
+            let full = purges.clone();
+            let rejection = purges.add(&hashes(&[0]), 0).unwrap_err();
+            assert!(rejection.contains("weir blob unpurge"), "{rejection}");
+            assert_eq!(purges, full);
+            purges.add(&hashes(&[1]), 0).unwrap();
+        }
     }
 }

@@ -517,36 +517,6 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-proptest! {
-    #[test]
-    fn any_history_keeps_the_rules(commands in proptest::collection::vec(any_command(), 0..60)) {
-        let mut machine = Machine::default();
-        machine.apply(init_cluster(ClusterId(1), Settings::default()));
-        let mut twin = machine.clone();
-        for command in commands {
-            let before = machine.clone();
-            let effects = machine.apply(command.clone());
-            prop_assert_eq!(&twin.apply(command.clone()), &effects, "two nodes disagree");
-            prop_assert_eq!(&twin, &machine);
-            prop_assert_eq!(effects.changed, machine.state != before.state);
-            if matches!(effects.response, Response::Refused { .. }) {
-                prop_assert!(effects.rows.is_empty() && !effects.changed);
-            }
-            check_invariants(&machine.state)?;
-            for (key, row) in &effects.rows {
-                match (row, &command) {
-                    (Some(row), _) => prop_assert_eq!(row.revision, machine.revision),
-                    (None, Command::RemoveRefs { refs, .. }) => {
-                        let revision = before.rows[key].revision;
-                        prop_assert!(refs.contains(&(key.clone(), revision)));
-                    }
-                    (None, _) => prop_assert!(false, "{:?} removed a ref", command),
-                }
-            }
-        }
-    }
-}
-
 fn check_invariants(state: &ClusterState) -> Result<(), TestCaseError> {
     let settings = &state.settings;
     prop_assert!(1 <= settings.write_quorum && settings.write_quorum <= settings.replicas);
@@ -583,4 +553,38 @@ fn check_invariants(state: &ClusterState) -> Result<(), TestCaseError> {
         None => prop_assert!(active.is_empty()),
     }
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn any_history_keeps_the_rules(commands in proptest::collection::vec(any_command(), 0..60)) {
+            let mut machine = Machine::default();
+            machine.apply(init_cluster(ClusterId(1), Settings::default()));
+            let mut twin = machine.clone();
+            for command in commands {
+                let before = machine.clone();
+                let effects = machine.apply(command.clone());
+                prop_assert_eq!(&twin.apply(command.clone()), &effects, "two nodes disagree");
+                prop_assert_eq!(&twin, &machine);
+                prop_assert_eq!(effects.changed, machine.state != before.state);
+                if matches!(effects.response, Response::Refused { .. }) {
+                    prop_assert!(effects.rows.is_empty() && !effects.changed);
+                }
+                check_invariants(&machine.state)?;
+                for (key, row) in &effects.rows {
+                    match (row, &command) {
+                        (Some(row), _) => prop_assert_eq!(row.revision, machine.revision),
+                        (None, Command::RemoveRefs { refs, .. }) => {
+                            let revision = before.rows[key].revision;
+                            prop_assert!(refs.contains(&(key.clone(), revision)));
+                        }
+                        (None, _) => prop_assert!(false, "{:?} removed a ref", command),
+                    }
+                }
+            }
+        }
+    }
 }

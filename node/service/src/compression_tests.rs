@@ -35,28 +35,6 @@ fn mixed(seed: u64, size: usize) -> Bytes {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
-    /// Any blob, level and window, in any pieces and frames, with or without its size in them.
-    #[test]
-    fn whatever_was_compressed_is_decompressed(
-        seed: u64,
-        size in 0usize..600_000,
-        piece in 1usize..300_000,
-        frame in 1usize..700_000,
-        level in -5..10,
-    ) {
-        let blob = mixed(seed, size);
-        let digest = Digest::of(&blob);
-        let piece = piece.max(size / 1_000);
-        let frames = blob.chunks(frame.max(size / 100));
-        let frames = frames.map(|frame| match seed % 2 {
-            0 => zstd::bulk::compress(frame, level).unwrap(),
-            _ => zstd::encode_all(frame, level).unwrap(),
-        });
-        let input: Bytes = frames.flatten().collect();
-        prop_assert!(decode(digest, &input, piece).unwrap() == blob);
-        prop_assert!(decompress(digest, input).unwrap() == blob);
-    }
-
     #[test]
     fn changed_input_gives_an_error_or_no_more_than_the_size(
         seed: u64,
@@ -89,28 +67,6 @@ fn every_cut_and_every_extra_byte_is_noticed() {
             assert!(decode(digest, &longer, piece).is_err(), "{extra:?}");
         }
     }
-}
-
-#[test]
-fn a_bomb_ends_at_the_size_of_the_blob() {
-    let bomb: Bytes = zstd::encode_all(std::io::repeat(0).take(1 << 30), 1)
-        .unwrap()
-        .into();
-    let digest = Digest::of(&[0; 1_000_000]);
-    let mut decoder = Decoder::new(digest).unwrap();
-    let mut input = bomb.clone();
-    let mut written = 0;
-    let rejected = loop {
-        match decoder.next(&mut input) {
-            Ok(piece) => written += piece.map_or(0, |piece| piece.len()),
-            Err(rejected) => break rejected,
-        }
-    };
-    assert!(
-        rejected.to_string().contains("more bytes were received"),
-        "{rejected}"
-    );
-    assert!(written <= 1_000_000 && input.len() > bomb.len() / 2);
 }
 
 #[test]
@@ -148,4 +104,60 @@ fn empty_input_is_no_error() {
         }
     }
     decoder.finish().unwrap();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_bomb_ends_at_the_size_of_the_blob() {
+        let bomb: Bytes = zstd::encode_all(std::io::repeat(0).take(1 << 30), 1)
+            .unwrap()
+            .into();
+        let digest = Digest::of(&[0; 1_000_000]);
+        let mut decoder = Decoder::new(digest).unwrap();
+        let mut input = bomb.clone();
+        let mut written = 0;
+        let rejected = loop {
+            match decoder.next(&mut input) {
+                Ok(piece) => written += piece.map_or(0, |piece| piece.len()),
+                Err(rejected) => break rejected,
+            }
+        };
+        assert!(
+            rejected.to_string().contains("more bytes were received"),
+            "{rejected}"
+        );
+        assert!(written <= 1_000_000 && input.len() > bomb.len() / 2);
+    }
+}
+
+mod long {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(60))]
+
+        /// Any blob, level and window, in any pieces and frames, with or without its size in them.
+        #[test]
+        fn whatever_was_compressed_is_decompressed(
+            seed: u64,
+            size in 0usize..600_000,
+            piece in 1usize..300_000,
+            frame in 1usize..700_000,
+            level in -5..10,
+        ) {
+            let blob = mixed(seed, size);
+            let digest = Digest::of(&blob);
+            let piece = piece.max(size / 1_000);
+            let frames = blob.chunks(frame.max(size / 100));
+            let frames = frames.map(|frame| match seed % 2 {
+                0 => zstd::bulk::compress(frame, level).unwrap(),
+                _ => zstd::encode_all(frame, level).unwrap(),
+            });
+            let input: Bytes = frames.flatten().collect();
+            prop_assert!(decode(digest, &input, piece).unwrap() == blob);
+            prop_assert!(decompress(digest, input).unwrap() == blob);
+        }
+    }
 }

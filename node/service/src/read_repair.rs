@@ -176,31 +176,35 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn what_can_be_read_is_stored_again_and_only_the_rest_is_absent() {
-        let elsewhere = MemoryStore::new();
-        let small = put_bytes(&elsewhere, sample(1, 2_000)).await.unwrap();
-        let large = put_bytes(&elsewhere, sample(2, 5 << 20)).await.unwrap();
-        let never = Digest::of(&sample(3, 100));
-        let never_large = Digest::of(&sample(4, 5 << 20));
-        let untold = Digest::of(&sample(5, 100));
-        let store = Moving {
-            elsewhere,
-            untold: vec![untold],
-            stored: Mutex::default(),
-        };
-        let asked = vec![small, never, large, never_large, untold];
-        let absent = super::find_absent(&store, |digest| digest == small, asked)
-            .await
-            .unwrap();
-        assert_eq!(absent, HashSet::from([never, never_large, untold]));
-        assert_eq!(*store.stored.lock().unwrap(), [small, large]);
-        // Of its target a push must know.
-        let error = super::find_absent(&store, |_| true, vec![untold]).await;
-        assert!(matches!(error, Err(Error::NoQuorum(_))), "{error:?}");
-        let absent = super::find_absent(&store, |_| true, vec![never])
-            .await
-            .unwrap();
-        assert_eq!(absent, HashSet::from([never]));
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn what_can_be_read_is_stored_again_and_only_the_rest_is_absent() {
+            let elsewhere = MemoryStore::new();
+            let small = put_bytes(&elsewhere, sample(1, 2_000)).await.unwrap();
+            let large = put_bytes(&elsewhere, sample(2, 5 << 20)).await.unwrap();
+            let never = Digest::of(&sample(3, 100));
+            let never_large = Digest::of(&sample(4, 5 << 20));
+            let untold = Digest::of(&sample(5, 100));
+            let store = Moving {
+                elsewhere,
+                untold: vec![untold],
+                stored: Mutex::default(),
+            };
+            let asked = vec![small, never, large, never_large, untold];
+            let absent = super::super::find_absent(&store, |digest| digest == small, asked)
+                .await
+                .unwrap();
+            assert_eq!(absent, HashSet::from([never, never_large, untold]));
+            assert_eq!(*store.stored.lock().unwrap(), [small, large]);
+            // Of its target a push must know.
+            let error = super::super::find_absent(&store, |_| true, vec![untold]).await;
+            assert!(matches!(error, Err(Error::NoQuorum(_))), "{error:?}");
+            let absent = super::super::find_absent(&store, |_| true, vec![never])
+                .await
+                .unwrap();
+            assert_eq!(absent, HashSet::from([never]));
+        }
     }
 }

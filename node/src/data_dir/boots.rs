@@ -187,32 +187,36 @@ mod tests {
     use super::*;
     use crate::data_dir::Origin;
 
-    #[test]
-    fn each_start_is_known_to_the_next_and_to_no_copy_made_before_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let (ids, ca) = ((ClusterId(1), NodeId(2)), ClusterCa::create().unwrap());
-        DataDir::create(dir.path(), ids.0, ids.1, "n1", Origin::Joined, &ca).unwrap();
-        let begin = || DataDir::open(dir.path()).unwrap().begin_boot().unwrap();
-        let file = dir.path().join(BOOTS_FILE);
-        let first = begin();
-        assert_eq!(first.start().known_boots, Vec::<u64>::new());
-        let copy = fs::read(&file).unwrap();
-        let mut second = begin();
-        assert_eq!(second.start().known_boots, [first.start().boot]);
-        second.announced().unwrap();
-        // However many starts find nobody, the one that was announced is known.
-        for _ in 0..2 * KEPT_BOOTS {
-            begin();
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn each_start_is_known_to_the_next_and_to_no_copy_made_before_it() {
+            let dir = tempfile::tempdir().unwrap();
+            let (ids, ca) = ((ClusterId(1), NodeId(2)), ClusterCa::create().unwrap());
+            DataDir::create(dir.path(), ids.0, ids.1, "n1", Origin::Joined, &ca).unwrap();
+            let begin = || DataDir::open(dir.path()).unwrap().begin_boot().unwrap();
+            let file = dir.path().join(BOOTS_FILE);
+            let first = begin();
+            assert_eq!(first.start().known_boots, Vec::<u64>::new());
+            let copy = fs::read(&file).unwrap();
+            let mut second = begin();
+            assert_eq!(second.start().known_boots, [first.start().boot]);
+            second.announced().unwrap();
+            // However many starts find nobody, the one that was announced is known.
+            for _ in 0..2 * KEPT_BOOTS {
+                begin();
+            }
+            let last = begin();
+            assert!(last.start().known_boots.len() <= KEPT_BOOTS + 1);
+            assert!(last.start().known_boots.contains(&second.start().boot));
+            // An older copy of the directory does not know it.
+            fs::write(&file, copy).unwrap();
+            let old = begin();
+            assert!(!old.start().known_boots.contains(&second.start().boot));
+            fs::write(&file, "{").unwrap();
+            let error = DataDir::open(dir.path()).unwrap().begin_boot().unwrap_err();
+            assert!(error.to_string().contains("restore the file"), "{error}");
         }
-        let last = begin();
-        assert!(last.start().known_boots.len() <= KEPT_BOOTS + 1);
-        assert!(last.start().known_boots.contains(&second.start().boot));
-        // An older copy of the directory does not know it.
-        fs::write(&file, copy).unwrap();
-        let old = begin();
-        assert!(!old.start().known_boots.contains(&second.start().boot));
-        fs::write(&file, "{").unwrap();
-        let error = DataDir::open(dir.path()).unwrap().begin_boot().unwrap_err();
-        assert!(error.to_string().contains("restore the file"), "{error}");
     }
 }

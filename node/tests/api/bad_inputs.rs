@@ -251,87 +251,6 @@ fn one(status: Option<weir_proto::rpc::Status>) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn batches_over_the_limits() {
-    let server = server().await;
-    let cas = Cas::new(server.channel.clone());
-    let batch = |sizes: Vec<usize>| {
-        let requests = sizes.into_iter().zip(1..).map(|(size, seed)| {
-            let data = sample(seed, size);
-            Request {
-                digest: Some(wire(Digest::of(&data))),
-                data,
-                compressor: 0,
-            }
-        });
-        requests.collect::<Vec<_>>()
-    };
-    let cases = vec![
-        ("one byte too much", batch(vec![1 << 20, (1 << 20) + 1])),
-        ("more than a message", batch(vec![1 << 20; 80])),
-        ("too many", vec![Request::default(); 300_000]),
-    ];
-    check(&server, cases, Code::InvalidArgument, async |requests| {
-        let request = BatchUpdateBlobsRequest {
-            requests,
-            ..Default::default()
-        };
-        cas.clone().batch_update_blobs(request).await.map(drop)
-    })
-    .await;
-    let big = Digest {
-        size: 5 << 20,
-        ..Digest::of(b"x")
-    };
-    let cases = vec![
-        ("one too big", vec![wire(big)]),
-        (
-            "too big in all",
-            vec![
-                wire(Digest {
-                    size: 1 << 20,
-                    ..big
-                });
-                5
-            ],
-        ),
-        (
-            "sum beyond all numbers",
-            vec![
-                wire(Digest {
-                    size: i64::MAX as u64,
-                    ..big
-                });
-                3
-            ],
-        ),
-        ("too many", vec![reapi::Digest::default(); 300_000]),
-    ];
-    check(&server, cases, Code::InvalidArgument, async |digests| {
-        let request = BatchReadBlobsRequest {
-            digests,
-            ..Default::default()
-        };
-        cas.clone().batch_read_blobs(request).await.map(drop)
-    })
-    .await;
-    // More digests than one message may hold.
-    let asked = vec![wire(Digest::of(b"x")); 1_000_000];
-    check(
-        &server,
-        vec![("too many", asked)],
-        Code::InvalidArgument,
-        async |blob_digests| {
-            let request = FindMissingBlobsRequest {
-                blob_digests,
-                ..Default::default()
-            };
-            cas.clone().find_missing_blobs(request).await.map(drop)
-        },
-    )
-    .await;
-}
-
-#[tokio::test]
 async fn unknown_digest_functions() {
     let server = server().await;
     let functions = || {
@@ -414,4 +333,89 @@ async fn a_second_message_in_a_unary_call() {
     client.ready().await.unwrap();
     let response = client.client_streaming(request, path.parse().unwrap(), codec);
     assert_eq!(code(response.await), Code::InvalidArgument);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn batches_over_the_limits() {
+        let server = server().await;
+        let cas = Cas::new(server.channel.clone());
+        let batch = |sizes: Vec<usize>| {
+            let requests = sizes.into_iter().zip(1..).map(|(size, seed)| {
+                let data = sample(seed, size);
+                Request {
+                    digest: Some(wire(Digest::of(&data))),
+                    data,
+                    compressor: 0,
+                }
+            });
+            requests.collect::<Vec<_>>()
+        };
+        let cases = vec![
+            ("one byte too much", batch(vec![1 << 20, (1 << 20) + 1])),
+            ("more than a message", batch(vec![1 << 20; 80])),
+            ("too many", vec![Request::default(); 300_000]),
+        ];
+        check(&server, cases, Code::InvalidArgument, async |requests| {
+            let request = BatchUpdateBlobsRequest {
+                requests,
+                ..Default::default()
+            };
+            cas.clone().batch_update_blobs(request).await.map(drop)
+        })
+        .await;
+        let big = Digest {
+            size: 5 << 20,
+            ..Digest::of(b"x")
+        };
+        let cases = vec![
+            ("one too big", vec![wire(big)]),
+            (
+                "too big in all",
+                vec![
+                    wire(Digest {
+                        size: 1 << 20,
+                        ..big
+                    });
+                    5
+                ],
+            ),
+            (
+                "sum beyond all numbers",
+                vec![
+                    wire(Digest {
+                        size: i64::MAX as u64,
+                        ..big
+                    });
+                    3
+                ],
+            ),
+            ("too many", vec![reapi::Digest::default(); 300_000]),
+        ];
+        check(&server, cases, Code::InvalidArgument, async |digests| {
+            let request = BatchReadBlobsRequest {
+                digests,
+                ..Default::default()
+            };
+            cas.clone().batch_read_blobs(request).await.map(drop)
+        })
+        .await;
+        // More digests than one message may hold.
+        let asked = vec![wire(Digest::of(b"x")); 1_000_000];
+        check(
+            &server,
+            vec![("too many", asked)],
+            Code::InvalidArgument,
+            async |blob_digests| {
+                let request = FindMissingBlobsRequest {
+                    blob_digests,
+                    ..Default::default()
+                };
+                cas.clone().find_missing_blobs(request).await.map(drop)
+            },
+        )
+        .await;
+    }
 }

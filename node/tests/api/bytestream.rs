@@ -226,56 +226,60 @@ async fn behind_a_proxy_every_response_follows_the_end_of_its_request() {
     }
 }
 
-#[tokio::test]
-async fn the_same_blob_may_be_sent_by_many_at_once() {
-    let server = Server::start().await;
-    let bytes = sample(1, 500_000);
-    let digest = Digest::of(&bytes);
-    let mut uploads = tokio::task::JoinSet::new();
-    for client_number in 0..100 {
-        let mut client = client(&server);
-        let name = format!("uploads/{client_number}/blobs/{digest}");
-        let messages = messages(&name, &bytes, 0, 50_000);
-        uploads.spawn(async move { client.write(tokio_stream::iter(messages)).await });
-    }
-    for outcome in uploads.join_all().await {
-        assert_eq!(outcome.unwrap().into_inner().committed_size, 500_000);
-    }
-    assert_eq!(server.store.inner.digests(), [digest]);
-    let gone = || async { server.store.live_uploads() == 0 };
-    tokio::time::timeout(Duration::from_secs(10), until("no upload is live", gone))
-        .await
-        .unwrap();
-}
+mod slow {
+    use super::*;
 
-#[tokio::test]
-async fn clients_that_do_not_read_cannot_use_up_the_memory() {
-    let config = ApiConfig {
-        memory_bytes: 4 << 20,
-        overload_patience_seconds: 1,
-        ..ApiConfig::default()
-    };
-    let server = Server::with(config, Settings::default()).await;
-    let digest = server.put(sample(1, 3 << 20)).await;
-    let name = format!("blobs/{digest}");
-    let request = ReadRequest {
-        resource_name: name.clone(),
-        ..Default::default()
-    };
-    let mut unread = Vec::new();
-    for _ in 0..30 {
-        unread.push(client(&server).read(request.clone()).await.unwrap());
-    }
-    let other = server.another_channel().await;
-    let mut client = ByteStreamClient::new(other);
-    let mut stream = client.read(request).await.unwrap().into_inner();
-    let refused = loop {
-        match stream.message().await {
-            Ok(message) => assert!(message.is_some(), "memory for all"),
-            Err(refused) => break refused,
+    #[tokio::test]
+    async fn the_same_blob_may_be_sent_by_many_at_once() {
+        let server = Server::start().await;
+        let bytes = sample(1, 500_000);
+        let digest = Digest::of(&bytes);
+        let mut uploads = tokio::task::JoinSet::new();
+        for client_number in 0..100 {
+            let mut client = client(&server);
+            let name = format!("uploads/{client_number}/blobs/{digest}");
+            let messages = messages(&name, &bytes, 0, 50_000);
+            uploads.spawn(async move { client.write(tokio_stream::iter(messages)).await });
         }
-    };
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    drop(unread);
-    assert_eq!(read(&server, &name, 0, 0).await.unwrap().len(), 3 << 20);
+        for outcome in uploads.join_all().await {
+            assert_eq!(outcome.unwrap().into_inner().committed_size, 500_000);
+        }
+        assert_eq!(server.store.inner.digests(), [digest]);
+        let gone = || async { server.store.live_uploads() == 0 };
+        tokio::time::timeout(Duration::from_secs(10), until("no upload is live", gone))
+            .await
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn clients_that_do_not_read_cannot_use_up_the_memory() {
+        let config = ApiConfig {
+            memory_bytes: 4 << 20,
+            overload_patience_seconds: 1,
+            ..ApiConfig::default()
+        };
+        let server = Server::with(config, Settings::default()).await;
+        let digest = server.put(sample(1, 3 << 20)).await;
+        let name = format!("blobs/{digest}");
+        let request = ReadRequest {
+            resource_name: name.clone(),
+            ..Default::default()
+        };
+        let mut unread = Vec::new();
+        for _ in 0..30 {
+            unread.push(client(&server).read(request.clone()).await.unwrap());
+        }
+        let other = server.another_channel().await;
+        let mut client = ByteStreamClient::new(other);
+        let mut stream = client.read(request).await.unwrap().into_inner();
+        let refused = loop {
+            match stream.message().await {
+                Ok(message) => assert!(message.is_some(), "memory for all"),
+                Err(refused) => break refused,
+            }
+        };
+        assert_eq!(refused.code(), Code::ResourceExhausted);
+        drop(unread);
+        assert_eq!(read(&server, &name, 0, 0).await.unwrap().len(), 3 << 20);
+    }
 }

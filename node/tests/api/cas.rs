@@ -69,20 +69,6 @@ async fn find_missing_names_the_absent_each_time_it_is_asked() {
 }
 
 #[tokio::test]
-async fn find_missing_takes_more_than_the_usual_message() {
-    let server = Server::start().await;
-    let absent: Vec<_> = (0..100_000u32)
-        .map(|n| wire(Digest::of(&n.to_be_bytes())))
-        .collect();
-    let request = FindMissingBlobsRequest {
-        blob_digests: absent.clone(),
-        ..Default::default()
-    };
-    let response = client(&server).find_missing_blobs(request).await.unwrap();
-    assert!(response.into_inner().missing_blob_digests == absent);
-}
-
-#[tokio::test]
 async fn batches_are_stored_and_read_blob_by_blob() {
     let server = Server::start().await;
     // Below and above what is sent to stores in batches, hashed here or elsewhere.
@@ -150,27 +136,6 @@ async fn empty_batches_are_how_old_clients_probe() {
     assert!(response.await.unwrap().into_inner().responses.is_empty());
 }
 
-#[tokio::test]
-async fn many_tiny_blobs_fit_into_a_response_of_4_mib() {
-    let server = Server::start().await;
-    let blob = server.put(sample(1, 60)).await;
-    let absent = Digest::of(b"absent");
-    let mut plain = Client::new(server.channel.clone());
-    let request = |digest, count| BatchReadBlobsRequest {
-        digests: vec![wire(digest); count],
-        ..Default::default()
-    };
-    for (digest, expected) in [(blob, 0), (absent, Code::NotFound as i32)] {
-        let response = plain.batch_read_blobs(request(digest, 26_000)).await;
-        let responses = response.unwrap().into_inner().responses;
-        assert_eq!(responses.len(), 26_000);
-        let codes = responses.into_iter().map(|r| r.status.unwrap().code);
-        assert!(codes.into_iter().all(|code| code == expected));
-    }
-    let rejected = plain.batch_read_blobs(request(blob, 60_000)).await;
-    assert_eq!(code(rejected), Code::InvalidArgument);
-}
-
 /// The status of each blob when one of `size` bytes is read as often as `total` bytes allow.
 async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
     let blob = server.put(sample(1, size)).await;
@@ -183,16 +148,6 @@ async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
     assert_eq!(responses.len(), total / size);
     let codes = responses.into_iter().map(|r| r.status.unwrap().code);
     codes.collect()
-}
-
-/// Clients that count the bytes of blobs alone fill batches up to what they are told.
-#[tokio::test]
-async fn a_batch_of_the_announced_size_gets_all_its_blobs() {
-    let server = Server::start().await;
-    for size in [100, 200, 310] {
-        let codes = read_codes(&server, size, 3 << 20).await;
-        assert!(codes.iter().all(|code| *code == 0), "{size} bytes");
-    }
 }
 
 #[tokio::test]
@@ -238,18 +193,67 @@ async fn too_few_nodes_is_unavailable() {
     );
 }
 
-#[tokio::test]
-async fn the_refusal_of_many_tiny_blobs_is_no_more_than_clients_take() {
-    let server = Server::start().await;
-    server.store.lose_quorum(true);
-    let bytes = sample(1, 20);
-    let request = BatchUpdateBlobsRequest {
-        requests: vec![upload(Digest::of(&bytes), bytes); 40_000],
-        ..Default::default()
-    };
-    let mut plain = Client::new(server.channel.clone());
-    let response = plain.batch_update_blobs(request).await;
-    let responses = response.unwrap().into_inner().responses;
-    let mut codes = responses.into_iter().map(|r| r.status.unwrap().code);
-    assert!(codes.all(|code| code == Code::Unavailable as i32));
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn find_missing_takes_more_than_the_usual_message() {
+        let server = Server::start().await;
+        let absent: Vec<_> = (0..100_000u32)
+            .map(|n| wire(Digest::of(&n.to_be_bytes())))
+            .collect();
+        let request = FindMissingBlobsRequest {
+            blob_digests: absent.clone(),
+            ..Default::default()
+        };
+        let response = client(&server).find_missing_blobs(request).await.unwrap();
+        assert!(response.into_inner().missing_blob_digests == absent);
+    }
+
+    #[tokio::test]
+    async fn many_tiny_blobs_fit_into_a_response_of_4_mib() {
+        let server = Server::start().await;
+        let blob = server.put(sample(1, 60)).await;
+        let absent = Digest::of(b"absent");
+        let mut plain = Client::new(server.channel.clone());
+        let request = |digest, count| BatchReadBlobsRequest {
+            digests: vec![wire(digest); count],
+            ..Default::default()
+        };
+        for (digest, expected) in [(blob, 0), (absent, Code::NotFound as i32)] {
+            let response = plain.batch_read_blobs(request(digest, 26_000)).await;
+            let responses = response.unwrap().into_inner().responses;
+            assert_eq!(responses.len(), 26_000);
+            let codes = responses.into_iter().map(|r| r.status.unwrap().code);
+            assert!(codes.into_iter().all(|code| code == expected));
+        }
+        let rejected = plain.batch_read_blobs(request(blob, 60_000)).await;
+        assert_eq!(code(rejected), Code::InvalidArgument);
+    }
+
+    /// Clients that count the bytes of blobs alone fill batches up to what they are told.
+    #[tokio::test]
+    async fn a_batch_of_the_announced_size_gets_all_its_blobs() {
+        let server = Server::start().await;
+        for size in [100, 200, 310] {
+            let codes = read_codes(&server, size, 3 << 20).await;
+            assert!(codes.iter().all(|code| *code == 0), "{size} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_refusal_of_many_tiny_blobs_is_no_more_than_clients_take() {
+        let server = Server::start().await;
+        server.store.lose_quorum(true);
+        let bytes = sample(1, 20);
+        let request = BatchUpdateBlobsRequest {
+            requests: vec![upload(Digest::of(&bytes), bytes); 40_000],
+            ..Default::default()
+        };
+        let mut plain = Client::new(server.channel.clone());
+        let response = plain.batch_update_blobs(request).await;
+        let responses = response.unwrap().into_inner().responses;
+        let mut codes = responses.into_iter().map(|r| r.status.unwrap().code);
+        assert!(codes.all(|code| code == Code::Unavailable as i32));
+    }
 }

@@ -82,40 +82,6 @@ async fn assert_untouched(server: &Server) {
 }
 
 #[tokio::test]
-async fn blobs_go_in_and_out_in_either_form() {
-    let server = server().await;
-    for (seed, size, piece) in [
-        (1, 1, 100),
-        (2, 10_000, 16),
-        (3, 200_000, 16 << 10),
-        (4, 3 << 20, 1 << 20),
-        (5, 9_000_001, 4 << 20),
-    ] {
-        let bytes = blob(seed, size);
-        let digest = Digest::of(&bytes);
-        let input = compress(&bytes);
-        let committed = upload(&server, digest, &input, piece).await;
-        assert_eq!(committed.unwrap(), input.len() as i64);
-        // Nobody knows how many bytes another client would have sent.
-        assert_eq!(upload(&server, digest, &input, piece).await.unwrap(), -1);
-        let known = (size as i64, true);
-        assert_eq!(status(&server, &compressed_name(digest)).await, known);
-        let plain = read(&server, &format!("blobs/{digest}"), 0, 0).await;
-        assert!(plain.unwrap() == bytes, "{size} bytes");
-        let plain = server.put(sample(seed + 10, size)).await;
-        let compressed = read_compressed(&server, plain, 0).await;
-        assert!(compressed.unwrap() == sample(seed + 10, size));
-    }
-    let empty = compress(b"");
-    assert_eq!(upload(&server, Digest::EMPTY, &empty, 9).await.unwrap(), -1);
-    assert_eq!(
-        read_compressed(&server, Digest::EMPTY, 0).await.unwrap(),
-        ""
-    );
-    assert_eq!(server.store.live_uploads(), 0);
-}
-
-#[tokio::test]
 async fn an_offset_counts_uncompressed_bytes() {
     let server = server().await;
     let size = (2 << 20) + 321;
@@ -153,52 +119,6 @@ async fn an_upload_may_have_several_frames() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_the_digest_is_refused() {
-    let server = server().await;
-    let bytes = blob(1, 2_500_000);
-    let digest = Digest::of(&bytes);
-    let good = compress(&bytes);
-    let mut bomb = Vec::new();
-    let zeros = std::io::repeat(0).take(1 << 30);
-    zstd::stream::copy_encode(zeros, &mut bomb, 1).unwrap();
-    for (what, input) in [
-        ("uncompressed", bytes.clone()),
-        ("other bytes", compress(&blob(2, 2_500_000))),
-        ("too few", compress(&bytes[1..])),
-        ("too many", compress(&[&bytes, &b"1"[..]].concat())),
-        ("twice", [&good[..], &good].concat().into()),
-        ("a bomb", bomb.into()),
-        ("truncated", good.slice(..good.len() - 1)),
-        ("half", good.slice(..good.len() / 2)),
-        ("nothing", Bytes::new()),
-        ("rubbish behind it", [&good[..], b"rubbish"].concat().into()),
-        (
-            "the start of a frame",
-            [&good[..], &good[..3]].concat().into(),
-        ),
-        ("gzip", Bytes::from_static(b"\x1f\x8b\x08\0\0\0\0\0\0\x03")),
-    ] {
-        let rejected = upload(&server, digest, &input, 1 << 20).await;
-        assert_eq!(code(rejected), Code::InvalidArgument, "{what}");
-        assert_untouched(&server).await;
-    }
-    assert!(upload(&server, digest, &good, 1 << 20).await.is_ok());
-}
-
-#[tokio::test]
-async fn a_frame_that_is_cut_anywhere_is_refused() {
-    let server = server().await;
-    let bytes = blob(1, 1_500);
-    let digest = Digest::of(&bytes);
-    let input = compress(&bytes);
-    for end in 0..input.len() {
-        let rejected = upload(&server, digest, &input.slice(..end), 200).await;
-        assert_eq!(code(rejected), Code::InvalidArgument, "{end}");
-    }
-    assert_untouched(&server).await;
-}
-
-#[tokio::test]
 async fn an_interrupted_upload_begins_anew() {
     let server = server().await;
     let bytes = sample(1, 3 << 20);
@@ -215,25 +135,6 @@ async fn an_interrupted_upload_begins_anew() {
     assert_eq!(code(write(&server, rest).await), Code::Aborted);
     assert_untouched(&server).await;
     assert!(upload(&server, digest, &input, 1 << 20).await.is_ok());
-}
-
-/// Each holds memory to its end, and none waits for it half-way.
-#[tokio::test]
-async fn more_uploads_than_there_is_memory_for_wait_for_each_other() {
-    let config = ApiConfig {
-        memory_bytes: 16 << 20,
-        ..ApiConfig::default()
-    };
-    let server = Server::with(config, Settings::default()).await;
-    let uploads = (1..20).map(async |seed| {
-        let bytes = blob(seed, 6 << 20);
-        let digest = Digest::of(&bytes);
-        upload(&server, digest, &compress(&bytes), 100_000).await?;
-        read_compressed(&server, digest, 0).await
-    });
-    for outcome in futures::future::join_all(uploads).await {
-        assert_eq!(outcome.unwrap().len(), 6 << 20);
-    }
 }
 
 #[tokio::test]
@@ -298,36 +199,6 @@ async fn batches_have_compressed_blobs_among_others() {
     }
 }
 
-/// The decompressed size of a batch counts, not that on the wire.
-#[tokio::test]
-async fn a_batch_that_grows_over_the_limit_is_refused() {
-    let server = server().await;
-    let zeros = Bytes::from(vec![0; 40 << 20]);
-    let request = |count| BatchUpdateBlobsRequest {
-        requests: vec![
-            Upload {
-                digest: Some(wire(Digest::of(&zeros))),
-                data: compress(&zeros),
-                compressor: ZSTD,
-            };
-            count
-        ],
-        ..Default::default()
-    };
-    let rejected = cas(&server).batch_update_blobs(request(2)).await;
-    assert_eq!(code(rejected), Code::InvalidArgument);
-    assert_untouched(&server).await;
-    let stored = cas(&server).batch_update_blobs(request(1)).await.unwrap();
-    assert_eq!(
-        stored.into_inner().responses[0]
-            .status
-            .clone()
-            .unwrap()
-            .code,
-        0
-    );
-}
-
 /// Clients get compressed bytes if they ask for them by name, and not if they only accept them.
 #[tokio::test]
 async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
@@ -362,5 +233,142 @@ async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
         let get = Request::get(format!("/cas/{}", digest.hash_hex()));
         let response = server.http(get.header("accept-encoding", "zstd"), "").await;
         assert_eq!(response.headers().contains_key("content-encoding"), is_on);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn blobs_go_in_and_out_in_either_form() {
+        let server = server().await;
+        for (seed, size, piece) in [
+            (1, 1, 100),
+            (2, 10_000, 16),
+            (3, 200_000, 16 << 10),
+            (4, 3 << 20, 1 << 20),
+            (5, 9_000_001, 4 << 20),
+        ] {
+            let bytes = blob(seed, size);
+            let digest = Digest::of(&bytes);
+            let input = compress(&bytes);
+            let committed = upload(&server, digest, &input, piece).await;
+            assert_eq!(committed.unwrap(), input.len() as i64);
+            // Nobody knows how many bytes another client would have sent.
+            assert_eq!(upload(&server, digest, &input, piece).await.unwrap(), -1);
+            let known = (size as i64, true);
+            assert_eq!(status(&server, &compressed_name(digest)).await, known);
+            let plain = read(&server, &format!("blobs/{digest}"), 0, 0).await;
+            assert!(plain.unwrap() == bytes, "{size} bytes");
+            let plain = server.put(sample(seed + 10, size)).await;
+            let compressed = read_compressed(&server, plain, 0).await;
+            assert!(compressed.unwrap() == sample(seed + 10, size));
+        }
+        let empty = compress(b"");
+        assert_eq!(upload(&server, Digest::EMPTY, &empty, 9).await.unwrap(), -1);
+        assert_eq!(
+            read_compressed(&server, Digest::EMPTY, 0).await.unwrap(),
+            ""
+        );
+        assert_eq!(server.store.live_uploads(), 0);
+    }
+
+    #[tokio::test]
+    async fn what_does_not_fit_the_digest_is_refused() {
+        let server = server().await;
+        let bytes = blob(1, 2_500_000);
+        let digest = Digest::of(&bytes);
+        let good = compress(&bytes);
+        let mut bomb = Vec::new();
+        let zeros = std::io::repeat(0).take(1 << 30);
+        zstd::stream::copy_encode(zeros, &mut bomb, 1).unwrap();
+        for (what, input) in [
+            ("uncompressed", bytes.clone()),
+            ("other bytes", compress(&blob(2, 2_500_000))),
+            ("too few", compress(&bytes[1..])),
+            ("too many", compress(&[&bytes, &b"1"[..]].concat())),
+            ("twice", [&good[..], &good].concat().into()),
+            ("a bomb", bomb.into()),
+            ("truncated", good.slice(..good.len() - 1)),
+            ("half", good.slice(..good.len() / 2)),
+            ("nothing", Bytes::new()),
+            ("rubbish behind it", [&good[..], b"rubbish"].concat().into()),
+            (
+                "the start of a frame",
+                [&good[..], &good[..3]].concat().into(),
+            ),
+            ("gzip", Bytes::from_static(b"\x1f\x8b\x08\0\0\0\0\0\0\x03")),
+        ] {
+            let rejected = upload(&server, digest, &input, 1 << 20).await;
+            assert_eq!(code(rejected), Code::InvalidArgument, "{what}");
+            assert_untouched(&server).await;
+        }
+        assert!(upload(&server, digest, &good, 1 << 20).await.is_ok());
+    }
+
+    /// The decompressed size of a batch counts, not that on the wire.
+    #[tokio::test]
+    async fn a_batch_that_grows_over_the_limit_is_refused() {
+        let server = server().await;
+        let zeros = Bytes::from(vec![0; 40 << 20]);
+        let request = |count| BatchUpdateBlobsRequest {
+            requests: vec![
+                Upload {
+                    digest: Some(wire(Digest::of(&zeros))),
+                    data: compress(&zeros),
+                    compressor: ZSTD,
+                };
+                count
+            ],
+            ..Default::default()
+        };
+        let rejected = cas(&server).batch_update_blobs(request(2)).await;
+        assert_eq!(code(rejected), Code::InvalidArgument);
+        assert_untouched(&server).await;
+        let stored = cas(&server).batch_update_blobs(request(1)).await.unwrap();
+        assert_eq!(
+            stored.into_inner().responses[0]
+                .status
+                .clone()
+                .unwrap()
+                .code,
+            0
+        );
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_frame_that_is_cut_anywhere_is_refused() {
+        let server = server().await;
+        let bytes = blob(1, 1_500);
+        let digest = Digest::of(&bytes);
+        let input = compress(&bytes);
+        for end in 0..input.len() {
+            let rejected = upload(&server, digest, &input.slice(..end), 200).await;
+            assert_eq!(code(rejected), Code::InvalidArgument, "{end}");
+        }
+        assert_untouched(&server).await;
+    }
+
+    /// Each holds memory to its end, and none waits for it half-way.
+    #[tokio::test]
+    async fn more_uploads_than_there_is_memory_for_wait_for_each_other() {
+        let config = ApiConfig {
+            memory_bytes: 16 << 20,
+            ..ApiConfig::default()
+        };
+        let server = Server::with(config, Settings::default()).await;
+        let uploads = (1..20).map(async |seed| {
+            let bytes = blob(seed, 6 << 20);
+            let digest = Digest::of(&bytes);
+            upload(&server, digest, &compress(&bytes), 100_000).await?;
+            read_compressed(&server, digest, 0).await
+        });
+        for outcome in futures::future::join_all(uploads).await {
+            assert_eq!(outcome.unwrap().len(), 6 << 20);
+        }
     }
 }

@@ -155,33 +155,6 @@ async fn every_kind_of_ref_is_a_miss_without_a_quorum() {
     }
 }
 
-/// A hit would end the build, since the blobs cannot be pulled.
-#[tokio::test]
-async fn a_node_that_is_cut_off_stops_trusting_its_earlier_checks() {
-    for (ref_reads, expected) in [
-        (ReadMode::Available, Code::NotFound),
-        (ReadMode::Linearizable, Code::Unavailable),
-    ] {
-        let settings = Settings {
-            ref_reads,
-            ..Settings::default()
-        };
-        let cluster = Cluster::with(5, ApiConfig::default(), settings).await;
-        let view = cluster.gateway.view();
-        let mut blobs = (10..).map(|seed| sample(seed, 100));
-        let remote = blobs.find(|blob| !view.owns(NodeId(1), Digest::of(blob)));
-        let remote = put_bytes(&cluster.gateway, remote.unwrap()).await.unwrap();
-        cluster.push("a", &[remote]).await;
-        let fetch = || fetch_from(&cluster.channel, &["a"]);
-        fetch().await.unwrap();
-        (2..=5).for_each(|node| cluster.down(NodeId(node)));
-        until("the ref is hidden", async || fetch().await.is_err()).await;
-        assert_eq!(code(fetch().await), expected);
-        cluster.peers.heal();
-        fetch().await.unwrap();
-    }
-}
-
 #[tokio::test]
 async fn the_push_probe_fails_while_pushes_would() {
     let cluster = Cluster::start(3).await;
@@ -240,5 +213,36 @@ async fn a_present_blob_ends_a_resumed_upload_although_an_owner_lacks_it() {
         let mut client = ByteStreamClient::new(cluster.channel.clone());
         let response = client.write(tokio_stream::iter([end])).await.unwrap();
         assert_eq!(response.into_inner().committed_size, 2 << 20);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// A hit would end the build, since the blobs cannot be pulled.
+    #[tokio::test]
+    async fn a_node_that_is_cut_off_stops_trusting_its_earlier_checks() {
+        for (ref_reads, expected) in [
+            (ReadMode::Available, Code::NotFound),
+            (ReadMode::Linearizable, Code::Unavailable),
+        ] {
+            let settings = Settings {
+                ref_reads,
+                ..Settings::default()
+            };
+            let cluster = Cluster::with(5, ApiConfig::default(), settings).await;
+            let view = cluster.gateway.view();
+            let mut blobs = (10..).map(|seed| sample(seed, 100));
+            let remote = blobs.find(|blob| !view.owns(NodeId(1), Digest::of(blob)));
+            let remote = put_bytes(&cluster.gateway, remote.unwrap()).await.unwrap();
+            cluster.push("a", &[remote]).await;
+            let fetch = || fetch_from(&cluster.channel, &["a"]);
+            fetch().await.unwrap();
+            (2..=5).for_each(|node| cluster.down(NodeId(node)));
+            until("the ref is hidden", async || fetch().await.is_err()).await;
+            assert_eq!(code(fetch().await), expected);
+            cluster.peers.heal();
+            fetch().await.unwrap();
+        }
     }
 }

@@ -44,39 +44,6 @@ async fn an_old_ref_without_its_blobs_is_a_miss_while_a_node_is_down() {
 }
 
 #[tokio::test]
-async fn one_blob_that_is_gone_makes_a_miss_whatever_a_node_that_is_down_may_hold() {
-    let cluster = Cluster::start(5).await;
-    let away = NodeId(5);
-    let view = cluster.gateway.view();
-    let mut blobs: Vec<_> = (10..100).map(|seed| sample(seed, 100)).collect();
-    blobs.sort_by_key(|blob| Digest::of(blob));
-    // Looked for in order: the one in doubt comes first.
-    let owned = |blob: &&Bytes| view.owns(away, Digest::of(blob));
-    let doubted = blobs.iter().find(owned).unwrap().clone();
-    let gone = blobs.iter().rfind(|blob| !owned(blob)).unwrap().clone();
-    let doubted = put_bytes(&cluster.gateway, doubted).await.unwrap();
-    let gone = put_bytes(&cluster.gateway, gone).await.unwrap();
-    cluster.push("a", &[doubted, gone]).await;
-    cluster.down(away);
-    cluster.evict(doubted);
-    let fetched = fetch_from(&cluster.channel, &["a"]).await;
-    assert_eq!(unconfirmed(fetched).as_deref(), Some("unreadable"));
-    cluster.evict(gone);
-    let fetched = fetch_from(&cluster.channel, &["a"]).await;
-    assert_eq!(unconfirmed(fetched), None);
-    // Target and manifest are there still: the fetch itself has told of it.
-    cluster.peers.heal();
-    let refetched = async || {
-        let fetched = fetch_from(&cluster.channel, &["a"]).await;
-        assert_eq!(code(fetched), Code::NotFound);
-        // Polling without a pause would slow down retention, which then rests longer.
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        cluster.applied("a").is_none()
-    };
-    until("the ref is removed", refetched).await;
-}
-
-#[tokio::test]
 async fn a_trimmed_key_does_not_vouch_for_another_of_its_push() {
     let server = Server::start().await;
     let artifact = server.put(sample(9, 300)).await;
@@ -98,4 +65,41 @@ async fn a_trimmed_key_does_not_vouch_for_another_of_its_push() {
     fetch_from(&server.channel, &["trimmed"]).await.unwrap();
     let whole = fetch_from(&server.channel, &["whole"]).await;
     assert_eq!(code(whole), Code::NotFound);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn one_blob_that_is_gone_makes_a_miss_whatever_a_node_that_is_down_may_hold() {
+        let cluster = Cluster::start(5).await;
+        let away = NodeId(5);
+        let view = cluster.gateway.view();
+        let mut blobs: Vec<_> = (10..100).map(|seed| sample(seed, 100)).collect();
+        blobs.sort_by_key(|blob| Digest::of(blob));
+        // Looked for in order: the one in doubt comes first.
+        let owned = |blob: &&Bytes| view.owns(away, Digest::of(blob));
+        let doubted = blobs.iter().find(owned).unwrap().clone();
+        let gone = blobs.iter().rfind(|blob| !owned(blob)).unwrap().clone();
+        let doubted = put_bytes(&cluster.gateway, doubted).await.unwrap();
+        let gone = put_bytes(&cluster.gateway, gone).await.unwrap();
+        cluster.push("a", &[doubted, gone]).await;
+        cluster.down(away);
+        cluster.evict(doubted);
+        let fetched = fetch_from(&cluster.channel, &["a"]).await;
+        assert_eq!(unconfirmed(fetched).as_deref(), Some("unreadable"));
+        cluster.evict(gone);
+        let fetched = fetch_from(&cluster.channel, &["a"]).await;
+        assert_eq!(unconfirmed(fetched), None);
+        // Target and manifest are there still: the fetch itself has told of it.
+        cluster.peers.heal();
+        let refetched = async || {
+            let fetched = fetch_from(&cluster.channel, &["a"]).await;
+            assert_eq!(code(fetched), Code::NotFound);
+            // Polling without a pause would slow down retention, which then rests longer.
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            cluster.applied("a").is_none()
+        };
+        until("the ref is removed", refetched).await;
+    }
 }

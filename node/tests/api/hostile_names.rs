@@ -87,80 +87,84 @@ fn hostile_instances() -> Vec<String> {
     names
 }
 
-#[tokio::test]
-async fn hostile_names() {
-    let server = server().await;
-    let (bytes, digest) = (sample(1, 10), Digest::of(&sample(1, 10)));
-    server.put(bytes.clone()).await;
-    let names = hostile_instances();
-    assert!(names.len() >= 150, "{}", names.len());
-    let cases = || {
-        names
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn hostile_names() {
+        let server = server().await;
+        let (bytes, digest) = (sample(1, 10), Digest::of(&sample(1, 10)));
+        server.put(bytes.clone()).await;
+        let names = hostile_instances();
+        assert!(names.len() >= 150, "{}", names.len());
+        let cases = || {
+            names
+                .iter()
+                .map(|name| ("instance", name.clone()))
+                .collect()
+        };
+        let rejected = Code::InvalidArgument;
+        let cas = Cas::new(server.channel.clone());
+        check(&server, cases(), rejected, async |instance_name| {
+            let request = GetCapabilitiesRequest { instance_name };
+            CapabilitiesClient::new(server.channel.clone())
+                .get_capabilities(request)
+                .await
+                .map(drop)
+        })
+        .await;
+        check(&server, cases(), rejected, async |instance_name| {
+            let request = FindMissingBlobsRequest {
+                instance_name,
+                ..Default::default()
+            };
+            cas.clone().find_missing_blobs(request).await.map(drop)
+        })
+        .await;
+        check(&server, cases(), rejected, async |instance_name| {
+            let request = FetchBlobRequest {
+                instance_name,
+                uris: vec!["urn:x".into()],
+                ..Default::default()
+            };
+            FetchClient::new(server.channel.clone())
+                .fetch_blob(request)
+                .await
+                .map(drop)
+        })
+        .await;
+        // Resource names: some of these instances make another valid name.
+        let mut resources = Vec::new();
+        for name in names
             .iter()
-            .map(|name| ("instance", name.clone()))
-            .collect()
-    };
-    let rejected = Code::InvalidArgument;
-    let cas = Cas::new(server.channel.clone());
-    check(&server, cases(), rejected, async |instance_name| {
-        let request = GetCapabilitiesRequest { instance_name };
-        CapabilitiesClient::new(server.channel.clone())
-            .get_capabilities(request)
-            .await
-            .map(drop)
-    })
-    .await;
-    check(&server, cases(), rejected, async |instance_name| {
-        let request = FindMissingBlobsRequest {
-            instance_name,
-            ..Default::default()
-        };
-        cas.clone().find_missing_blobs(request).await.map(drop)
-    })
-    .await;
-    check(&server, cases(), rejected, async |instance_name| {
-        let request = FetchBlobRequest {
-            instance_name,
-            uris: vec!["urn:x".into()],
-            ..Default::default()
-        };
-        FetchClient::new(server.channel.clone())
-            .fetch_blob(request)
-            .await
-            .map(drop)
-    })
-    .await;
-    // Resource names: some of these instances make another valid name.
-    let mut resources = Vec::new();
-    for name in names
-        .iter()
-        .filter(|name| !name.starts_with('/') && !name.is_empty())
-    {
-        resources.push(("read", format!("{name}/blob/{digest}")));
-        resources.push(("read", format!("{name}/blobs/{}", digest.hash_hex())));
-        resources.push(("read", format!("{name}/blobs/x/{digest}")));
+            .filter(|name| !name.starts_with('/') && !name.is_empty())
+        {
+            resources.push(("read", format!("{name}/blob/{digest}")));
+            resources.push(("read", format!("{name}/blobs/{}", digest.hash_hex())));
+            resources.push(("read", format!("{name}/blobs/x/{digest}")));
+        }
+        assert!(resources.len() >= 300, "{}", resources.len());
+        check(&server, resources.clone(), rejected, async |name| {
+            read(&server, &name, 0, 0).await.map(drop)
+        })
+        .await;
+        check(&server, resources.clone(), rejected, async |name| {
+            write(&server, vec![message(&name, 0, bytes.clone(), true)])
+                .await
+                .map(drop)
+        })
+        .await;
+        check(&server, resources, rejected, async |resource_name| {
+            let request = QueryWriteStatusRequest { resource_name };
+            client(&server).query_write_status(request).await.map(drop)
+        })
+        .await;
+        // And still the server serves.
+        assert_eq!(
+            read(&server, &format!("main/blobs/{digest}"), 0, 0)
+                .await
+                .unwrap(),
+            bytes
+        );
     }
-    assert!(resources.len() >= 300, "{}", resources.len());
-    check(&server, resources.clone(), rejected, async |name| {
-        read(&server, &name, 0, 0).await.map(drop)
-    })
-    .await;
-    check(&server, resources.clone(), rejected, async |name| {
-        write(&server, vec![message(&name, 0, bytes.clone(), true)])
-            .await
-            .map(drop)
-    })
-    .await;
-    check(&server, resources, rejected, async |resource_name| {
-        let request = QueryWriteStatusRequest { resource_name };
-        client(&server).query_write_status(request).await.map(drop)
-    })
-    .await;
-    // And still the server serves.
-    assert_eq!(
-        read(&server, &format!("main/blobs/{digest}"), 0, 0)
-            .await
-            .unwrap(),
-        bytes
-    );
 }

@@ -143,52 +143,6 @@ async fn parts_and_caches_get_what_they_ask_for() {
 }
 
 #[tokio::test]
-async fn blobs_are_sent_and_taken_compressed() {
-    let server = compression::server().await;
-    for (seed, size) in [(1, 0), (2, 10), (3, 3_000_000)] {
-        let bytes = blob(seed, size);
-        let digest = Digest::of(&bytes);
-        let path = path(digest);
-        let put = |coding: &str| Request::put(&path).header("content-encoding", coding);
-        let sized = |request: Builder| request.header("x-digest-sizebytes", size);
-        let input = compress(&bytes);
-        for (request, body, expected) in [
-            (put("zstd"), &input, 411),
-            (sized(put("gzip")), &input, 415),
-            (sized(put("zstd")), &bytes.slice(..size / 2), 400),
-            (sized(put("zstd")), &input, 200),
-            (sized(put("zstd")), &input, 200),
-            (put("identity"), &bytes, 200),
-        ] {
-            // The empty blob is there, whatever is sent.
-            let is_there = size == 0 && expected == 400;
-            let response = server.http(request, body.clone()).await;
-            let expected = if is_there { 200 } else { expected };
-            assert_eq!(response.status(), expected, "{size} {response:?}");
-        }
-        let get = || Request::get(&path).header("accept-encoding", "gzip, zstd");
-        let response = server.http(get(), "").await;
-        assert_eq!(header(&response, "content-encoding"), "zstd");
-        assert_eq!(header(&response, "vary"), "accept-encoding");
-        assert_eq!(header(&response, "content-length"), "");
-        let tag = format!("W/\"{}\"", digest.hash_hex());
-        assert_eq!(header(&response, "etag"), tag);
-        assert!(zstd::decode_all(&**response.body()).unwrap() == bytes);
-        let known = server.http(get().header("if-none-match", tag), "").await;
-        assert_eq!(known.status(), 304);
-        let plain = server.http(Request::get(&path), "").await;
-        assert_eq!(header(&plain, "content-encoding"), "");
-        assert_eq!(header(&plain, "vary"), "accept-encoding");
-        assert!(*plain.body() == bytes);
-        if size > 0 {
-            let part = server.http(get().header("range", "bytes=1-3"), "").await;
-            assert_eq!(part.status(), 206);
-            assert_eq!(part.body()[..], bytes[1..4]);
-        }
-    }
-}
-
-#[tokio::test]
 async fn what_cannot_be_stored_is_refused_with_the_reason() {
     let config = ApiConfig {
         max_blob_bytes: 5 << 20,
@@ -344,6 +298,56 @@ async fn a_hash_of_another_function_gets_advice() {
             let rejected = server.http(upload, sample(1, length)).await;
             let text = str::from_utf8(rejected.body()).unwrap();
             assert!(rejected.status() == 400 && text.contains(advice), "{text}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn blobs_are_sent_and_taken_compressed() {
+        let server = compression::server().await;
+        for (seed, size) in [(1, 0), (2, 10), (3, 3_000_000)] {
+            let bytes = blob(seed, size);
+            let digest = Digest::of(&bytes);
+            let path = path(digest);
+            let put = |coding: &str| Request::put(&path).header("content-encoding", coding);
+            let sized = |request: Builder| request.header("x-digest-sizebytes", size);
+            let input = compress(&bytes);
+            for (request, body, expected) in [
+                (put("zstd"), &input, 411),
+                (sized(put("gzip")), &input, 415),
+                (sized(put("zstd")), &bytes.slice(..size / 2), 400),
+                (sized(put("zstd")), &input, 200),
+                (sized(put("zstd")), &input, 200),
+                (put("identity"), &bytes, 200),
+            ] {
+                // The empty blob is there, whatever is sent.
+                let is_there = size == 0 && expected == 400;
+                let response = server.http(request, body.clone()).await;
+                let expected = if is_there { 200 } else { expected };
+                assert_eq!(response.status(), expected, "{size} {response:?}");
+            }
+            let get = || Request::get(&path).header("accept-encoding", "gzip, zstd");
+            let response = server.http(get(), "").await;
+            assert_eq!(header(&response, "content-encoding"), "zstd");
+            assert_eq!(header(&response, "vary"), "accept-encoding");
+            assert_eq!(header(&response, "content-length"), "");
+            let tag = format!("W/\"{}\"", digest.hash_hex());
+            assert_eq!(header(&response, "etag"), tag);
+            assert!(zstd::decode_all(&**response.body()).unwrap() == bytes);
+            let known = server.http(get().header("if-none-match", tag), "").await;
+            assert_eq!(known.status(), 304);
+            let plain = server.http(Request::get(&path), "").await;
+            assert_eq!(header(&plain, "content-encoding"), "");
+            assert_eq!(header(&plain, "vary"), "accept-encoding");
+            assert!(*plain.body() == bytes);
+            if size > 0 {
+                let part = server.http(get().header("range", "bytes=1-3"), "").await;
+                assert_eq!(part.status(), 206);
+                assert_eq!(part.body()[..], bytes[1..4]);
+            }
         }
     }
 }

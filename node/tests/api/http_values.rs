@@ -44,50 +44,6 @@ async fn get(server: &Server, path: &str) -> Option<Bytes> {
     }
 }
 
-/// Sizes around those at which a value is in the record, in one piece, and in several.
-#[tokio::test]
-async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
-    let server = Server::start().await;
-    let (small, piece) = (64 << 10, 4 << 20);
-    let lengths = [
-        0,
-        1,
-        small,
-        small + 1,
-        piece,
-        piece + 1,
-        2 * piece,
-        3 * piece + 5,
-    ];
-    for (seed, length) in (0..).zip(lengths) {
-        let (bytes, path) = (sample(seed, length), "/kv/ccache/ab/cdef");
-        assert_eq!(put(&server, path, bytes.clone()).await, 200);
-        let got = server.http(Request::get(path), "").await;
-        assert!(*got.body() == bytes, "{length} bytes");
-        let head = server.http(Request::head(path), "").await;
-        for response in [got, head] {
-            assert_eq!(response.status(), 200);
-            assert_eq!(header(&response, "content-length"), length.to_string());
-            assert_eq!(header(&response, "cache-control"), "no-store");
-            assert!(header(&response, "last-modified").ends_with("GMT"));
-        }
-        for elsewhere in [
-            "/kv/ccache/ab/cde",
-            "/kv/other/ab/cdef",
-            "/kv/ccache/ab/cdef/",
-        ] {
-            assert_eq!(status(&server, "GET", elsewhere).await, 404, "{elsewhere}");
-        }
-    }
-    let path = "/kv/ccache/ab/cdef";
-    assert_eq!(status(&server, "DELETE", path).await, 200);
-    for method in ["DELETE", "GET", "HEAD", "PROPFIND"] {
-        assert_eq!(status(&server, method, path).await, 404, "{method}");
-    }
-    assert_eq!(put(&server, path, "again").await, 200);
-    assert_eq!(get(&server, path).await.unwrap(), "again");
-}
-
 #[tokio::test]
 async fn an_upload_needs_no_length_and_one_that_is_cut_short_changes_nothing() {
     let server = Server::start().await;
@@ -296,4 +252,52 @@ async fn repeated_slashes_before_the_key_count_as_one() {
     }
     assert_eq!(status(&server, "DELETE", "/kv/s//k").await, 200);
     assert_eq!(get(&server, "/kv/s//k").await, None);
+}
+
+mod slow {
+    use super::*;
+
+    /// Sizes around those at which a value is in the record, in one piece, and in several.
+    #[tokio::test]
+    async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
+        let server = Server::start().await;
+        let (small, piece) = (64 << 10, 4 << 20);
+        let lengths = [
+            0,
+            1,
+            small,
+            small + 1,
+            piece,
+            piece + 1,
+            2 * piece,
+            3 * piece + 5,
+        ];
+        for (seed, length) in (0..).zip(lengths) {
+            let (bytes, path) = (sample(seed, length), "/kv/ccache/ab/cdef");
+            assert_eq!(put(&server, path, bytes.clone()).await, 200);
+            let got = server.http(Request::get(path), "").await;
+            assert!(*got.body() == bytes, "{length} bytes");
+            let head = server.http(Request::head(path), "").await;
+            for response in [got, head] {
+                assert_eq!(response.status(), 200);
+                assert_eq!(header(&response, "content-length"), length.to_string());
+                assert_eq!(header(&response, "cache-control"), "no-store");
+                assert!(header(&response, "last-modified").ends_with("GMT"));
+            }
+            for elsewhere in [
+                "/kv/ccache/ab/cde",
+                "/kv/other/ab/cdef",
+                "/kv/ccache/ab/cdef/",
+            ] {
+                assert_eq!(status(&server, "GET", elsewhere).await, 404, "{elsewhere}");
+            }
+        }
+        let path = "/kv/ccache/ab/cdef";
+        assert_eq!(status(&server, "DELETE", path).await, 200);
+        for method in ["DELETE", "GET", "HEAD", "PROPFIND"] {
+            assert_eq!(status(&server, method, path).await, 404, "{method}");
+        }
+        assert_eq!(put(&server, path, "again").await, 200);
+        assert_eq!(get(&server, path).await.unwrap(), "again");
+    }
 }

@@ -146,9 +146,13 @@ async fn run(seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_is_whole_and_the_last_or_a_miss() {
-    for seed in 0..5 {
-        run(seed).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_value_is_whole_and_the_last_or_a_miss() {
+        for seed in 0..5 {
+            run(seed).await;
+        }
     }
 }

@@ -21,36 +21,6 @@ fn update(result: ActionResult) -> UpdateActionResultRequest {
 }
 
 #[tokio::test]
-async fn unread_responses_lose_their_memory_when_others_need_it() {
-    // Enough for four trees.
-    let config = ApiConfig {
-        memory_bytes: 64 << 20,
-        overload_patience_seconds: 4,
-        ..ApiConfig::default()
-    };
-    let hash = Digest::of(b"other").hash_hex();
-    let token = format!("[[token]]\nname = 'other'\nsha256 = '{hash}'\n");
-    let rules = token + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
-    let server = Server::with_rules(config, Settings::default(), &rules).await;
-    let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
-    let request = GetTreeRequest {
-        root_digest: Some(wire(root)),
-        ..Default::default()
-    };
-    let mut idle = CasClient::new(server.narrow_channel().await);
-    let mut unread = Vec::new();
-    for _ in 0..4 {
-        unread.push(idle.get_tree(request.clone()).await.unwrap());
-    }
-    let mut request = Request::new(request);
-    let token = "Bearer other".parse().unwrap();
-    request.metadata_mut().insert("authorization", token);
-    let mut other = CasClient::new(server.channel.clone());
-    let mut pages = other.get_tree(request).await.unwrap().into_inner();
-    assert_eq!(pages.message().await.unwrap().unwrap().directories.len(), 1);
-}
-
-#[tokio::test]
 async fn an_action_result_is_read_only_within_the_budget() {
     let config = ApiConfig {
         memory_bytes: 16 << 20,
@@ -95,4 +65,38 @@ async fn a_result_of_empty_entries_is_rejected_before_it_is_decoded() {
     let mut results = ActionCacheClient::new(server.channel.clone());
     let stored = results.update_action_result(update(result)).await;
     assert_eq!(code(stored.map(drop)), Code::InvalidArgument);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_responses_lose_their_memory_when_others_need_it() {
+        // Enough for four trees.
+        let config = ApiConfig {
+            memory_bytes: 64 << 20,
+            overload_patience_seconds: 4,
+            ..ApiConfig::default()
+        };
+        let hash = Digest::of(b"other").hash_hex();
+        let token = format!("[[token]]\nname = 'other'\nsha256 = '{hash}'\n");
+        let rules = token + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+        let server = Server::with_rules(config, Settings::default(), &rules).await;
+        let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
+        let request = GetTreeRequest {
+            root_digest: Some(wire(root)),
+            ..Default::default()
+        };
+        let mut idle = CasClient::new(server.narrow_channel().await);
+        let mut unread = Vec::new();
+        for _ in 0..4 {
+            unread.push(idle.get_tree(request.clone()).await.unwrap());
+        }
+        let mut request = Request::new(request);
+        let token = "Bearer other".parse().unwrap();
+        request.metadata_mut().insert("authorization", token);
+        let mut other = CasClient::new(server.channel.clone());
+        let mut pages = other.get_tree(request).await.unwrap().into_inner();
+        assert_eq!(pages.message().await.unwrap().unwrap().directories.len(), 1);
+    }
 }

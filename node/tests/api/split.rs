@@ -159,26 +159,6 @@ fn splice_request(blob: Digest, chunks: &[Digest]) -> SpliceBlobRequest {
 }
 
 #[tokio::test]
-async fn a_spliced_blob_is_split_at_the_same_points_however_the_client_has_cut() {
-    let data = sample(1, 5 * MIB);
-    let blob = Digest::of(&data);
-    let mut lists = Vec::new();
-    // In several batches; as two streams and a batch; as the blob itself.
-    for piece_bytes in [300_000, 2 * MIB, 5 * MIB] {
-        let gateway = Gateway::start().await;
-        let request = gateway.put_pieces(&data, piece_bytes).await;
-        gateway.splice(request.clone()).await.unwrap();
-        gateway.splice(request).await.expect("it may be repeated");
-        let chunks = gateway.split(blob).await.unwrap();
-        assert!(gateway.read(&[blob]).await == data);
-        assert!(gateway.read(&chunks).await == data);
-        lists.push(chunks);
-    }
-    assert!(lists[0].len() >= 5, "{lists:?}");
-    assert!(lists.iter().all(|list| *list == lists[0]), "{lists:?}");
-}
-
-#[tokio::test]
 async fn chunks_may_be_empty_repeated_or_chunked_themselves() {
     let gateway = Gateway::start().await;
     let tiny = put_bytes(&gateway.blobs, sample(1, 3)).await.unwrap();
@@ -398,33 +378,57 @@ async fn chunking_needs_the_cluster_version_and_the_setting() {
     gateway.split(blob).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_splice_holds_its_memory_only_until_its_client_leaves() {
-    // Enough for one splice.
-    let config = ApiConfig {
-        memory_bytes: 16 << 20,
-        overload_patience_seconds: 1,
-        max_blob_bytes: 1 << 40,
-        ..ApiConfig::default()
-    };
-    let gateway = Gateway::with(config, "").await;
-    let short = gateway.put_pieces(&sample(1, 200), 100).await;
-    let chunk = put_bytes(&gateway.blobs, sample(2, 16 * MIB))
-        .await
-        .unwrap();
-    let size = chunk.size * 8_192;
-    let long = splice_request(Digest { size, ..chunk }, &vec![chunk; 8_192]);
-    let mut cas = gateway.cas();
-    let long = tokio::spawn(async move { cas.splice_blob(long).await });
-    until("the long splice has all memory", || async {
-        assert!(!long.is_finished());
-        let outcome = gateway.splice(short.clone()).await;
-        outcome.is_err_and(|status| status.code() == Code::ResourceExhausted)
-    })
-    .await;
-    long.abort();
-    until("its memory is free", || async {
-        gateway.splice(short.clone()).await.is_ok()
-    })
-    .await;
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_spliced_blob_is_split_at_the_same_points_however_the_client_has_cut() {
+        let data = sample(1, 5 * MIB);
+        let blob = Digest::of(&data);
+        let mut lists = Vec::new();
+        // In several batches; as two streams and a batch; as the blob itself.
+        for piece_bytes in [300_000, 2 * MIB, 5 * MIB] {
+            let gateway = Gateway::start().await;
+            let request = gateway.put_pieces(&data, piece_bytes).await;
+            gateway.splice(request.clone()).await.unwrap();
+            gateway.splice(request).await.expect("it may be repeated");
+            let chunks = gateway.split(blob).await.unwrap();
+            assert!(gateway.read(&[blob]).await == data);
+            assert!(gateway.read(&chunks).await == data);
+            lists.push(chunks);
+        }
+        assert!(lists[0].len() >= 5, "{lists:?}");
+        assert!(lists.iter().all(|list| *list == lists[0]), "{lists:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_long_splice_holds_its_memory_only_until_its_client_leaves() {
+        // Enough for one splice.
+        let config = ApiConfig {
+            memory_bytes: 16 << 20,
+            overload_patience_seconds: 1,
+            max_blob_bytes: 1 << 40,
+            ..ApiConfig::default()
+        };
+        let gateway = Gateway::with(config, "").await;
+        let short = gateway.put_pieces(&sample(1, 200), 100).await;
+        let chunk = put_bytes(&gateway.blobs, sample(2, 16 * MIB))
+            .await
+            .unwrap();
+        let size = chunk.size * 8_192;
+        let long = splice_request(Digest { size, ..chunk }, &vec![chunk; 8_192]);
+        let mut cas = gateway.cas();
+        let long = tokio::spawn(async move { cas.splice_blob(long).await });
+        until("the long splice has all memory", || async {
+            assert!(!long.is_finished());
+            let outcome = gateway.splice(short.clone()).await;
+            outcome.is_err_and(|status| status.code() == Code::ResourceExhausted)
+        })
+        .await;
+        long.abort();
+        until("its memory is free", || async {
+            gateway.splice(short.clone()).await.is_ok()
+        })
+        .await;
+    }
 }

@@ -112,29 +112,33 @@ async fn starting_over_gives_up_what_was_parked() {
     .await;
 }
 
-#[tokio::test]
-async fn a_client_that_falls_silent_is_cut_off() {
-    let config = ApiConfig {
-        stall_seconds: 1,
-        resume_seconds: 1,
-        ..ApiConfig::default()
-    };
-    let server = Server::with(config, Settings::default()).await;
-    let bytes = sample(1, 1_000_000);
-    let (sender, receiver) = mpsc::channel(4);
-    let first = message(
-        &upload_name(Digest::of(&bytes)),
-        0,
-        bytes.slice(..10),
-        false,
-    );
-    sender.send(first).await.unwrap();
-    let response: Result<tonic::Response<WriteResponse>, _> =
-        client(&server).write(ReceiverStream::new(receiver)).await;
-    assert_eq!(code(response), Code::Aborted);
-    until("it is given up", || async {
-        server.store.live_uploads() == 0
-    })
-    .await;
-    drop(sender);
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_that_falls_silent_is_cut_off() {
+        let config = ApiConfig {
+            stall_seconds: 1,
+            resume_seconds: 1,
+            ..ApiConfig::default()
+        };
+        let server = Server::with(config, Settings::default()).await;
+        let bytes = sample(1, 1_000_000);
+        let (sender, receiver) = mpsc::channel(4);
+        let first = message(
+            &upload_name(Digest::of(&bytes)),
+            0,
+            bytes.slice(..10),
+            false,
+        );
+        sender.send(first).await.unwrap();
+        let response: Result<tonic::Response<WriteResponse>, _> =
+            client(&server).write(ReceiverStream::new(receiver)).await;
+        assert_eq!(code(response), Code::Aborted);
+        until("it is given up", || async {
+            server.store.live_uploads() == 0
+        })
+        .await;
+        drop(sender);
+    }
 }

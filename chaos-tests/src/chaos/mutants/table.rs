@@ -15,7 +15,7 @@ pub const FOLDER: &str = "chaos-tests/mutants";
 const SIMULATION: (&str, &str, &str) = (
     "weir-cluster",
     "lib",
-    "simulation::tests::seeds_of_faults_break_no_promise",
+    "simulation::tests::slow::seeds_of_faults_break_no_promise",
 );
 
 /// The mutants of one promise, as a file has them.

@@ -132,15 +132,19 @@ mod tests {
         json!({"replicas": 2, "nodes": rows})
     }
 
-    #[test]
-    fn owners_are_those_who_are_active_and_the_status_agrees() {
-        let table = Table::of(&status([16_384, 16_384, 0])).unwrap();
-        assert_eq!(table.ids["n3"], 3);
-        let mut owners = table.owners.of_hash(&[7; 32]).to_vec();
-        owners.sort_unstable();
-        assert_eq!(owners, [1, 2]);
-        for wrong in [status([16_383, 16_384, 0]), json!({"replicas": 2})] {
-            assert!(Table::of(&wrong).is_err(), "{wrong}");
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn owners_are_those_who_are_active_and_the_status_agrees() {
+            let table = Table::of(&status([16_384, 16_384, 0])).unwrap();
+            assert_eq!(table.ids["n3"], 3);
+            let mut owners = table.owners.of_hash(&[7; 32]).to_vec();
+            owners.sort_unstable();
+            assert_eq!(owners, [1, 2]);
+            for wrong in [status([16_383, 16_384, 0]), json!({"replicas": 2})] {
+                assert!(Table::of(&wrong).is_err(), "{wrong}");
+            }
         }
     }
 }

@@ -281,27 +281,31 @@ mod tests {
     }
 
     #[test]
-    fn two_implementations_agree() {
-        for seed in 0..16 {
-            let (replicas, nodes) = random(&mut SmallRng::seed_from_u64(seed));
-            check(replicas, &nodes, &format!("seed {seed}, {replicas} copies"));
-        }
-    }
-
-    #[test]
     fn nobody_owns_anything_in_an_empty_plan() {
         let owners = Owners::of(3, &BTreeMap::new());
         assert!(owners.of_hash(&[7; 32]).is_empty());
     }
 
-    #[test]
-    fn a_change_of_one_weight_is_noticed() {
-        let place = |weight| Place {
-            zone: String::new(),
-            host: String::new(),
-            weight,
-        };
-        let plan = |last| BTreeMap::from([(1, place(1)), (2, place(1)), (3, place(last))]);
-        assert_ne!(Owners::of(2, &plan(1)), Owners::of(2, &plan(2)));
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn two_implementations_agree() {
+            for seed in 0..16 {
+                let (replicas, nodes) = random(&mut SmallRng::seed_from_u64(seed));
+                check(replicas, &nodes, &format!("seed {seed}, {replicas} copies"));
+            }
+        }
+
+        #[test]
+        fn a_change_of_one_weight_is_noticed() {
+            let place = |weight| Place {
+                zone: String::new(),
+                host: String::new(),
+                weight,
+            };
+            let plan = |last| BTreeMap::from([(1, place(1)), (2, place(1)), (3, place(last))]);
+            assert_ne!(Owners::of(2, &plan(1)), Owners::of(2, &plan(2)));
+        }
     }
 }

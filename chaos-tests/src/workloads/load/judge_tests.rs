@@ -68,114 +68,122 @@ const RESULTS: Results = Results {
     values: 0,
 };
 
-#[test]
-fn honest_nodes_are_not_accused() {
-    for lie in [Lie::None, Lie::Unsure] {
-        let exact = |history: &[Operation]| blobs::check(history, lie == Lie::None, None);
-        let artifacts = Artifacts { keys: 5, pulls: 50 };
-        for found in [
-            found(lie, 1, Refs::new(5, 0.5), 300, linear::check),
-            found(lie, 2, artifacts, 80, linear::check),
-            found(lie, 3, Blobs::new(200_000), 300, exact),
-            found(lie, 4, Presence::new(50, None), 2_000, exact),
-            found(lie, 5, RESULTS, 300, linear::check),
+mod slow {
+    use super::*;
+
+    /// The blob workload cuts off, resumes and forges uploads.
+    #[test]
+    fn uploads_are_cut_resumed_and_forged() {
+        let liars = LyingServers::start(Lie::None);
+        let options = Options {
+            per_second: 2_000.0,
+            ..Options::new(Nodes::new(liars.urls.clone()), 5)
+        };
+        let load = Load::start(Blobs::new(3_000_000), options).unwrap();
+        load.reach(400, LIMIT).unwrap();
+        let counts = load.finish().unwrap().counts;
+        for what in ["cut", "resumed", "forged"] {
+            assert!(counts.contains_key(what), "nothing was {what}: {counts:?}");
+        }
+    }
+
+    #[test]
+    fn lies_about_refs_are_noticed() {
+        for (lie, says) in [
+            (Lie::OldRefs, "have a violation"),
+            (Lie::TornUris, "have a violation"),
+            (Lie::Misses, "have a violation"),
+            (Lie::HappensAnyway, "that nobody wrote"),
+            (Lie::MixesUp, "names the blob"),
+            (Lie::WrongByte, "other bytes"),
         ] {
-            assert_eq!(found, None, "{lie:?}");
+            check(lie, says, |seed| {
+                found(lie, seed, Refs::new(5, 0.5), 300, linear::check)
+            });
+        }
+    }
+
+    #[test]
+    fn lies_about_artifacts_are_noticed() {
+        for (lie, says) in [
+            (Lie::Forgets, "is not whole"),
+            (Lie::AllPresent, "absent"),
+            (Lie::WrongByte, "other bytes"),
+            (Lie::TornUris, "have a violation"),
+        ] {
+            let artifacts = Artifacts { keys: 3, pulls: 60 };
+            check(lie, says, |seed| {
+                found(lie, seed, artifacts, 80, linear::check)
+            });
+        }
+    }
+
+    #[test]
+    fn lies_about_blobs_are_noticed() {
+        for (lie, says) in [
+            (Lie::TakesForgeries, "took"),
+            (Lie::WrongByte, "other bytes"),
+            (Lie::WrongPart, "other bytes than"),
+            (Lie::Forgets, "said to be absent"),
+            (Lie::AllPresent, "present"),
+            (Lie::KeepsCuts, "other bytes"),
+        ] {
+            let judge = |history: &[Operation]| blobs::check(history, true, None);
+            // Cuts of several messages: a single one may not arrive at all.
+            let max_bytes = match lie {
+                Lie::KeepsCuts => 3_000_000,
+                _ => 500_000,
+            };
+            check(lie, says, |seed| {
+                found(lie, seed, Blobs::new(max_bytes), 200, judge)
+            });
+        }
+    }
+
+    #[test]
+    fn lies_about_presence_are_noticed() {
+        for (lie, says) in [
+            (Lie::AllPresent, "present, node"),
+            (Lie::Forgets, "said to be absent"),
+            (Lie::WrongByte, "other bytes"),
+        ] {
+            let judge = |history: &[Operation]| blobs::check(history, true, None);
+            check(lie, says, |seed| {
+                found(lie, seed, Presence::new(50, None), 2_000, judge)
+            });
+        }
+    }
+
+    #[test]
+    fn lies_about_results_are_noticed() {
+        for (lie, says) in [
+            (Lie::OldRefs, "have a violation"),
+            (Lie::HappensAnyway, "that nobody wrote"),
+        ] {
+            check(lie, says, |seed| {
+                found(lie, seed, RESULTS, 300, linear::check)
+            });
         }
     }
 }
 
-/// The blob workload cuts off, resumes and forges uploads.
-#[test]
-fn uploads_are_cut_resumed_and_forged() {
-    let liars = LyingServers::start(Lie::None);
-    let options = Options {
-        per_second: 2_000.0,
-        ..Options::new(Nodes::new(liars.urls.clone()), 5)
-    };
-    let load = Load::start(Blobs::new(3_000_000), options).unwrap();
-    load.reach(400, LIMIT).unwrap();
-    let counts = load.finish().unwrap().counts;
-    for what in ["cut", "resumed", "forged"] {
-        assert!(counts.contains_key(what), "nothing was {what}: {counts:?}");
-    }
-}
+mod long {
+    use super::*;
 
-#[test]
-fn lies_about_refs_are_noticed() {
-    for (lie, says) in [
-        (Lie::OldRefs, "have a violation"),
-        (Lie::TornUris, "have a violation"),
-        (Lie::Misses, "have a violation"),
-        (Lie::HappensAnyway, "that nobody wrote"),
-        (Lie::MixesUp, "names the blob"),
-        (Lie::WrongByte, "other bytes"),
-    ] {
-        check(lie, says, |seed| {
-            found(lie, seed, Refs::new(5, 0.5), 300, linear::check)
-        });
-    }
-}
-
-#[test]
-fn lies_about_artifacts_are_noticed() {
-    for (lie, says) in [
-        (Lie::Forgets, "is not whole"),
-        (Lie::AllPresent, "absent"),
-        (Lie::WrongByte, "other bytes"),
-        (Lie::TornUris, "have a violation"),
-    ] {
-        let artifacts = Artifacts { keys: 3, pulls: 60 };
-        check(lie, says, |seed| {
-            found(lie, seed, artifacts, 80, linear::check)
-        });
-    }
-}
-
-#[test]
-fn lies_about_blobs_are_noticed() {
-    for (lie, says) in [
-        (Lie::TakesForgeries, "took"),
-        (Lie::WrongByte, "other bytes"),
-        (Lie::WrongPart, "other bytes than"),
-        (Lie::Forgets, "said to be absent"),
-        (Lie::AllPresent, "present"),
-        (Lie::KeepsCuts, "other bytes"),
-    ] {
-        let judge = |history: &[Operation]| blobs::check(history, true, None);
-        // Cuts of several messages: a single one may not arrive at all.
-        let max_bytes = match lie {
-            Lie::KeepsCuts => 3_000_000,
-            _ => 500_000,
-        };
-        check(lie, says, |seed| {
-            found(lie, seed, Blobs::new(max_bytes), 200, judge)
-        });
-    }
-}
-
-#[test]
-fn lies_about_presence_are_noticed() {
-    for (lie, says) in [
-        (Lie::AllPresent, "present, node"),
-        (Lie::Forgets, "said to be absent"),
-        (Lie::WrongByte, "other bytes"),
-    ] {
-        let judge = |history: &[Operation]| blobs::check(history, true, None);
-        check(lie, says, |seed| {
-            found(lie, seed, Presence::new(50, None), 2_000, judge)
-        });
-    }
-}
-
-#[test]
-fn lies_about_results_are_noticed() {
-    for (lie, says) in [
-        (Lie::OldRefs, "have a violation"),
-        (Lie::HappensAnyway, "that nobody wrote"),
-    ] {
-        check(lie, says, |seed| {
-            found(lie, seed, RESULTS, 300, linear::check)
-        });
+    #[test]
+    fn honest_nodes_are_not_accused() {
+        for lie in [Lie::None, Lie::Unsure] {
+            let exact = |history: &[Operation]| blobs::check(history, lie == Lie::None, None);
+            let artifacts = Artifacts { keys: 5, pulls: 50 };
+            for found in [
+                found(lie, 1, Refs::new(5, 0.5), 300, linear::check),
+                found(lie, 2, artifacts, 80, linear::check),
+                found(lie, 3, Blobs::new(200_000), 300, exact),
+                found(lie, 4, Presence::new(50, None), 2_000, exact),
+                found(lie, 5, RESULTS, 300, linear::check),
+            ] {
+                assert_eq!(found, None, "{lie:?}");
+            }
+        }
     }
 }

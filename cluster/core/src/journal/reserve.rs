@@ -312,95 +312,99 @@ mod tests {
         journal.append(vec![record], done).await.is_ok() && written.await.unwrap_or(false)
     }
 
-    #[tokio::test]
-    async fn a_journal_goes_on_when_the_disk_is_full_and_takes_its_room_back() {
-        let disk = SimDisk::new();
-        disk.set_capacity(3 * FULL);
-        let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
-        assert_eq!(reserved.lacking(), 0);
-        let config = JournalConfig {
-            dir: "log".into(),
-            segment_bytes: 1 << 20,
-        };
-        let open = || {
-            Journal::open(
-                Arc::new(reserved.clone()),
-                config.clone(),
-                &mut |_, _, _| Ok(()),
-            )
-        };
-        let journal = open().unwrap();
-        assert!(append(&journal, 1_000).await);
-        // Something else fills the disk to the last byte.
-        let blobs = disk.create(Path::new("blobs")).unwrap();
-        blobs.allocate(disk.free_bytes().unwrap()).unwrap();
-        for _ in 0..12 {
-            assert!(append(&journal, 1 << 20).await, "it is fenced");
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_journal_goes_on_when_the_disk_is_full_and_takes_its_room_back() {
+            let disk = SimDisk::new();
+            disk.set_capacity(3 * FULL);
+            let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
+            assert_eq!(reserved.lacking(), 0);
+            let config = JournalConfig {
+                dir: "log".into(),
+                segment_bytes: 1 << 20,
+            };
+            let open = || {
+                Journal::open(
+                    Arc::new(reserved.clone()),
+                    config.clone(),
+                    &mut |_, _, _| Ok(()),
+                )
+            };
+            let journal = open().unwrap();
+            assert!(append(&journal, 1_000).await);
+            // Something else fills the disk to the last byte.
+            let blobs = disk.create(Path::new("blobs")).unwrap();
+            blobs.allocate(disk.free_bytes().unwrap()).unwrap();
+            for _ in 0..12 {
+                assert!(append(&journal, 1 << 20).await, "it is fenced");
+            }
+            let lacking = reserved.lacking();
+            assert!(lacking > 0 && lacking < FULL, "{lacking} given up");
+            reserved.refill();
+            assert_eq!(reserved.lacking(), lacking, "there is no room yet");
+            // Room comes back, and so does the reserve; across a restart too.
+            blobs.set_len(0).unwrap();
+            reserved.refill();
+            assert_eq!(reserved.lacking(), 0);
+            drop(journal);
+            assert!(append(&open().unwrap(), 10).await);
+            let again = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
+            assert_eq!(again.lacking(), 0);
+            // A start on a full disk finds some room.
+            blobs.allocate(disk.free_bytes().unwrap()).unwrap();
+            let full = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
+            assert_eq!(full.lacking(), STEP_BYTES);
+            assert_eq!(disk.free_bytes().unwrap(), STEP_BYTES);
         }
-        let lacking = reserved.lacking();
-        assert!(lacking > 0 && lacking < FULL, "{lacking} given up");
-        reserved.refill();
-        assert_eq!(reserved.lacking(), lacking, "there is no room yet");
-        // Room comes back, and so does the reserve; across a restart too.
-        blobs.set_len(0).unwrap();
-        reserved.refill();
-        assert_eq!(reserved.lacking(), 0);
-        drop(journal);
-        assert!(append(&open().unwrap(), 10).await);
-        let again = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
-        assert_eq!(again.lacking(), 0);
-        // A start on a full disk finds some room.
-        blobs.allocate(disk.free_bytes().unwrap()).unwrap();
-        let full = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
-        assert_eq!(full.lacking(), STEP_BYTES);
-        assert_eq!(disk.free_bytes().unwrap(), STEP_BYTES);
-    }
 
-    #[test]
-    fn what_cannot_be_opened_for_want_of_files_is_opened_when_there_are_some() {
-        let too_many = rustix::io::Errno::MFILE.raw_os_error();
-        let tries = std::cell::Cell::new(0);
-        let opened = retry_open_limit(|| match tries.replace(tries.get() + 1) {
-            0..3 => Err(io::Error::from_raw_os_error(too_many)),
-            number => Ok(number),
-        });
-        assert_eq!(opened.unwrap(), 3);
-        // Nothing else is tried again, least of all a sync.
-        tries.set(0);
-        let failed: io::Result<()> = retry_open_limit(|| {
-            tries.set(tries.get() + 1);
-            Err(rustix::io::Errno::IO.into())
-        });
-        assert!(failed.is_err());
-        assert_eq!(tries.get(), 1);
-    }
-
-    #[test]
-    fn nothing_is_given_up_for_a_file_that_has_no_inode() {
-        let disk = SimDisk::new();
-        let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
-        disk.set_files_max(0);
-        let created = reserved.create(Path::new("another"));
-        assert!(created.is_err_and(|error| is_full(&error)));
-        assert_eq!(reserved.lacking(), 0);
-    }
-
-    #[tokio::test]
-    async fn past_the_reserve_the_journal_is_fenced() {
-        let disk = SimDisk::new();
-        disk.set_capacity(3 * FULL);
-        let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
-        let config = JournalConfig::new("log");
-        let journal =
-            Journal::open(Arc::new(reserved.clone()), config, &mut |_, _, _| Ok(())).unwrap();
-        let blobs = disk.create(Path::new("blobs")).unwrap();
-        blobs.allocate(disk.free_bytes().unwrap()).unwrap();
-        let mut written = 0;
-        while append(&journal, 1 << 20).await {
-            written += 1;
-            assert!(written < 100);
+        #[test]
+        fn what_cannot_be_opened_for_want_of_files_is_opened_when_there_are_some() {
+            let too_many = rustix::io::Errno::MFILE.raw_os_error();
+            let tries = std::cell::Cell::new(0);
+            let opened = retry_open_limit(|| match tries.replace(tries.get() + 1) {
+                0..3 => Err(io::Error::from_raw_os_error(too_many)),
+                number => Ok(number),
+            });
+            assert_eq!(opened.unwrap(), 3);
+            // Nothing else is tried again, least of all a sync.
+            tries.set(0);
+            let failed: io::Result<()> = retry_open_limit(|| {
+                tries.set(tries.get() + 1);
+                Err(rustix::io::Errno::IO.into())
+            });
+            assert!(failed.is_err());
+            assert_eq!(tries.get(), 1);
         }
-        assert_eq!(reserved.lacking(), FULL);
-        assert!(written > 20, "only {written} MiB of the reserve were used");
+
+        #[test]
+        fn nothing_is_given_up_for_a_file_that_has_no_inode() {
+            let disk = SimDisk::new();
+            let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
+            disk.set_files_max(0);
+            let created = reserved.create(Path::new("another"));
+            assert!(created.is_err_and(|error| is_full(&error)));
+            assert_eq!(reserved.lacking(), 0);
+        }
+
+        #[tokio::test]
+        async fn past_the_reserve_the_journal_is_fenced() {
+            let disk = SimDisk::new();
+            disk.set_capacity(3 * FULL);
+            let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
+            let config = JournalConfig::new("log");
+            let journal =
+                Journal::open(Arc::new(reserved.clone()), config, &mut |_, _, _| Ok(())).unwrap();
+            let blobs = disk.create(Path::new("blobs")).unwrap();
+            blobs.allocate(disk.free_bytes().unwrap()).unwrap();
+            let mut written = 0;
+            while append(&journal, 1 << 20).await {
+                written += 1;
+                assert!(written < 100);
+            }
+            assert_eq!(reserved.lacking(), FULL);
+            assert!(written > 20, "only {written} MiB of the reserve were used");
+        }
     }
 }

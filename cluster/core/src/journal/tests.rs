@@ -166,37 +166,6 @@ async fn segments_roll_repeat_marks_and_are_removed_whole() {
     assert!(plain(&read).ends_with(&[vec![39; 100], vec![9; 5000]]));
 }
 
-/// P10: Raft goes on on a disk that has room for bytes and for no other file.
-#[tokio::test]
-async fn without_room_for_another_file_the_last_one_goes_on() {
-    const SEGMENT: u64 = 1 << 20;
-    let disk = SimDisk::new();
-    let (journal, _) = open(&disk, SEGMENT).unwrap();
-    let mut expected = Vec::new();
-    let mut fill = async |count: usize| {
-        for _ in 0..count {
-            let payload = vec![expected.len() as u8; 100_000];
-            append(&journal, vec![record(1, payload.clone())])
-                .await
-                .unwrap();
-            expected.push(payload);
-        }
-    };
-    fill(5).await;
-    let before = segments(&disk);
-    disk.set_files_max(0);
-    // Past the attempt to begin a segment and the next.
-    fill(60).await;
-    assert_eq!(segments(&disk), before);
-    disk.set_files_max(usize::MAX);
-    fill(60).await;
-    let after = segments(&disk).len();
-    assert!(after >= before.len() + 2, "{after} segments");
-    drop(journal);
-    let (_, read) = open(&disk, SEGMENT).unwrap();
-    assert!(plain(&read) == expected, "records are lost");
-}
-
 #[tokio::test]
 async fn the_first_error_fences_for_good() {
     let faults: [fn(&SimDisk); 3] = [
@@ -267,49 +236,6 @@ async fn what_is_left_of_a_torn_batch_does_not_come_back() {
     drop(journal);
     let (_, read) = open(&torn, 1 << 16).unwrap();
     assert_eq!(plain(&read), [b"a".to_vec(), vec![4; 600]]);
-}
-
-/// Opening writes, too: after any cut, and after a failed sync without one, it
-/// may be cut off anywhere.
-#[tokio::test]
-async fn opening_may_be_cut_off_anywhere() {
-    let disk = SimDisk::new();
-    let (journal, _) = open(&disk, 2300).unwrap();
-    append(&journal, vec![record(FIRST_MARK, vec![9; 700])])
-        .await
-        .unwrap();
-    append(&journal, vec![record(1, vec![1; 1000])])
-        .await
-        .unwrap();
-    append(&journal, vec![record(1, vec![2; 1000])])
-        .await
-        .unwrap();
-    disk.fail_sync(1);
-    append(&journal, vec![record(1, vec![3; 200])])
-        .await
-        .unwrap_err();
-    drop(journal);
-    let mut opened: Vec<(SimDisk, usize)> = (0..=disk.operations())
-        .map(|at| (disk.after_power_cut(at, Keep::Everything), 0))
-        .collect();
-    opened.push((disk.clone(), disk.operations()));
-    for (first, (disk, before)) in opened.iter().enumerate() {
-        let (_, read) = open(disk, 2300).unwrap();
-        for at in *before..=disk.operations() {
-            for seed in 0..40 {
-                let hint = format!("cut {first}, then at {at} with seed {seed}");
-                let cut = disk.after_power_cut(at, Keep::Sampled(seed));
-                let (_, again) = open(&cut, 2300).unwrap_or_else(|error| panic!("{hint}: {error}"));
-                let (read, again) = (plain(&read), plain(&again));
-                // What only memory had after the failed sync may be gone.
-                assert!(
-                    read.starts_with(&again) && again.len() + 1 >= read.len(),
-                    "{hint}"
-                );
-                assert!(*before > 0 || again == read, "{hint}");
-            }
-        }
-    }
 }
 
 #[tokio::test]
@@ -399,61 +325,6 @@ async fn too_large_a_record_is_refused_alone() {
     append(&journal, vec![record(1, "fits")]).await.unwrap();
 }
 
-/// Appends in bursts, and cuts the power after every operation.
-#[tokio::test]
-async fn nothing_acknowledged_is_lost_by_a_power_cut() {
-    let seed: u64 = rand::random();
-    for round in 0..6 {
-        let mut rng = StdRng::seed_from_u64(seed + round);
-        let segment_bytes = rng.random_range(600..4000);
-        let disk = SimDisk::new();
-        let (journal, _) = open(&disk, segment_bytes).unwrap();
-        // For each append in order: its payloads, and how many operations had
-        // been done when it was acknowledged.
-        let acked = Arc::new(Mutex::new(Vec::new()));
-        let mut appended: Vec<Vec<Vec<u8>>> = Vec::new();
-        for n in 0..30u32 {
-            let count = rng.random_range(1..4);
-            let payloads: Vec<Vec<u8>> = (0..count)
-                .map(|_| [n.to_le_bytes().to_vec(), vec![5; rng.random_range(0..700)]].concat())
-                .collect();
-            appended.push(payloads.clone());
-            let (acked, disk) = (acked.clone(), disk.clone());
-            let done = Box::new(move |result: Result<Vec<Position>, JournalError>| {
-                result.unwrap();
-                acked.lock().unwrap().push(disk.operations());
-            });
-            let records = payloads.into_iter().map(|payload| record(3, payload));
-            journal.append(records.collect(), done).await.unwrap();
-            if rng.random_bool(0.3) {
-                append(&journal, vec![record(FIRST_MARK, n.to_le_bytes())])
-                    .await
-                    .unwrap();
-            }
-        }
-        drop(journal);
-        let acked = acked.lock().unwrap().clone();
-        let all = appended.concat();
-        for at in 0..=disk.operations() {
-            let mut keeps = vec![Keep::Nothing, Keep::Everything];
-            keeps.extend((0..4).map(|_| Keep::Sampled(rng.random())));
-            for keep in keeps {
-                let hint = format!("seed {seed} round {round} cut at {at} {keep:?}");
-                let cut = disk.after_power_cut(at, keep);
-                let (_, read) = open(&cut, segment_bytes).unwrap_or_else(|error| {
-                    panic!("{hint}: {error}\n{:#?}", disk.describe_operations())
-                });
-                let read = plain(&read);
-                assert!(all.starts_with(&read), "{hint}: invented or reordered");
-                let sure = acked.iter().filter(|acked_at| **acked_at <= at).count();
-                let sure: usize = appended[..sure].iter().map(Vec::len).sum();
-                assert!(read.len() >= sure, "{hint}: {} of {sure}", read.len());
-                check_second_cut(&cut, segment_bytes, &read, &hint, &mut rng);
-            }
-        }
-    }
-}
-
 /// Whatever opening read is there after another cut, during it or after.
 fn check_second_cut(
     disk: &SimDisk,
@@ -491,4 +362,142 @@ fn what_is_read_from_memory_is_what_was_written() {
         assert_eq!(&buffer, b"eir");
     }
     assert!(!file.read_cached(&mut buffer, 2), "there are but two bytes");
+}
+
+mod slow {
+    use super::*;
+
+    /// P10: Raft goes on on a disk that has room for bytes and for no other file.
+    #[tokio::test]
+    async fn without_room_for_another_file_the_last_one_goes_on() {
+        const SEGMENT: u64 = 1 << 20;
+        let disk = SimDisk::new();
+        let (journal, _) = open(&disk, SEGMENT).unwrap();
+        let mut expected = Vec::new();
+        let mut fill = async |count: usize| {
+            for _ in 0..count {
+                let payload = vec![expected.len() as u8; 100_000];
+                append(&journal, vec![record(1, payload.clone())])
+                    .await
+                    .unwrap();
+                expected.push(payload);
+            }
+        };
+        fill(5).await;
+        let before = segments(&disk);
+        disk.set_files_max(0);
+        // Past the attempt to begin a segment and the next.
+        fill(60).await;
+        assert_eq!(segments(&disk), before);
+        disk.set_files_max(usize::MAX);
+        fill(60).await;
+        let after = segments(&disk).len();
+        assert!(after >= before.len() + 2, "{after} segments");
+        drop(journal);
+        let (_, read) = open(&disk, SEGMENT).unwrap();
+        assert!(plain(&read) == expected, "records are lost");
+    }
+
+    /// Appends in bursts, and cuts the power after every operation.
+    #[tokio::test]
+    async fn nothing_acknowledged_is_lost_by_a_power_cut() {
+        let seed: u64 = rand::random();
+        for round in 0..6 {
+            let mut rng = StdRng::seed_from_u64(seed + round);
+            let segment_bytes = rng.random_range(600..4000);
+            let disk = SimDisk::new();
+            let (journal, _) = open(&disk, segment_bytes).unwrap();
+            // For each append in order: its payloads, and how many operations had
+            // been done when it was acknowledged.
+            let acked = Arc::new(Mutex::new(Vec::new()));
+            let mut appended: Vec<Vec<Vec<u8>>> = Vec::new();
+            for n in 0..30u32 {
+                let count = rng.random_range(1..4);
+                let payloads: Vec<Vec<u8>> = (0..count)
+                    .map(|_| [n.to_le_bytes().to_vec(), vec![5; rng.random_range(0..700)]].concat())
+                    .collect();
+                appended.push(payloads.clone());
+                let (acked, disk) = (acked.clone(), disk.clone());
+                let done = Box::new(move |result: Result<Vec<Position>, JournalError>| {
+                    result.unwrap();
+                    acked.lock().unwrap().push(disk.operations());
+                });
+                let records = payloads.into_iter().map(|payload| record(3, payload));
+                journal.append(records.collect(), done).await.unwrap();
+                if rng.random_bool(0.3) {
+                    append(&journal, vec![record(FIRST_MARK, n.to_le_bytes())])
+                        .await
+                        .unwrap();
+                }
+            }
+            drop(journal);
+            let acked = acked.lock().unwrap().clone();
+            let all = appended.concat();
+            for at in 0..=disk.operations() {
+                let mut keeps = vec![Keep::Nothing, Keep::Everything];
+                keeps.extend((0..4).map(|_| Keep::Sampled(rng.random())));
+                for keep in keeps {
+                    let hint = format!("seed {seed} round {round} cut at {at} {keep:?}");
+                    let cut = disk.after_power_cut(at, keep);
+                    let (_, read) = open(&cut, segment_bytes).unwrap_or_else(|error| {
+                        panic!("{hint}: {error}\n{:#?}", disk.describe_operations())
+                    });
+                    let read = plain(&read);
+                    assert!(all.starts_with(&read), "{hint}: invented or reordered");
+                    let sure = acked.iter().filter(|acked_at| **acked_at <= at).count();
+                    let sure: usize = appended[..sure].iter().map(Vec::len).sum();
+                    assert!(read.len() >= sure, "{hint}: {} of {sure}", read.len());
+                    check_second_cut(&cut, segment_bytes, &read, &hint, &mut rng);
+                }
+            }
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// Opening writes, too: after any cut, and after a failed sync without one, it
+    /// may be cut off anywhere.
+    #[tokio::test]
+    async fn opening_may_be_cut_off_anywhere() {
+        let disk = SimDisk::new();
+        let (journal, _) = open(&disk, 2300).unwrap();
+        append(&journal, vec![record(FIRST_MARK, vec![9; 700])])
+            .await
+            .unwrap();
+        append(&journal, vec![record(1, vec![1; 1000])])
+            .await
+            .unwrap();
+        append(&journal, vec![record(1, vec![2; 1000])])
+            .await
+            .unwrap();
+        disk.fail_sync(1);
+        append(&journal, vec![record(1, vec![3; 200])])
+            .await
+            .unwrap_err();
+        drop(journal);
+        let mut opened: Vec<(SimDisk, usize)> = (0..=disk.operations())
+            .map(|at| (disk.after_power_cut(at, Keep::Everything), 0))
+            .collect();
+        opened.push((disk.clone(), disk.operations()));
+        for (first, (disk, before)) in opened.iter().enumerate() {
+            let (_, read) = open(disk, 2300).unwrap();
+            for at in *before..=disk.operations() {
+                for seed in 0..40 {
+                    let hint = format!("cut {first}, then at {at} with seed {seed}");
+                    let cut = disk.after_power_cut(at, Keep::Sampled(seed));
+                    let (_, again) =
+                        open(&cut, 2300).unwrap_or_else(|error| panic!("{hint}: {error}"));
+                    let (read, again) = (plain(&read), plain(&again));
+                    // What only memory had after the failed sync may be gone.
+                    assert!(
+                        read.starts_with(&again) && again.len() + 1 >= read.len(),
+                        "{hint}"
+                    );
+                    assert!(*before > 0 || again == read, "{hint}");
+                }
+            }
+        }
+    }
 }

@@ -319,28 +319,32 @@ mod tests {
         assert_eq!(connection.inner.written, [b"one"]);
     }
 
-    #[tokio::test]
-    async fn all_bytes_arrive_in_their_order() {
-        for seed in 0..200 {
-            let mut connection = Socket::connection(seed, true);
-            let mut rng = StdRng::seed_from_u64(seed);
-            let mut sent = Vec::new();
-            for _ in 0..100 {
-                let length = match rng.random_bool(0.2) {
-                    true => rng.random_range(0..40_000),
-                    false => rng.random_range(0..600),
-                };
-                let piece: Vec<u8> = (0..length).map(|_| rng.random()).collect();
-                connection.write_all(&piece).await.unwrap();
-                sent.extend(piece);
-                match rng.random_range(0..3) {
-                    0 => connection.flush().await.unwrap(),
-                    1 => turn(&mut connection),
-                    _ => {}
+    mod long {
+        use super::*;
+
+        #[tokio::test]
+        async fn all_bytes_arrive_in_their_order() {
+            for seed in 0..200 {
+                let mut connection = Socket::connection(seed, true);
+                let mut rng = StdRng::seed_from_u64(seed);
+                let mut sent = Vec::new();
+                for _ in 0..100 {
+                    let length = match rng.random_bool(0.2) {
+                        true => rng.random_range(0..40_000),
+                        false => rng.random_range(0..600),
+                    };
+                    let piece: Vec<u8> = (0..length).map(|_| rng.random()).collect();
+                    connection.write_all(&piece).await.unwrap();
+                    sent.extend(piece);
+                    match rng.random_range(0..3) {
+                        0 => connection.flush().await.unwrap(),
+                        1 => turn(&mut connection),
+                        _ => {}
+                    }
                 }
+                connection.shutdown().await.unwrap();
+                assert!(connection.inner.written.concat() == sent, "seed {seed}");
             }
-            connection.shutdown().await.unwrap();
-            assert!(connection.inner.written.concat() == sent, "seed {seed}");
         }
     }
 }

@@ -223,57 +223,6 @@ async fn run(seed: u64) {
     assert!(answered > 10, "seed {seed}: {answered} answers say nothing");
 }
 
-#[tokio::test(start_paused = true)]
-async fn no_answer_goes_back_in_time() {
-    for seed in 0..100 {
-        run(seed).await;
-    }
-}
-
-/// Pages of nodes that end at different places are joined without a gap.
-#[tokio::test]
-async fn all_results_are_found_once() {
-    let network = Network::new(&["a", "b", "c", "a"]);
-    let cache = cache(&network, 1);
-    let space = Keyspace::SHARED;
-    let count = 9_000_u32;
-    for number in 0..count {
-        let action = BlobHash::from(Digest::of(&number.to_be_bytes()));
-        let record = ActionRecord {
-            action: action.pack().to_vec().into(),
-            written_at: u64::from(number),
-            ..ActionRecord::default()
-        };
-        let key = ActionKey::of("", action);
-        let record = super::record(space.results(), key, 1, &record.encode_to_vec());
-        for holder in [1, 2 + number % 3] {
-            let store = &network.stores[&node(holder.into())];
-            store.put_batch(vec![record.clone()]).await;
-        }
-    }
-    let filter = ResultFilter {
-        since: Some(1_000),
-        ..ResultFilter::default()
-    };
-    let (mut after, mut found, mut pages) = (None, Vec::new(), 0);
-    loop {
-        pages += 1;
-        let page = cache.find(&filter, after).await.page;
-        found.extend(
-            page.found
-                .into_values()
-                .map(|found| found.record.written_at),
-        );
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
-    found.sort_unstable();
-    assert_eq!(found, (1_000..u64::from(count)).collect::<Vec<_>>());
-    assert_eq!(pages, 2);
-}
-
 /// Each owner evicts at its own time.
 #[tokio::test(start_paused = true)]
 async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
@@ -314,4 +263,63 @@ async fn a_page_does_not_keep_its_records_in_memory() {
     store.clear();
     assert!(stored.into_bytes().is_unique(), "the page holds the record");
     assert_eq!(found.page.found[&ACTION].record.action, written.action);
+}
+
+mod slow {
+    use super::*;
+
+    /// Pages of nodes that end at different places are joined without a gap.
+    #[tokio::test]
+    async fn all_results_are_found_once() {
+        let network = Network::new(&["a", "b", "c", "a"]);
+        let cache = cache(&network, 1);
+        let space = Keyspace::SHARED;
+        let count = 9_000_u32;
+        for number in 0..count {
+            let action = BlobHash::from(Digest::of(&number.to_be_bytes()));
+            let record = ActionRecord {
+                action: action.pack().to_vec().into(),
+                written_at: u64::from(number),
+                ..ActionRecord::default()
+            };
+            let key = ActionKey::of("", action);
+            let record = super::super::record(space.results(), key, 1, &record.encode_to_vec());
+            for holder in [1, 2 + number % 3] {
+                let store = &network.stores[&node(holder.into())];
+                store.put_batch(vec![record.clone()]).await;
+            }
+        }
+        let filter = ResultFilter {
+            since: Some(1_000),
+            ..ResultFilter::default()
+        };
+        let (mut after, mut found, mut pages) = (None, Vec::new(), 0);
+        loop {
+            pages += 1;
+            let page = cache.find(&filter, after).await.page;
+            found.extend(
+                page.found
+                    .into_values()
+                    .map(|found| found.record.written_at),
+            );
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        found.sort_unstable();
+        assert_eq!(found, (1_000..u64::from(count)).collect::<Vec<_>>());
+        assert_eq!(pages, 2);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_answer_goes_back_in_time() {
+        for seed in 0..100 {
+            run(seed).await;
+        }
+    }
 }

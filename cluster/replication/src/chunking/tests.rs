@@ -83,24 +83,6 @@ async fn is_missing(store: &Chunked, blob: Digest) -> bool {
 }
 
 #[tokio::test]
-async fn the_layer_keeps_the_rules_of_every_store() {
-    conformance::check(&Cluster::new().gateway(1)).await;
-}
-
-#[tokio::test]
-async fn a_small_change_stores_only_the_chunks_around_it() {
-    let cluster = Cluster::new();
-    let first = sample(1, 12 * MIB);
-    let second = Bytes::from([&first[..5 * MIB], b"inserted", &first[5 * MIB..]].concat());
-    cluster.upload(&first).await;
-    let before = cluster.stored_bytes();
-    let blob = cluster.upload(&second).await.blob();
-    let added = cluster.stored_bytes() - before;
-    assert!(added < before / 10, "{added} bytes on top of {before}");
-    assert!(read(&cluster.gateway(2), blob).await.unwrap() == second);
-}
-
-#[tokio::test]
 async fn every_kind_of_read_finds_a_chunked_blob() {
     let cluster = Cluster::new();
     let bytes = sample(2, 3 * MIB);
@@ -149,33 +131,6 @@ async fn every_kind_of_read_finds_a_chunked_blob() {
 }
 
 #[tokio::test]
-async fn a_blob_is_absent_without_any_one_part_and_an_upload_restores_it() {
-    let cluster = Cluster::new();
-    let bytes = sample(3, 2 * MIB);
-    let list = cluster.upload(&bytes).await;
-    let (blob, cached) = (list.blob(), cluster.gateway(2));
-    let last = *list.chunks().last().unwrap();
-    for part in [ListRecord::key(blob), list.table(), last] {
-        read(&cached, blob).await.unwrap();
-        cluster.network.evict(part);
-        for gateway in [&cached, &cluster.gateway(3)] {
-            assert!(is_missing(gateway, blob).await);
-            assert_eq!(gateway.split(blob, Lease::SHORT).await.unwrap(), None);
-            let copies = gateway.find_copies(&[blob], Lease::SHORT).await;
-            assert_eq!(copies.unwrap().unseen, [0]);
-            let opened = gateway.get(blob, ByteRange::ALL).await;
-            assert!(matches!(opened, Err(Error::NotFound(it)) if it == blob));
-            assert!(matches!(gateway.peek(blob).await, Err(Error::NotFound(_))));
-            assert_eq!(gateway.mark(&[blob], 1).await.unwrap().absent, [blob]);
-            let presence = gateway.presence([blob].into()).await;
-            assert_eq!(presence.lost, BTreeSet::from([blob]));
-        }
-        cluster.upload(&bytes).await;
-        assert!(!is_missing(&cached, blob).await);
-    }
-}
-
-#[tokio::test]
 async fn marks_reach_every_copy_of_every_part() {
     let cluster = Cluster::new();
     let list = cluster.upload(&sample(4, 2 * MIB)).await;
@@ -206,132 +161,181 @@ async fn marks_reach_every_copy_of_every_part() {
     timeout(limit, all_marked(7)).await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_unreachable_record_is_not_lost_and_holds_up_a_pass() {
-    let cluster = Cluster::new();
-    let blob = cluster.upload(&sample(5, 2 * MIB)).await.blob();
-    let holders = cluster.network.holders(ListRecord::key(blob));
-    let other = (1..=4).find(|id| !holders.contains(&NodeId(*id))).unwrap();
-    holders.iter().for_each(|node| cluster.network.down(*node));
-    let gateway = cluster.gateway(other);
-    assert!(gateway.presence([blob].into()).await.lost.is_empty());
-    assert!(gateway.mark(&[blob], 1).await.is_err());
-    assert!(matches!(
-        read(&gateway, blob).await,
-        Err(Error::NoQuorum(_))
-    ));
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(start_paused = true)]
-async fn chunked_blobs_are_written_and_read_while_a_node_is_down() {
-    let cluster = Cluster::new();
-    cluster.network.down(NodeId(2));
-    let space = Keyspace::of_namespace(3).hashed_by(DigestFunction::Blake3);
-    let blob = Verified::of_within(sample(6, 5 * MIB), space);
-    let digest = put_blob(&cluster.gateway(1), blob.clone()).await.unwrap();
-    assert!(!is_missing(&cluster.gateway(3), digest).await);
-    assert!(read(&cluster.gateway(3), digest).await.unwrap() == blob.bytes());
-}
-
-#[tokio::test]
-async fn bytes_that_do_not_match_get_no_record() {
-    let cluster = Cluster::new();
-    let (gateway, blob) = (cluster.gateway(1), Digest::of(&sample(7, 3 * MIB)));
-    let wrong = Verified::of(sample(8, 3 * MIB)).into_bytes();
-    let mut upload = begin(&gateway, blob).await;
-    upload.write(wrong).await.unwrap();
-    assert!(matches!(upload.commit().await, Err(Error::Mismatch { .. })));
-    assert!(cluster.network.holders(ListRecord::key(blob)).is_empty());
-}
-
-#[tokio::test]
-async fn an_upload_fails_if_a_chunk_is_evicted_before_its_end() {
-    let cluster = Cluster::new();
-    let bytes = sample(9, 3 * MIB);
-    let (gateway, blob) = (cluster.gateway(1), Digest::of(&bytes));
-    let first = Digest::of(&bytes[..cut::chunk_lengths(&bytes, true)[0]]);
-    let mut upload = begin(&gateway, blob).await;
-    upload.write(bytes).await.unwrap();
-    cluster.network.held_by(first, 3).await;
-    cluster.network.evict(first);
-    assert!(matches!(upload.commit().await, Err(Error::NoQuorum(_))));
-}
-
-#[tokio::test]
-async fn a_full_cluster_rejects_the_upload() {
-    let cluster = Cluster::new();
-    for store in cluster.network.stores.values() {
-        store.set_limit(Some(MIB as u64));
-    }
-    let put = put_bytes(&cluster.gateway(1), sample(10, 24 * MIB)).await;
-    assert!(matches!(put, Err(Error::Exhausted(_))), "{put:?}");
-}
-
-#[tokio::test]
-async fn another_gateway_resumes_an_interrupted_upload() {
-    let cluster = Cluster::new();
-    let bytes = sample(11, 13 * MIB);
-    let (blob, other) = (Digest::of(&bytes), cluster.gateway(2));
-    let gateway = cluster.gateway(1);
-    let mut upload = begin(&gateway, blob).await;
-    assert!(upload.record_progress("name"));
-    upload.write(bytes.slice(..12 * MIB)).await.unwrap();
-    drop(upload);
-    // The gateway of an upload waits for its last progress.
-    let offset = gateway.progress(blob, "name").await.unwrap();
-    assert_eq!(offset, 12 << 20);
-    assert_eq!(other.progress(blob, "name").await.unwrap(), offset);
-    assert_eq!(other.progress(blob, "another name").await.unwrap(), 0);
-    let beyond = other.read_prefix(blob, "name", offset + 1).await;
-    assert!(beyond.unwrap().is_none());
-    for offset in [offset, 1_000] {
-        let prefix = other.read_prefix(blob, "name", offset).await.unwrap();
-        assert!(collect(prefix.unwrap()).await.unwrap() == bytes[..offset as usize]);
+    #[tokio::test]
+    async fn the_layer_keeps_the_rules_of_every_store() {
+        conformance::check(&Cluster::new().gateway(1)).await;
     }
 
-    let first = cut::chunk_lengths(&bytes, true);
-    let second = Digest::of(&bytes[first[0]..][..first[1]]);
-    cluster.network.held_by(second, 3).await;
-    cluster.network.evict(second);
-    assert_eq!(other.progress(blob, "name").await.unwrap(), first[0] as u64);
-}
+    #[tokio::test]
+    async fn a_small_change_stores_only_the_chunks_around_it() {
+        let cluster = Cluster::new();
+        let first = sample(1, 12 * MIB);
+        let second = Bytes::from([&first[..5 * MIB], b"inserted", &first[5 * MIB..]].concat());
+        cluster.upload(&first).await;
+        let before = cluster.stored_bytes();
+        let blob = cluster.upload(&second).await.blob();
+        let added = cluster.stored_bytes() - before;
+        assert!(added < before / 10, "{added} bytes on top of {before}");
+        assert!(read(&cluster.gateway(2), blob).await.unwrap() == second);
+    }
 
-#[tokio::test]
-async fn progress_follows_the_longest_attempt_however_little_each_adds() {
-    let cluster = Cluster::new();
-    let bytes = sample(12, 10 * MIB);
-    let blob = Digest::of(&bytes);
-    // More tails than one lookup finds, a shorter attempt, and the end of a section.
-    let ends = (1..=20).map(|step| step * 1_000);
-    let mut longest = 0;
-    for (attempt, end) in ends.chain([5, 3 * MIB, 9 * MIB, 9 * MIB + 1]).enumerate() {
-        let gateway = cluster.gateway(1 + attempt as u64 % 3);
+    #[tokio::test]
+    async fn a_blob_is_absent_without_any_one_part_and_an_upload_restores_it() {
+        let cluster = Cluster::new();
+        let bytes = sample(3, 2 * MIB);
+        let list = cluster.upload(&bytes).await;
+        let (blob, cached) = (list.blob(), cluster.gateway(2));
+        let last = *list.chunks().last().unwrap();
+        for part in [ListRecord::key(blob), list.table(), last] {
+            read(&cached, blob).await.unwrap();
+            cluster.network.evict(part);
+            for gateway in [&cached, &cluster.gateway(3)] {
+                assert!(is_missing(gateway, blob).await);
+                assert_eq!(gateway.split(blob, Lease::SHORT).await.unwrap(), None);
+                let copies = gateway.find_copies(&[blob], Lease::SHORT).await;
+                assert_eq!(copies.unwrap().unseen, [0]);
+                let opened = gateway.get(blob, ByteRange::ALL).await;
+                assert!(matches!(opened, Err(Error::NotFound(it)) if it == blob));
+                assert!(matches!(gateway.peek(blob).await, Err(Error::NotFound(_))));
+                assert_eq!(gateway.mark(&[blob], 1).await.unwrap().absent, [blob]);
+                let presence = gateway.presence([blob].into()).await;
+                assert_eq!(presence.lost, BTreeSet::from([blob]));
+            }
+            cluster.upload(&bytes).await;
+            assert!(!is_missing(&cached, blob).await);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unreachable_record_is_not_lost_and_holds_up_a_pass() {
+        let cluster = Cluster::new();
+        let blob = cluster.upload(&sample(5, 2 * MIB)).await.blob();
+        let holders = cluster.network.holders(ListRecord::key(blob));
+        let other = (1..=4).find(|id| !holders.contains(&NodeId(*id))).unwrap();
+        holders.iter().for_each(|node| cluster.network.down(*node));
+        let gateway = cluster.gateway(other);
+        assert!(gateway.presence([blob].into()).await.lost.is_empty());
+        assert!(gateway.mark(&[blob], 1).await.is_err());
+        assert!(matches!(
+            read(&gateway, blob).await,
+            Err(Error::NoQuorum(_))
+        ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn chunked_blobs_are_written_and_read_while_a_node_is_down() {
+        let cluster = Cluster::new();
+        cluster.network.down(NodeId(2));
+        let space = Keyspace::of_namespace(3).hashed_by(DigestFunction::Blake3);
+        let blob = Verified::of_within(sample(6, 5 * MIB), space);
+        let digest = put_blob(&cluster.gateway(1), blob.clone()).await.unwrap();
+        assert!(!is_missing(&cluster.gateway(3), digest).await);
+        assert!(read(&cluster.gateway(3), digest).await.unwrap() == blob.bytes());
+    }
+
+    #[tokio::test]
+    async fn bytes_that_do_not_match_get_no_record() {
+        let cluster = Cluster::new();
+        let (gateway, blob) = (cluster.gateway(1), Digest::of(&sample(7, 3 * MIB)));
+        let wrong = Verified::of(sample(8, 3 * MIB)).into_bytes();
+        let mut upload = begin(&gateway, blob).await;
+        upload.write(wrong).await.unwrap();
+        assert!(matches!(upload.commit().await, Err(Error::Mismatch { .. })));
+        assert!(cluster.network.holders(ListRecord::key(blob)).is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_upload_fails_if_a_chunk_is_evicted_before_its_end() {
+        let cluster = Cluster::new();
+        let bytes = sample(9, 3 * MIB);
+        let (gateway, blob) = (cluster.gateway(1), Digest::of(&bytes));
+        let first = Digest::of(&bytes[..cut::chunk_lengths(&bytes, true)[0]]);
+        let mut upload = begin(&gateway, blob).await;
+        upload.write(bytes).await.unwrap();
+        cluster.network.held_by(first, 3).await;
+        cluster.network.evict(first);
+        assert!(matches!(upload.commit().await, Err(Error::NoQuorum(_))));
+    }
+
+    #[tokio::test]
+    async fn a_full_cluster_rejects_the_upload() {
+        let cluster = Cluster::new();
+        for store in cluster.network.stores.values() {
+            store.set_limit(Some(MIB as u64));
+        }
+        let put = put_bytes(&cluster.gateway(1), sample(10, 24 * MIB)).await;
+        assert!(matches!(put, Err(Error::Exhausted(_))), "{put:?}");
+    }
+
+    #[tokio::test]
+    async fn another_gateway_resumes_an_interrupted_upload() {
+        let cluster = Cluster::new();
+        let bytes = sample(11, 13 * MIB);
+        let (blob, other) = (Digest::of(&bytes), cluster.gateway(2));
+        let gateway = cluster.gateway(1);
         let mut upload = begin(&gateway, blob).await;
         assert!(upload.record_progress("name"));
-        upload.write(bytes.slice(..end)).await.unwrap();
+        upload.write(bytes.slice(..12 * MIB)).await.unwrap();
         drop(upload);
-        longest = longest.max(end as u64);
-        assert_eq!(gateway.progress(blob, "name").await.unwrap(), longest);
-    }
-    let prefix = cluster.gateway(4).read_prefix(blob, "name", longest).await;
-    assert!(collect(prefix.unwrap().unwrap()).await.unwrap() == bytes[..longest as usize]);
-    assert!(is_missing(&cluster.gateway(4), blob).await);
-}
+        // The gateway of an upload waits for its last progress.
+        let offset = gateway.progress(blob, "name").await.unwrap();
+        assert_eq!(offset, 12 << 20);
+        assert_eq!(other.progress(blob, "name").await.unwrap(), offset);
+        assert_eq!(other.progress(blob, "another name").await.unwrap(), 0);
+        let beyond = other.read_prefix(blob, "name", offset + 1).await;
+        assert!(beyond.unwrap().is_none());
+        for offset in [offset, 1_000] {
+            let prefix = other.read_prefix(blob, "name", offset).await.unwrap();
+            assert!(collect(prefix.unwrap()).await.unwrap() == bytes[..offset as usize]);
+        }
 
-#[tokio::test]
-async fn uploads_stay_whole_before_the_cluster_version_and_without_memory() {
-    let cluster = Cluster::new();
-    let gateway = cluster.gateway_with(1, upload::MEMORY_BYTES);
-    let is_stored_whole = async |seed| {
-        let blob = put_bytes(&gateway, sample(seed, 5 * MIB)).await.unwrap();
-        assert!(read(&gateway, blob).await.unwrap() == sample(seed, 5 * MIB));
-        !cluster.network.holders(blob).is_empty()
-    };
-    cluster.set_version(ClusterVersion(ClusterVersion::CHUNKING.0 - 1));
-    assert!(is_stored_whole(1).await);
-    cluster.set_version(ClusterVersion::CHUNKING);
-    assert!(is_stored_whole(1).await);
-    assert!(!is_stored_whole(2).await);
-    let _slow = begin(&gateway, Digest::of(&sample(3, 2 * MIB))).await;
-    assert!(is_stored_whole(4).await);
+        let first = cut::chunk_lengths(&bytes, true);
+        let second = Digest::of(&bytes[first[0]..][..first[1]]);
+        cluster.network.held_by(second, 3).await;
+        cluster.network.evict(second);
+        assert_eq!(other.progress(blob, "name").await.unwrap(), first[0] as u64);
+    }
+
+    #[tokio::test]
+    async fn progress_follows_the_longest_attempt_however_little_each_adds() {
+        let cluster = Cluster::new();
+        let bytes = sample(12, 10 * MIB);
+        let blob = Digest::of(&bytes);
+        // More tails than one lookup finds, a shorter attempt, and the end of a section.
+        let ends = (1..=20).map(|step| step * 1_000);
+        let mut longest = 0;
+        for (attempt, end) in ends.chain([5, 3 * MIB, 9 * MIB, 9 * MIB + 1]).enumerate() {
+            let gateway = cluster.gateway(1 + attempt as u64 % 3);
+            let mut upload = begin(&gateway, blob).await;
+            assert!(upload.record_progress("name"));
+            upload.write(bytes.slice(..end)).await.unwrap();
+            drop(upload);
+            longest = longest.max(end as u64);
+            assert_eq!(gateway.progress(blob, "name").await.unwrap(), longest);
+        }
+        let prefix = cluster.gateway(4).read_prefix(blob, "name", longest).await;
+        assert!(collect(prefix.unwrap().unwrap()).await.unwrap() == bytes[..longest as usize]);
+        assert!(is_missing(&cluster.gateway(4), blob).await);
+    }
+
+    #[tokio::test]
+    async fn uploads_stay_whole_before_the_cluster_version_and_without_memory() {
+        let cluster = Cluster::new();
+        let gateway = cluster.gateway_with(1, upload::MEMORY_BYTES);
+        let is_stored_whole = async |seed| {
+            let blob = put_bytes(&gateway, sample(seed, 5 * MIB)).await.unwrap();
+            assert!(read(&gateway, blob).await.unwrap() == sample(seed, 5 * MIB));
+            !cluster.network.holders(blob).is_empty()
+        };
+        cluster.set_version(ClusterVersion(ClusterVersion::CHUNKING.0 - 1));
+        assert!(is_stored_whole(1).await);
+        cluster.set_version(ClusterVersion::CHUNKING);
+        assert!(is_stored_whole(1).await);
+        assert!(!is_stored_whole(2).await);
+        let _slow = begin(&gateway, Digest::of(&sample(3, 2 * MIB))).await;
+        assert!(is_stored_whole(4).await);
+    }
 }

@@ -144,33 +144,6 @@ async fn begin(peers: &GrpcPeers, to: u64, digest: Digest) -> Box<dyn Upload> {
 }
 
 #[tokio::test]
-async fn a_store_behind_the_wire_keeps_what_every_store_keeps() {
-    let (nodes, _states) = start().await;
-    conformance::check(&*nodes[&1].peers.store(NodeId(2), Epoch(1))).await;
-    assert!(!nodes[&2].store.digests().is_empty());
-    assert!(nodes[&1].store.digests().is_empty());
-    let report = nodes[&1].peers.report(NodeId(3)).await.unwrap();
-    assert_eq!((report.blobs, report.volume), (3, VolumeState::Refusing));
-    assert_eq!((&*report.why, report.unix_seconds), ("full", 1_800_000_000));
-}
-
-#[tokio::test]
-async fn the_cluster_keeps_what_every_store_keeps() {
-    let (nodes, _states) = start().await;
-    conformance::check(&nodes[&1].replicated).await;
-    let bytes = sample(1, 5 << 20);
-    let digest = put_bytes(&nodes[&2].replicated, bytes.clone())
-        .await
-        .unwrap();
-    let stream = nodes[&3]
-        .replicated
-        .get(digest, ByteRange::ALL)
-        .await
-        .unwrap();
-    assert!(collect(stream).await.unwrap() == bytes);
-}
-
-#[tokio::test]
 async fn a_node_that_is_not_meant_refuses() {
     let (nodes, states) = start().await;
     let peers = &nodes[&1].peers;
@@ -187,54 +160,6 @@ async fn a_node_that_is_not_meant_refuses() {
     assert!(error.to_string().contains("this is cluster"), "{error}");
     let error = peers.report(NodeId(9)).await.unwrap_err();
     assert!(error.to_string().contains("not a member"), "{error}");
-}
-
-#[tokio::test]
-async fn epochs_are_checked_at_the_start_and_at_the_commit() {
-    let (nodes, states) = start().await;
-    let peers = &nodes[&1].peers;
-    let blob = Verified::of(sample(7, 100));
-    let digest = blob.digest();
-    let mut leaving = begin(peers, 2, digest).await;
-    leaving.write(blob.bytes().clone()).await.unwrap();
-    let mut staying = begin(peers, 3, digest).await;
-    staying.write(blob.bytes().clone()).await.unwrap();
-    // A new epoch in which node 2 owns nothing.
-    let mut newer = ClusterState::clone(&states.borrow());
-    let mut plan = newer.epochs[0].clone();
-    plan.epoch = Epoch(2);
-    plan.nodes.remove(&NodeId(2));
-    newer.epochs.push(plan);
-    let newer = Arc::new(newer);
-    for id in 2..=3 {
-        let view = View::from_state(NodeId(id), &newer, None);
-        nodes[&id].view.send_replace(Arc::new(view));
-    }
-    let error = leaving.commit().await.unwrap_err();
-    assert!(matches!(error, Error::StaleEpoch { .. }), "{error}");
-    assert!(nodes[&2].store.digests().is_empty());
-    staying.commit().await.unwrap();
-    let blobs = vec![blob];
-    let old = peers.store(NodeId(2), Epoch(1));
-    let errors = [
-        old.put(digest).await.err(),
-        old.put_batch(blobs.clone()).await.remove(0).err(),
-        old.find_missing(&[digest], Lease::SHORT).await.err(),
-    ];
-    for error in errors {
-        assert!(matches!(error, Some(Error::StaleEpoch { .. })), "{error:?}");
-    }
-    // An epoch that a node has not seen yet is served, after a while.
-    let stored = peers.store(NodeId(3), Epoch(3)).put_batch(blobs).await;
-    assert!(stored[0].is_ok());
-    // What is lacking is told at one epoch alone.
-    let asked = [digest, Digest::of(b"absent"), Digest::EMPTY];
-    for epoch in [1, 3] {
-        let told = peers.idle(NodeId(3), Epoch(epoch), &asked).await;
-        assert!(told.is_err(), "at epoch {epoch}: {told:?}");
-    }
-    let told = peers.idle(NodeId(3), Epoch(2), &asked).await;
-    assert_eq!(told.unwrap(), [Some(0), None, Some(0)]);
 }
 
 #[tokio::test]
@@ -290,27 +215,6 @@ async fn bytes_that_do_not_match_are_refused_by_the_owner() {
     assert!(nodes[&2].store.digests().is_empty());
 }
 
-#[tokio::test]
-async fn a_peer_that_takes_connections_and_says_nothing_is_unreachable() {
-    let (nodes, states) = start().await;
-    let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut moved = ClusterState::clone(&states.borrow());
-    let member = moved.members.get_mut(&NodeId(2)).unwrap();
-    member.peer_address = mute.local_addr().unwrap().to_string();
-    states.send_replace(Arc::new(moved));
-    let error = nodes[&1].peers.report(NodeId(2)).await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
-    let blob = Verified::of(sample(8, 1000));
-    let digest = blob.digest();
-    let stored = nodes[&1].replicated.put_batch(vec![blob]).await;
-    assert!(stored[0].is_ok(), "{stored:?}");
-    let missing = nodes[&1]
-        .replicated
-        .find_missing(&[digest], Lease::SHORT)
-        .await;
-    assert!(missing.unwrap().is_empty());
-}
-
 /// A client that stops reading, or an upload that waits for its turn, holds the
 /// bytes of its own call, and not those of all calls on the same connection.
 #[tokio::test]
@@ -330,5 +234,105 @@ async fn calls_that_stand_still_stop_no_others() {
     for _ in 0..4 {
         let read = store.get_batch(&[small]).await;
         assert_eq!(read[0].as_ref().unwrap().len(), 1 << 20);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_store_behind_the_wire_keeps_what_every_store_keeps() {
+        let (nodes, _states) = start().await;
+        conformance::check(&*nodes[&1].peers.store(NodeId(2), Epoch(1))).await;
+        assert!(!nodes[&2].store.digests().is_empty());
+        assert!(nodes[&1].store.digests().is_empty());
+        let report = nodes[&1].peers.report(NodeId(3)).await.unwrap();
+        assert_eq!((report.blobs, report.volume), (3, VolumeState::Refusing));
+        assert_eq!((&*report.why, report.unix_seconds), ("full", 1_800_000_000));
+    }
+
+    #[tokio::test]
+    async fn the_cluster_keeps_what_every_store_keeps() {
+        let (nodes, _states) = start().await;
+        conformance::check(&nodes[&1].replicated).await;
+        let bytes = sample(1, 5 << 20);
+        let digest = put_bytes(&nodes[&2].replicated, bytes.clone())
+            .await
+            .unwrap();
+        let stream = nodes[&3]
+            .replicated
+            .get(digest, ByteRange::ALL)
+            .await
+            .unwrap();
+        assert!(collect(stream).await.unwrap() == bytes);
+    }
+
+    #[tokio::test]
+    async fn epochs_are_checked_at_the_start_and_at_the_commit() {
+        let (nodes, states) = start().await;
+        let peers = &nodes[&1].peers;
+        let blob = Verified::of(sample(7, 100));
+        let digest = blob.digest();
+        let mut leaving = begin(peers, 2, digest).await;
+        leaving.write(blob.bytes().clone()).await.unwrap();
+        let mut staying = begin(peers, 3, digest).await;
+        staying.write(blob.bytes().clone()).await.unwrap();
+        // A new epoch in which node 2 owns nothing.
+        let mut newer = ClusterState::clone(&states.borrow());
+        let mut plan = newer.epochs[0].clone();
+        plan.epoch = Epoch(2);
+        plan.nodes.remove(&NodeId(2));
+        newer.epochs.push(plan);
+        let newer = Arc::new(newer);
+        for id in 2..=3 {
+            let view = View::from_state(NodeId(id), &newer, None);
+            nodes[&id].view.send_replace(Arc::new(view));
+        }
+        let error = leaving.commit().await.unwrap_err();
+        assert!(matches!(error, Error::StaleEpoch { .. }), "{error}");
+        assert!(nodes[&2].store.digests().is_empty());
+        staying.commit().await.unwrap();
+        let blobs = vec![blob];
+        let old = peers.store(NodeId(2), Epoch(1));
+        let errors = [
+            old.put(digest).await.err(),
+            old.put_batch(blobs.clone()).await.remove(0).err(),
+            old.find_missing(&[digest], Lease::SHORT).await.err(),
+        ];
+        for error in errors {
+            assert!(matches!(error, Some(Error::StaleEpoch { .. })), "{error:?}");
+        }
+        // An epoch that a node has not seen yet is served, after a while.
+        let stored = peers.store(NodeId(3), Epoch(3)).put_batch(blobs).await;
+        assert!(stored[0].is_ok());
+        // What is lacking is told at one epoch alone.
+        let asked = [digest, Digest::of(b"absent"), Digest::EMPTY];
+        for epoch in [1, 3] {
+            let told = peers.idle(NodeId(3), Epoch(epoch), &asked).await;
+            assert!(told.is_err(), "at epoch {epoch}: {told:?}");
+        }
+        let told = peers.idle(NodeId(3), Epoch(2), &asked).await;
+        assert_eq!(told.unwrap(), [Some(0), None, Some(0)]);
+    }
+
+    #[tokio::test]
+    async fn a_peer_that_takes_connections_and_says_nothing_is_unreachable() {
+        let (nodes, states) = start().await;
+        let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut moved = ClusterState::clone(&states.borrow());
+        let member = moved.members.get_mut(&NodeId(2)).unwrap();
+        member.peer_address = mute.local_addr().unwrap().to_string();
+        states.send_replace(Arc::new(moved));
+        let error = nodes[&1].peers.report(NodeId(2)).await.unwrap_err();
+        assert!(matches!(error, Error::Unreachable { .. }), "{error}");
+        let blob = Verified::of(sample(8, 1000));
+        let digest = blob.digest();
+        let stored = nodes[&1].replicated.put_batch(vec![blob]).await;
+        assert!(stored[0].is_ok(), "{stored:?}");
+        let missing = nodes[&1]
+            .replicated
+            .find_missing(&[digest], Lease::SHORT)
+            .await;
+        assert!(missing.unwrap().is_empty());
     }
 }

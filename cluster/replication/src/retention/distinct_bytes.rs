@@ -52,21 +52,25 @@ pub fn is_sampled(key: u64, size: u64, threshold: u64) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn few_blobs_are_summed_exactly_and_many_are_estimated() {
-        for (count, tolerance) in [(SAMPLED as u64, 0.0), (100_000, 0.06)] {
-            let size = |number: u64| 1 << (number % 24);
-            let mut bytes = DistinctBytes::default();
-            for number in (0..count).chain(0..count) {
-                bytes.add(&Digest {
-                    size: size(number),
-                    ..Digest::of(&number.to_le_bytes())
-                });
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn few_blobs_are_summed_exactly_and_many_are_estimated() {
+            for (count, tolerance) in [(SAMPLED as u64, 0.0), (100_000, 0.06)] {
+                let size = |number: u64| 1 << (number % 24);
+                let mut bytes = DistinctBytes::default();
+                for number in (0..count).chain(0..count) {
+                    bytes.add(&Digest {
+                        size: size(number),
+                        ..Digest::of(&number.to_le_bytes())
+                    });
+                }
+                let expected: u64 = (0..count).map(size).sum();
+                let error = (bytes.total() as f64 / expected as f64 - 1.0).abs();
+                assert!(error <= tolerance, "{count} blobs: {error}");
+                assert!(bytes.sizes.len() <= SAMPLED);
             }
-            let expected: u64 = (0..count).map(size).sum();
-            let error = (bytes.total() as f64 / expected as f64 - 1.0).abs();
-            assert!(error <= tolerance, "{count} blobs: {error}");
-            assert!(bytes.sizes.len() <= SAMPLED);
         }
     }
 }

@@ -265,35 +265,6 @@ async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     assert_eq!(cluster.refs().await, ["again"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_sweep_goes_page_by_page_and_only_where_a_leader_is() {
-    let cluster = Cluster::start(3);
-    let here = cluster.blob(1).await;
-    let count = 2 * PAGE_REFS + PAGE_REFS / 2;
-    let mut kept = BTreeSet::new();
-    for number in 0..count {
-        let name = format!("{number:06}");
-        let gone = number % 5 == 0;
-        let digest = if gone { Digest::of(b"gone") } else { here };
-        cluster.push(&name, digest, None).await;
-        if !gone {
-            kept.insert(name);
-        }
-    }
-    cluster.consensus.set_quorum(false);
-    let begun = Instant::now();
-    sleep(SWEEP + REST).await;
-    assert_eq!(cluster.calls(Verb::Lacking), [0; 3]);
-    cluster.consensus.set_quorum(true);
-    while cluster.refs().await.len() > kept.len() {
-        assert!(begun.elapsed() < 5 * SWEEP, "the sweep does not end");
-        sleep(Duration::from_millis(100)).await;
-    }
-    assert_eq!(cluster.refs().await, kept.into_iter().collect::<Vec<_>>());
-    // Each page was followed by a rest.
-    assert!(begun.elapsed() >= 2 * SWEEP + Duration::from_secs(2));
-}
-
 /// Parts of an artifact, each a blob of its own, and the manifest that lists them.
 struct Artifact {
     files: Digest,
@@ -536,5 +507,38 @@ impl Cluster {
     /// Waits for the next sweep and its rests.
     async fn sweep(&self) {
         sleep(SWEEP + REST).await;
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sweep_goes_page_by_page_and_only_where_a_leader_is() {
+        let cluster = Cluster::start(3);
+        let here = cluster.blob(1).await;
+        let count = 2 * PAGE_REFS + PAGE_REFS / 2;
+        let mut kept = BTreeSet::new();
+        for number in 0..count {
+            let name = format!("{number:06}");
+            let gone = number % 5 == 0;
+            let digest = if gone { Digest::of(b"gone") } else { here };
+            cluster.push(&name, digest, None).await;
+            if !gone {
+                kept.insert(name);
+            }
+        }
+        cluster.consensus.set_quorum(false);
+        let begun = Instant::now();
+        sleep(SWEEP + REST).await;
+        assert_eq!(cluster.calls(Verb::Lacking), [0; 3]);
+        cluster.consensus.set_quorum(true);
+        while cluster.refs().await.len() > kept.len() {
+            assert!(begun.elapsed() < 5 * SWEEP, "the sweep does not end");
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(cluster.refs().await, kept.into_iter().collect::<Vec<_>>());
+        // Each page was followed by a rest.
+        assert!(begun.elapsed() >= 2 * SWEEP + Duration::from_secs(2));
     }
 }

@@ -238,110 +238,6 @@ impl History {
     }
 }
 
-#[tokio::test]
-async fn a_power_cut_anywhere_loses_nothing_that_was_told_safe() {
-    let seed: u64 = rand::random();
-    for round in 0..5 {
-        let mut history = History::new(seed.wrapping_add(round));
-        let segment_bytes = history.rng.random_range(500..3000);
-        let disk = SimDisk::new();
-        let mut store = open(&disk, segment_bytes).unwrap();
-        assert!(!history.run(&mut store, &disk, 60).await);
-        drop(store);
-        for at in 0..=disk.operations() {
-            let sampled = [history.rng.random(), history.rng.random()].map(Keep::Sampled);
-            for keep in [Keep::Nothing, Keep::Everything].into_iter().chain(sampled) {
-                let hint = format!("seed {seed} round {round} cut at {at} {keep:?}");
-                let cut = disk.after_power_cut(at, keep);
-                let store =
-                    open(&cut, segment_bytes).unwrap_or_else(|error| panic!("{hint}: {error}"));
-                history.check(&store, at, &hint).await;
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn an_io_error_anywhere_stops_the_log_and_loses_nothing() {
-    let seed: u64 = rand::random();
-    let faults: [fn(&SimDisk, u64); 2] = [SimDisk::fail_write, SimDisk::fail_sync];
-    for (kind, fault) in faults.into_iter().enumerate() {
-        for nth in 1.. {
-            let mut history = History::new(seed);
-            let disk = SimDisk::new();
-            fault(&disk, nth);
-            let mut failed = true;
-            if let Ok(mut store) = open(&disk, 900) {
-                failed = history.run(&mut store, &disk, 40).await;
-                if failed {
-                    let before = disk.operations();
-                    store.save_vote(&Vote::new(99, 9)).await.unwrap_err();
-                    assert_eq!(
-                        disk.operations(),
-                        before,
-                        "seed {seed}: written after an error"
-                    );
-                }
-            }
-            let sampled = (0..4).map(|_| Keep::Sampled(history.rng.random()));
-            let keeps = [Keep::Nothing, Keep::Everything].into_iter();
-            for keep in keeps.chain(sampled.collect::<Vec<_>>()) {
-                let hint = format!("seed {seed} fault {kind} at {nth} {keep:?}");
-                let at = disk.operations();
-                let cut = disk.after_power_cut(at, keep);
-                let store = open(&cut, 900).unwrap_or_else(|error| panic!("{hint}: {error}"));
-                history.check(&store, at, &hint).await;
-            }
-            if !failed {
-                break;
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_log_is_what_a_vector_would_be() {
-    let seed: u64 = rand::random();
-    for round in 0..20 {
-        let mut history = History::new(seed.wrapping_add(round));
-        let disk = SimDisk::new();
-        let mut store = open(&disk, 2000).unwrap();
-        for step in 0..40 {
-            let hint = format!("seed {seed} round {round} step {step}");
-            assert!(!history.run(&mut store, &disk, 1).await, "{hint}");
-            if history.rng.random_bool(0.1) {
-                drop(store);
-                store = open(&disk, 2000).unwrap();
-                let committed = store.read_committed().await.unwrap();
-                assert_eq!(committed, *history.committed.last().unwrap(), "{hint}");
-            }
-            let now = history.now().clone();
-            assert_eq!(Model::of(&store).await, now, "{hint}");
-            let state = store.get_log_state().await.unwrap();
-            assert_eq!(state.last_log_id, now.last(), "{hint}");
-            let start = history.rng.random_range(0..=now.next());
-            let end = history.rng.random_range(start..=now.next() + 2);
-            let range = now.entries.iter();
-            let range: Vec<Entry> = range
-                .filter(|entry| (start..end).contains(&entry.log_id.index))
-                .cloned()
-                .collect();
-            assert_eq!(
-                store.try_get_log_entries(start..end).await.unwrap(),
-                range,
-                "{hint}"
-            );
-            let limited = store.limited_get_log_entries(start, end).await.unwrap();
-            assert!(range.starts_with(&limited), "{hint}");
-            // A replication that asks for a purged entry must not get later ones in its place.
-            let has_start = range
-                .first()
-                .is_some_and(|first| first.log_id.index == start);
-            assert_eq!(!limited.is_empty(), has_start, "{hint}");
-        }
-    }
-}
-
 async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), std::io::Error> {
     let (told, flushed) = TypeConfig::oneshot();
     store.append(entries, IOFlushed::signal(told)).await?;
@@ -447,6 +343,118 @@ async fn a_record_of_another_version_is_refused_and_stays() {
             let error = open(&disk, 4000).err().unwrap();
             let is_unknown = matches!(error, JournalError::UnknownRecord { .. });
             assert!(is_unknown, "{error}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_log_is_what_a_vector_would_be() {
+        let seed: u64 = rand::random();
+        for round in 0..20 {
+            let mut history = History::new(seed.wrapping_add(round));
+            let disk = SimDisk::new();
+            let mut store = open(&disk, 2000).unwrap();
+            for step in 0..40 {
+                let hint = format!("seed {seed} round {round} step {step}");
+                assert!(!history.run(&mut store, &disk, 1).await, "{hint}");
+                if history.rng.random_bool(0.1) {
+                    drop(store);
+                    store = open(&disk, 2000).unwrap();
+                    let committed = store.read_committed().await.unwrap();
+                    assert_eq!(committed, *history.committed.last().unwrap(), "{hint}");
+                }
+                let now = history.now().clone();
+                assert_eq!(Model::of(&store).await, now, "{hint}");
+                let state = store.get_log_state().await.unwrap();
+                assert_eq!(state.last_log_id, now.last(), "{hint}");
+                let start = history.rng.random_range(0..=now.next());
+                let end = history.rng.random_range(start..=now.next() + 2);
+                let range = now.entries.iter();
+                let range: Vec<Entry> = range
+                    .filter(|entry| (start..end).contains(&entry.log_id.index))
+                    .cloned()
+                    .collect();
+                assert_eq!(
+                    store.try_get_log_entries(start..end).await.unwrap(),
+                    range,
+                    "{hint}"
+                );
+                let limited = store.limited_get_log_entries(start, end).await.unwrap();
+                assert!(range.starts_with(&limited), "{hint}");
+                // A replication that asks for a purged entry must not get later ones in its place.
+                let has_start = range
+                    .first()
+                    .is_some_and(|first| first.log_id.index == start);
+                assert_eq!(!limited.is_empty(), has_start, "{hint}");
+            }
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_power_cut_anywhere_loses_nothing_that_was_told_safe() {
+        let seed: u64 = rand::random();
+        for round in 0..5 {
+            let mut history = History::new(seed.wrapping_add(round));
+            let segment_bytes = history.rng.random_range(500..3000);
+            let disk = SimDisk::new();
+            let mut store = open(&disk, segment_bytes).unwrap();
+            assert!(!history.run(&mut store, &disk, 60).await);
+            drop(store);
+            for at in 0..=disk.operations() {
+                let sampled = [history.rng.random(), history.rng.random()].map(Keep::Sampled);
+                for keep in [Keep::Nothing, Keep::Everything].into_iter().chain(sampled) {
+                    let hint = format!("seed {seed} round {round} cut at {at} {keep:?}");
+                    let cut = disk.after_power_cut(at, keep);
+                    let store =
+                        open(&cut, segment_bytes).unwrap_or_else(|error| panic!("{hint}: {error}"));
+                    history.check(&store, at, &hint).await;
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_io_error_anywhere_stops_the_log_and_loses_nothing() {
+        let seed: u64 = rand::random();
+        let faults: [fn(&SimDisk, u64); 2] = [SimDisk::fail_write, SimDisk::fail_sync];
+        for (kind, fault) in faults.into_iter().enumerate() {
+            for nth in 1.. {
+                let mut history = History::new(seed);
+                let disk = SimDisk::new();
+                fault(&disk, nth);
+                let mut failed = true;
+                if let Ok(mut store) = open(&disk, 900) {
+                    failed = history.run(&mut store, &disk, 40).await;
+                    if failed {
+                        let before = disk.operations();
+                        store.save_vote(&Vote::new(99, 9)).await.unwrap_err();
+                        assert_eq!(
+                            disk.operations(),
+                            before,
+                            "seed {seed}: written after an error"
+                        );
+                    }
+                }
+                let sampled = (0..4).map(|_| Keep::Sampled(history.rng.random()));
+                let keeps = [Keep::Nothing, Keep::Everything].into_iter();
+                for keep in keeps.chain(sampled.collect::<Vec<_>>()) {
+                    let hint = format!("seed {seed} fault {kind} at {nth} {keep:?}");
+                    let at = disk.operations();
+                    let cut = disk.after_power_cut(at, keep);
+                    let store = open(&cut, 900).unwrap_or_else(|error| panic!("{hint}: {error}"));
+                    history.check(&store, at, &hint).await;
+                }
+                if !failed {
+                    break;
+                }
+            }
         }
     }
 }

@@ -110,74 +110,78 @@ impl Node {
     }
 }
 
-#[tokio::test]
-async fn the_whole_log_counts_whether_or_not_it_is_known_to_be_committed() {
-    for seed in 0..8 {
-        let node = Node::new(seed).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_whole_log_counts_whether_or_not_it_is_known_to_be_committed() {
+        for seed in 0..8 {
+            let node = Node::new(seed).await;
+            let salvage = node.read().unwrap();
+            assert_eq!(salvage.damages, Vec::<String>::new());
+            assert_eq!((salvage.end.term, salvage.end.index), (2, FIRST + 60));
+            assert_eq!(salvage.state, node.state);
+            assert_eq!(salvage.voters, BTreeSet::from([NodeId(1)]));
+            node.insist_as_of_its_end(salvage);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_damaged_journal_gives_its_readable_prefix_and_the_newest_access_rules() {
+        let mut node = Node::new(1).await;
+        node.state.access = Document {
+            text: "# stricter".into(),
+            revision: FIRST + 59,
+        };
+        let (index, state) = (FIRST + 59, node.state.clone());
+        CommittedState { index, state }.cache(&node.disk).unwrap();
+        node.disk.flip_bits(Path::new(SEGMENT), 3_000, 1).unwrap();
         let salvage = node.read().unwrap();
-        assert_eq!(salvage.damages, Vec::<String>::new());
-        assert_eq!((salvage.end.term, salvage.end.index), (2, FIRST + 60));
-        assert_eq!(salvage.state, node.state);
-        assert_eq!(salvage.voters, BTreeSet::from([NodeId(1)]));
+        assert!(
+            salvage.damages[0].contains(SEGMENT),
+            "{:?}",
+            salvage.damages
+        );
+        assert!((FIRST + 1..index).contains(&salvage.end.index));
+        assert_eq!(salvage.seen_index, index);
+        assert_eq!(salvage.state.access, node.state.access);
         node.insist_as_of_its_end(salvage);
     }
-}
 
-#[tokio::test]
-async fn a_damaged_journal_gives_its_readable_prefix_and_the_newest_access_rules() {
-    let mut node = Node::new(1).await;
-    node.state.access = Document {
-        text: "# stricter".into(),
-        revision: FIRST + 59,
-    };
-    let (index, state) = (FIRST + 59, node.state.clone());
-    CommittedState { index, state }.cache(&node.disk).unwrap();
-    node.disk.flip_bits(Path::new(SEGMENT), 3_000, 1).unwrap();
-    let salvage = node.read().unwrap();
-    assert!(
-        salvage.damages[0].contains(SEGMENT),
-        "{:?}",
-        salvage.damages
-    );
-    assert!((FIRST + 1..index).contains(&salvage.end.index));
-    assert_eq!(salvage.seen_index, index);
-    assert_eq!(salvage.state.access, node.state.access);
-    node.insist_as_of_its_end(salvage);
-}
+    #[tokio::test]
+    async fn a_damaged_snapshot_is_reported_and_no_part_of_it_is_passed_off_as_the_refs() {
+        let node = Node::new(1).await;
+        let file = node.disk.list(Path::new("snapshots")).unwrap().remove(0);
+        let path = Path::new("snapshots").join(file.name);
+        node.disk.flip_bits(&path, file.len - 100, 1).unwrap();
+        let salvage = node.read().unwrap();
+        assert!(salvage.damages[0].starts_with("Raft snapshot"));
+        assert_eq!((salvage.counts.refs, salvage.end.index), (0, 0));
 
-#[tokio::test]
-async fn a_damaged_snapshot_is_reported_and_no_part_of_it_is_passed_off_as_the_refs() {
-    let node = Node::new(1).await;
-    let file = node.disk.list(Path::new("snapshots")).unwrap().remove(0);
-    let path = Path::new("snapshots").join(file.name);
-    node.disk.flip_bits(&path, file.len - 100, 1).unwrap();
-    let salvage = node.read().unwrap();
-    assert!(salvage.damages[0].starts_with("Raft snapshot"));
-    assert_eq!((salvage.counts.refs, salvage.end.index), (0, 0));
+        node.disk.remove(Path::new("agreed")).unwrap();
+        let error = node.read().map(drop).unwrap_err().to_string();
+        assert!(error.contains("no cluster state"), "{error}");
+    }
 
-    node.disk.remove(Path::new("agreed")).unwrap();
-    let error = node.read().map(drop).unwrap_err().to_string();
-    assert!(error.contains("no cluster state"), "{error}");
-}
+    #[test]
+    fn survivors_own_everything_and_are_still_asked_for_what_they_owned() {
+        let old = (*state_of(&["a", "a", "a", "b", "b"], 3, 2)).clone();
+        let ids: Vec<NodeId> = old.members.keys().copied().collect();
+        let survivors = BTreeSet::from([ids[3], ids[4]]);
+        let new = old.clone().recovered(ClusterId(99), &survivors);
+        assert!(new.members.keys().eq(&survivors) && new.removed.is_empty());
+        assert_eq!(new.epochs[..1], old.epochs);
+        assert!(new.epochs[1].nodes.keys().eq(&survivors));
 
-#[test]
-fn survivors_own_everything_and_are_still_asked_for_what_they_owned() {
-    let old = (*state_of(&["a", "a", "a", "b", "b"], 3, 2)).clone();
-    let ids: Vec<NodeId> = old.members.keys().copied().collect();
-    let survivors = BTreeSet::from([ids[3], ids[4]]);
-    let new = old.clone().recovered(ClusterId(99), &survivors);
-    assert!(new.members.keys().eq(&survivors) && new.removed.is_empty());
-    assert_eq!(new.epochs[..1], old.epochs);
-    assert!(new.epochs[1].nodes.keys().eq(&survivors));
+        let everybody = ids.iter().copied().collect();
+        assert_eq!(
+            old.clone().recovered(ClusterId(99), &everybody).epochs,
+            old.epochs
+        );
 
-    let everybody = ids.iter().copied().collect();
-    assert_eq!(
-        old.clone().recovered(ClusterId(99), &everybody).epochs,
-        old.epochs
-    );
-
-    let mut draining = old;
-    draining.members.get_mut(&ids[0]).unwrap().status = MemberStatus::Draining;
-    let alone = draining.recovered(ClusterId(99), &BTreeSet::from([ids[0]]));
-    assert!(alone.epochs[1].nodes.keys().eq([&ids[0]]));
+        let mut draining = old;
+        draining.members.get_mut(&ids[0]).unwrap().status = MemberStatus::Draining;
+        let alone = draining.recovered(ClusterId(99), &BTreeSet::from([ids[0]]));
+        assert!(alone.epochs[1].nodes.keys().eq([&ids[0]]));
+    }
 }

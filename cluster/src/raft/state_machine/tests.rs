@@ -322,57 +322,6 @@ async fn rows_ahead_of_the_log_are_made_anew() {
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
 }
 
-/// P10, P12: what a full disk does to the rows lasts no longer than it. Losing
-/// them is what `apply` does when they fail.
-#[tokio::test]
-async fn lost_rows_are_rebuilt_in_the_running_process() {
-    for snapshot_at in [None, Some(2), Some(5), Some(9)] {
-        let mut node = Node::new();
-        node.found().await;
-        let mut expected = Vec::new();
-        for index in 2..=9 {
-            node.set(index, index).await;
-            expected.push((index, index));
-            if snapshot_at == Some(index) {
-                node.snapshot().await;
-            }
-        }
-        let builder = node.machine().get_snapshot_builder().await;
-        let lose = |machine: &StateMachine| {
-            let mut applied = machine.shared.applied_state();
-            machine.shared.discard_rows(&mut applied);
-        };
-        lose(node.machine());
-        // No answer rather than an old one, or none where there is a ref.
-        let error = node.machine().get_ref(&key(2)).unwrap_err();
-        assert!(matches!(error, Error::Io { .. }), "{error}");
-        // The next batch finds that they are gone. A proposal that is sent again
-        // is known still.
-        node.apply(10, 9, set(3, 3)).await;
-        assert_eq!(node.rows(), revisions(&expected), "{snapshot_at:?}");
-        assert_eq!(*node.machine().applied().borrow(), 10);
-        assert_eq!(node.machine().state().borrow().cluster, Some(ClusterId(1)));
-        // Entries that were under way are answered as if nothing had happened.
-        node.set(11, 11).await;
-        node.set(12, 11).await;
-        lose(node.machine());
-        let responses = node.machine().rebuild(11, 12).await.unwrap();
-        let done = |revision| Response::Done { revision };
-        assert_eq!(responses, [done(11), done(12)]);
-        // The snapshot that was begun on the lost rows is one of the new ones.
-        let mut builder = builder;
-        let snapshot = builder.build_snapshot().await.unwrap();
-        assert_eq!(snapshot.meta.last_log_id, Some(log_id(12)));
-        expected.push((11, 12));
-        let mut other = Node::new();
-        other.install(&node, &snapshot).await.unwrap();
-        assert_eq!(other.rows(), revisions(&expected));
-        // And a start believes what was rebuilt.
-        node.open();
-        assert_eq!(node.rows(), revisions(&expected));
-    }
-}
-
 #[tokio::test]
 async fn rebuilt_rows_of_a_single_node_still_name_its_voter() {
     let mut node = Node::new();
@@ -476,4 +425,59 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
     );
     assert_eq!(node.snapshot().await.meta.last_log_id, Some(log_id(3)));
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
+}
+
+mod slow {
+    use super::*;
+
+    /// P10, P12: what a full disk does to the rows lasts no longer than it. Losing
+    /// them is what `apply` does when they fail.
+    #[tokio::test]
+    async fn lost_rows_are_rebuilt_in_the_running_process() {
+        for snapshot_at in [None, Some(2), Some(5), Some(9)] {
+            let mut node = Node::new();
+            node.found().await;
+            let mut expected = Vec::new();
+            for index in 2..=9 {
+                node.set(index, index).await;
+                expected.push((index, index));
+                if snapshot_at == Some(index) {
+                    node.snapshot().await;
+                }
+            }
+            let builder = node.machine().get_snapshot_builder().await;
+            let lose = |machine: &StateMachine| {
+                let mut applied = machine.shared.applied_state();
+                machine.shared.discard_rows(&mut applied);
+            };
+            lose(node.machine());
+            // No answer rather than an old one, or none where there is a ref.
+            let error = node.machine().get_ref(&key(2)).unwrap_err();
+            assert!(matches!(error, Error::Io { .. }), "{error}");
+            // The next batch finds that they are gone. A proposal that is sent again
+            // is known still.
+            node.apply(10, 9, set(3, 3)).await;
+            assert_eq!(node.rows(), revisions(&expected), "{snapshot_at:?}");
+            assert_eq!(*node.machine().applied().borrow(), 10);
+            assert_eq!(node.machine().state().borrow().cluster, Some(ClusterId(1)));
+            // Entries that were under way are answered as if nothing had happened.
+            node.set(11, 11).await;
+            node.set(12, 11).await;
+            lose(node.machine());
+            let responses = node.machine().rebuild(11, 12).await.unwrap();
+            let done = |revision| Response::Done { revision };
+            assert_eq!(responses, [done(11), done(12)]);
+            // The snapshot that was begun on the lost rows is one of the new ones.
+            let mut builder = builder;
+            let snapshot = builder.build_snapshot().await.unwrap();
+            assert_eq!(snapshot.meta.last_log_id, Some(log_id(12)));
+            expected.push((11, 12));
+            let mut other = Node::new();
+            other.install(&node, &snapshot).await.unwrap();
+            assert_eq!(other.rows(), revisions(&expected));
+            // And a start believes what was rebuilt.
+            node.open();
+            assert_eq!(node.rows(), revisions(&expected));
+        }
+    }
 }

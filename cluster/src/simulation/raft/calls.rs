@@ -36,191 +36,199 @@ fn what_any_node_proposes_every_node_finds() {
     });
 }
 
-#[test]
-fn a_new_leader_takes_over_and_calls_wait_for_it() {
-    check(|cluster| async move {
-        cluster.begin(3).await;
-        let (before, command) = set_ref("before", 1);
-        raft_of(&cluster, 0).propose(command).await.unwrap();
-        let leader = leader(&cluster);
-        cluster.end(leader, false);
-        // Both calls begin while nobody leads.
-        let survivor = raft_of(&cluster, (leader + 1) % 3);
-        let (after, command) = set_ref("after", 2);
-        let (read, written) = tokio::join!(survivor.barrier(), survivor.propose(command));
-        read.unwrap();
-        written.unwrap();
-        cluster.start(leader).await;
-        let returned = raft_of(&cluster, leader);
-        returned.barrier().await.unwrap();
-        for key in [before, after] {
-            assert!(survivor.applied_ref(&key).unwrap().is_some());
-            assert!(returned.applied_ref(&key).unwrap().is_some());
-        }
-    });
-}
+mod slow {
+    use super::*;
 
-/// Its journal goes on in room that it kept, so that nobody would unseat it.
-#[test]
-fn a_leader_with_a_full_disk_makes_way() {
-    check(|cluster| async move {
-        cluster.begin(3).await;
-        let full = leader(&cluster);
-        let (full_id, other) = (id_of(&cluster, full), raft_of(&cluster, (full + 1) % 3));
-        cluster.process(full).expect("it runs").fill_disk();
-        until("another leads", async || {
-            // Agreed, and not applied at the leader: perhaps the next one answers.
-            let (_, command) = set_ref("during", 1);
-            let _ = other.propose(command).await;
-            other.roles().leader.is_some_and(|leader| leader != full_id)
-        })
-        .await;
-        until("pushes go on", async || {
-            let (_, command) = set_ref("after", 2);
-            other.propose(command).await.is_ok()
-        })
-        .await;
-    });
-}
-
-/// An answer to entries may take longer than a heartbeat: a slow fsync, or a
-/// long way. Here it takes between three quarters of one and a whole one, so
-/// that only what openraft gives for entries is too short.
-#[test]
-fn entries_arrive_over_links_that_are_slow_beside_heartbeats() {
-    check(|cluster| async move {
-        let cluster = cluster.with_raft(RaftConfig {
-            heartbeat_ms: 380,
-            election_min_ms: 1_500,
-            election_max_ms: 3_000,
-            ..RaftConfig::default()
-        });
-        cluster.network.set_latency(150);
-        cluster.begin(3).await;
-        for number in 0..3 {
-            let (key, command) = set_ref(&format!("uri-{number}"), number as u64);
-            let node = raft_of(&cluster, number);
-            node.propose(command).await.unwrap();
-            assert!(node.applied_ref(&key).unwrap().is_some());
-        }
-    });
-}
-
-#[test]
-fn without_a_majority_calls_fail_in_time_and_say_why() {
-    check(|cluster| async move {
-        cluster.begin(3).await;
-        let (key, command) = set_ref("kept", 1);
-        raft_of(&cluster, 0).propose(command).await.unwrap();
-        let last = raft_of(&cluster, 2);
-        last.barrier().await.unwrap();
-        cluster.end(0, false);
-        cluster.end(1, false);
-        let (_, command) = set_ref("refused", 2);
-        let error = last.propose(command).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        let error = last.barrier().await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        // What was applied stays readable.
-        assert!(last.applied_ref(&key).unwrap().is_some());
-    });
-}
-
-#[test]
-fn a_node_that_joins_late_catches_up_by_snapshot() {
-    check(|cluster| async move {
-        cluster.begin(1).await;
-        let mut keys = Vec::new();
-        for number in 0..500 {
-            let (key, command) = set_ref(&format!("uri-{number}"), number);
+    #[test]
+    fn a_new_leader_takes_over_and_calls_wait_for_it() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let (before, command) = set_ref("before", 1);
             raft_of(&cluster, 0).propose(command).await.unwrap();
-            keys.push(key);
-        }
-        operator::join(&cluster).await;
-        cluster.converge().await;
-        let late = raft_of(&cluster, 1);
-        late.barrier().await.unwrap();
-        for key in &keys {
-            assert!(late.applied_ref(key).unwrap().is_some(), "{key:?}");
-        }
-        let late = cluster.process(1).expect("it runs");
-        assert!(late.has_snapshot(), "it came by the log alone");
-        // And the same again after a restart from that snapshot.
-        cluster.end(1, true);
-        cluster.start(1).await;
-        let late = raft_of(&cluster, 1);
-        late.barrier().await.unwrap();
-        assert!(late.applied_ref(&keys[0]).unwrap().is_some());
-    });
-}
-
-/// A snapshot takes longer to arrive than the leader takes to make the next one.
-/// The log has to reach back to it when it is there.
-#[test]
-fn a_node_joins_while_pushes_outpace_its_snapshot() {
-    check(|cluster| async move {
-        let cluster = cluster.with_raft(RaftConfig {
-            snapshot_entries: 100,
-            ..RaftConfig::default()
-        });
-        cluster.network.set_latency(300);
-        cluster.begin(1).await;
-        let first = raft_of(&cluster, 0);
-        let pushing = tokio::spawn(async move {
-            loop {
-                let pushes = (0..16).map(|number| first.propose(set_ref("uri", number).1));
-                for pushed in join_all(pushes).await {
-                    pushed.unwrap();
-                }
-                sleep(Duration::from_millis(20)).await;
+            let leader = leader(&cluster);
+            cluster.end(leader, false);
+            // Both calls begin while nobody leads.
+            let survivor = raft_of(&cluster, (leader + 1) % 3);
+            let (after, command) = set_ref("after", 2);
+            let (read, written) = tokio::join!(survivor.barrier(), survivor.propose(command));
+            read.unwrap();
+            written.unwrap();
+            cluster.start(leader).await;
+            let returned = raft_of(&cluster, leader);
+            returned.barrier().await.unwrap();
+            for key in [before, after] {
+                assert!(survivor.applied_ref(&key).unwrap().is_some());
+                assert!(returned.applied_ref(&key).unwrap().is_some());
             }
         });
-        let first = cluster.process(0).expect("it runs");
-        until("there is a snapshot", async || first.has_snapshot()).await;
-        operator::join(&cluster).await;
-        until("the new node owns blobs", async || {
-            let state = cluster.state();
-            let mut members = state.members.values();
-            members.len() == 2 && members.all(|member| member.status == MemberStatus::Active)
-        })
-        .await;
-        assert!(!pushing.is_finished(), "a push failed");
-        pushing.abort();
-    });
+    }
+
+    #[test]
+    fn without_a_majority_calls_fail_in_time_and_say_why() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let (key, command) = set_ref("kept", 1);
+            raft_of(&cluster, 0).propose(command).await.unwrap();
+            let last = raft_of(&cluster, 2);
+            last.barrier().await.unwrap();
+            cluster.end(0, false);
+            cluster.end(1, false);
+            let (_, command) = set_ref("refused", 2);
+            let error = last.propose(command).await.unwrap_err();
+            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            let error = last.barrier().await.unwrap_err();
+            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            // What was applied stays readable.
+            assert!(last.applied_ref(&key).unwrap().is_some());
+        });
+    }
 }
 
-#[test]
-fn a_dead_peer_is_not_dialled_in_a_hot_loop() {
-    check(|cluster| async move {
-        cluster.begin(3).await;
-        let leader = leader(&cluster);
-        cluster.end((leader + 1) % 3, false);
-        let before = cluster.network.dials();
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(2) {
-            let (_, command) = set_ref("busy", 1);
-            raft_of(&cluster, leader).propose(command).await.unwrap();
-            sleep(Duration::from_millis(1)).await;
-        }
-        let dials = cluster.network.dials() - before;
-        assert!(dials < 200, "{dials} dials in two seconds");
-    });
-}
+mod long {
+    use super::*;
 
-#[test]
-fn a_cluster_without_patience_still_agrees() {
-    check(|cluster| async move {
-        cluster.begin(2).await;
-        let node = raft_of(&cluster, 1 - leader(&cluster));
-        let mut settings = cluster.state().settings.clone();
-        settings.set("refs.patience", "0s").unwrap();
-        node.propose(Command::ChangeSettings {
-            settings,
-            replaces: None,
-        })
-        .await
-        .unwrap();
-        node.barrier().await.unwrap();
-        node.propose(set_ref("after", 1).1).await.unwrap();
-    });
+    /// Its journal goes on in room that it kept, so that nobody would unseat it.
+    #[test]
+    fn a_leader_with_a_full_disk_makes_way() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let full = leader(&cluster);
+            let (full_id, other) = (id_of(&cluster, full), raft_of(&cluster, (full + 1) % 3));
+            cluster.process(full).expect("it runs").fill_disk();
+            until("another leads", async || {
+                // Agreed, and not applied at the leader: perhaps the next one answers.
+                let (_, command) = set_ref("during", 1);
+                let _ = other.propose(command).await;
+                other.roles().leader.is_some_and(|leader| leader != full_id)
+            })
+            .await;
+            until("pushes go on", async || {
+                let (_, command) = set_ref("after", 2);
+                other.propose(command).await.is_ok()
+            })
+            .await;
+        });
+    }
+
+    /// An answer to entries may take longer than a heartbeat: a slow fsync, or a
+    /// long way. Here it takes between three quarters of one and a whole one, so
+    /// that only what openraft gives for entries is too short.
+    #[test]
+    fn entries_arrive_over_links_that_are_slow_beside_heartbeats() {
+        check(|cluster| async move {
+            let cluster = cluster.with_raft(RaftConfig {
+                heartbeat_ms: 380,
+                election_min_ms: 1_500,
+                election_max_ms: 3_000,
+                ..RaftConfig::default()
+            });
+            cluster.network.set_latency(150);
+            cluster.begin(3).await;
+            for number in 0..3 {
+                let (key, command) = set_ref(&format!("uri-{number}"), number as u64);
+                let node = raft_of(&cluster, number);
+                node.propose(command).await.unwrap();
+                assert!(node.applied_ref(&key).unwrap().is_some());
+            }
+        });
+    }
+
+    #[test]
+    fn a_node_that_joins_late_catches_up_by_snapshot() {
+        check(|cluster| async move {
+            cluster.begin(1).await;
+            let mut keys = Vec::new();
+            for number in 0..500 {
+                let (key, command) = set_ref(&format!("uri-{number}"), number);
+                raft_of(&cluster, 0).propose(command).await.unwrap();
+                keys.push(key);
+            }
+            operator::join(&cluster).await;
+            cluster.converge().await;
+            let late = raft_of(&cluster, 1);
+            late.barrier().await.unwrap();
+            for key in &keys {
+                assert!(late.applied_ref(key).unwrap().is_some(), "{key:?}");
+            }
+            let late = cluster.process(1).expect("it runs");
+            assert!(late.has_snapshot(), "it came by the log alone");
+            // And the same again after a restart from that snapshot.
+            cluster.end(1, true);
+            cluster.start(1).await;
+            let late = raft_of(&cluster, 1);
+            late.barrier().await.unwrap();
+            assert!(late.applied_ref(&keys[0]).unwrap().is_some());
+        });
+    }
+
+    /// A snapshot takes longer to arrive than the leader takes to make the next one.
+    /// The log has to reach back to it when it is there.
+    #[test]
+    fn a_node_joins_while_pushes_outpace_its_snapshot() {
+        check(|cluster| async move {
+            let cluster = cluster.with_raft(RaftConfig {
+                snapshot_entries: 100,
+                ..RaftConfig::default()
+            });
+            cluster.network.set_latency(300);
+            cluster.begin(1).await;
+            let first = raft_of(&cluster, 0);
+            let pushing = tokio::spawn(async move {
+                loop {
+                    let pushes = (0..16).map(|number| first.propose(set_ref("uri", number).1));
+                    for pushed in join_all(pushes).await {
+                        pushed.unwrap();
+                    }
+                    sleep(Duration::from_millis(20)).await;
+                }
+            });
+            let first = cluster.process(0).expect("it runs");
+            until("there is a snapshot", async || first.has_snapshot()).await;
+            operator::join(&cluster).await;
+            until("the new node owns blobs", async || {
+                let state = cluster.state();
+                let mut members = state.members.values();
+                members.len() == 2 && members.all(|member| member.status == MemberStatus::Active)
+            })
+            .await;
+            assert!(!pushing.is_finished(), "a push failed");
+            pushing.abort();
+        });
+    }
+
+    #[test]
+    fn a_dead_peer_is_not_dialled_in_a_hot_loop() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let leader = leader(&cluster);
+            cluster.end((leader + 1) % 3, false);
+            let before = cluster.network.dials();
+            let began = Instant::now();
+            while began.elapsed() < Duration::from_secs(2) {
+                let (_, command) = set_ref("busy", 1);
+                raft_of(&cluster, leader).propose(command).await.unwrap();
+                sleep(Duration::from_millis(1)).await;
+            }
+            let dials = cluster.network.dials() - before;
+            assert!(dials < 200, "{dials} dials in two seconds");
+        });
+    }
+
+    #[test]
+    fn a_cluster_without_patience_still_agrees() {
+        check(|cluster| async move {
+            cluster.begin(2).await;
+            let node = raft_of(&cluster, 1 - leader(&cluster));
+            let mut settings = cluster.state().settings.clone();
+            settings.set("refs.patience", "0s").unwrap();
+            node.propose(Command::ChangeSettings {
+                settings,
+                replaces: None,
+            })
+            .await
+            .unwrap();
+            node.barrier().await.unwrap();
+            node.propose(set_ref("after", 1).1).await.unwrap();
+        });
+    }
 }

@@ -107,30 +107,6 @@ fn five_equal_nodes_hold_the_same_within_three_percent() {
 }
 
 #[test]
-fn a_node_more_or_less_moves_little_more_than_it_must() {
-    for (before, after) in [
-        (vec![1, 1, 1], vec![1, 1, 1, 1]),
-        (vec![1; 5], vec![1; 6]),
-        (vec![1; 10], vec![1; 11]),
-        (vec![2, 2, 2], vec![3, 2, 2]),
-        (vec![3, 3, 3], vec![3, 4, 3]),
-        (vec![2, 2, 1], vec![2, 2, 2]),
-        (vec![4, 4], vec![4, 5]),
-        (vec![5], vec![6]),
-    ] {
-        let small = Placement::compute(&even(3, &before));
-        let large = Placement::compute(&even(3, &after));
-        for (from, to, what) in [(&small, &large, "add"), (&large, &small, "remove")] {
-            let (moved, ideal) = (moved(from, to) as f64, ideal(from, to));
-            assert!(
-                moved <= 1.2 * ideal + 1.0,
-                "{what} {before:?} {after:?}: moved {moved}, ideal {ideal}"
-            );
-        }
-    }
-}
-
-#[test]
 fn fallbacks_are_the_other_nodes_with_fresh_zones_first() {
     let placement = Placement::compute(&even(3, &[2, 2, 2, 1]));
     for slot in Slot::all().step_by(97) {
@@ -159,37 +135,69 @@ fn no_nodes_and_absurd_settings_are_no_panic() {
     assert_eq!(zero.width(), 1);
 }
 
-proptest! {
-    // Each case computes two tables.
-    #![proptest_config(ProptestConfig::with_cases(24))]
+mod slow {
+    use super::*;
 
     #[test]
-    fn owners_differ_in_zone_then_in_host(
-        replicas in 1_u32..6,
-        nodes in proptest::collection::btree_map(any::<u64>(), (0_u8..4, 0_u8..6, 1_u32..5), 1..14),
-    ) {
-        let plan = EpochPlan {
-            epoch: Epoch(3),
-            replicas,
-            nodes: nodes.iter().map(|(id, (zone, host, weight))| {
-                let share = Share { zone: zone.to_string(), host: format!("{zone}/{host}"), weight: *weight };
-                (NodeId(*id), share)
-            }).collect(),
-            handed_off: BTreeSet::new(),
-        };
-        let placement = Placement::compute(&plan);
-        let again = Placement::compute(&plan.clone());
-        prop_assert_eq!(&placement.table, &again.table);
-        let width = (replicas as usize).min(nodes.len());
-        let zones: BTreeSet<_> = plan.nodes.values().map(|share| &share.zone).collect();
-        let hosts: BTreeSet<_> = plan.nodes.values().map(|share| &share.host).collect();
-        for slot in Slot::all() {
-            let owners = owners(&placement, slot);
-            prop_assert_eq!(owners.len(), width);
-            let in_zones: BTreeSet<_> = owners.iter().map(|id| &plan.nodes[id].zone).collect();
-            prop_assert_eq!(in_zones.len(), width.min(zones.len()));
-            let on_hosts: BTreeSet<_> = owners.iter().map(|id| &plan.nodes[id].host).collect();
-            prop_assert_eq!(on_hosts.len(), width.min(hosts.len()));
+    fn a_node_more_or_less_moves_little_more_than_it_must() {
+        for (before, after) in [
+            (vec![1, 1, 1], vec![1, 1, 1, 1]),
+            (vec![1; 5], vec![1; 6]),
+            (vec![1; 10], vec![1; 11]),
+            (vec![2, 2, 2], vec![3, 2, 2]),
+            (vec![3, 3, 3], vec![3, 4, 3]),
+            (vec![2, 2, 1], vec![2, 2, 2]),
+            (vec![4, 4], vec![4, 5]),
+            (vec![5], vec![6]),
+        ] {
+            let small = Placement::compute(&even(3, &before));
+            let large = Placement::compute(&even(3, &after));
+            for (from, to, what) in [(&small, &large, "add"), (&large, &small, "remove")] {
+                let (moved, ideal) = (moved(from, to) as f64, ideal(from, to));
+                assert!(
+                    moved <= 1.2 * ideal + 1.0,
+                    "{what} {before:?} {after:?}: moved {moved}, ideal {ideal}"
+                );
+            }
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    proptest! {
+        // Each case computes two tables.
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
+        #[test]
+        fn owners_differ_in_zone_then_in_host(
+            replicas in 1_u32..6,
+            nodes in proptest::collection::btree_map(any::<u64>(), (0_u8..4, 0_u8..6, 1_u32..5), 1..14),
+        ) {
+            let plan = EpochPlan {
+                epoch: Epoch(3),
+                replicas,
+                nodes: nodes.iter().map(|(id, (zone, host, weight))| {
+                    let share = Share { zone: zone.to_string(), host: format!("{zone}/{host}"), weight: *weight };
+                    (NodeId(*id), share)
+                }).collect(),
+                handed_off: BTreeSet::new(),
+            };
+            let placement = Placement::compute(&plan);
+            let again = Placement::compute(&plan.clone());
+            prop_assert_eq!(&placement.table, &again.table);
+            let width = (replicas as usize).min(nodes.len());
+            let zones: BTreeSet<_> = plan.nodes.values().map(|share| &share.zone).collect();
+            let hosts: BTreeSet<_> = plan.nodes.values().map(|share| &share.host).collect();
+            for slot in Slot::all() {
+                let owners = owners(&placement, slot);
+                prop_assert_eq!(owners.len(), width);
+                let in_zones: BTreeSet<_> = owners.iter().map(|id| &plan.nodes[id].zone).collect();
+                prop_assert_eq!(in_zones.len(), width.min(zones.len()));
+                let on_hosts: BTreeSet<_> = owners.iter().map(|id| &plan.nodes[id].host).collect();
+                prop_assert_eq!(on_hosts.len(), width.min(hosts.len()));
+            }
         }
     }
 }

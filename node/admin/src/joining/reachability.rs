@@ -88,18 +88,22 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        // Nobody accepts: that the port is open is enough.
-        check(&address).await.unwrap();
-        drop(listener);
-        for wrong in [&*address, "rack1-box3", ""] {
-            let rejected = check(wrong).await.unwrap_err();
-            assert_eq!(rejected.code(), Code::FailedPrecondition);
-            for part in [wrong, "advertise.peer"] {
-                assert!(rejected.message().contains(part), "{rejected}");
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            // Nobody accepts: that the port is open is enough.
+            check(&address).await.unwrap();
+            drop(listener);
+            for wrong in [&*address, "rack1-box3", ""] {
+                let rejected = check(wrong).await.unwrap_err();
+                assert_eq!(rejected.code(), Code::FailedPrecondition);
+                for part in [wrong, "advertise.peer"] {
+                    assert!(rejected.message().contains(part), "{rejected}");
+                }
             }
         }
     }

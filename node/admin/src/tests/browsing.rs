@@ -244,253 +244,257 @@ fn links(page: &str, after: &str) -> Vec<String> {
     links.map(|link| link.replace("&amp;", "&")).collect()
 }
 
-#[tokio::test]
-async fn every_page_of_an_instance_needs_permission_to_pull_there() {
-    let site = Site::new(&rules());
-    for instance in ["team", "hidden"] {
-        site.push(instance, ("app", "01"), &[("file", "content")], 1)
-            .await;
-        site.record_miss(instance, "192.0.2.9", "urn:wanted");
-    }
-    for page in [
-        "?",
-        "project?name=os&",
-        "find?q=app&",
-        "element?name=os/app&",
-        "artifact?name=os/app/01&",
-        "files?name=os/app/01&",
-        "download?name=os/app/01&",
-        "download?name=os/app/01&path=file&",
-        "download?name=os/app/01&log=build&",
-        "compare?old=os/app/01&new=os/app/weak&",
-        "rebuilds?",
-        "build?identity=anonymous&address=192.0.2.9&",
-        "space?",
-        "releases?",
-    ] {
-        let status = async |instance, headers| {
-            site.get_with(&format!("{page}instance={instance}"), headers)
-                .await
-                .status
-                .as_u16()
-        };
-        let statuses = [
-            status("team", &[COOKIE][..]).await,
-            status("team", &[]).await,
-            status("hidden", &[COOKIE]).await,
-        ];
-        assert_eq!(statuses, [200, 403, 403], "{page}");
-    }
-    for page in ["", "builds", "space", "releases"] {
-        let body = site.get_with(page, &[COOKIE]).await.body;
-        assert!(!body.contains("instance=hidden"), "{page}");
-        assert!(
-            body.contains("token:dev") && !body.contains("Log in"),
-            "{page}"
-        );
-    }
-}
+mod slow {
+    use super::*;
 
-#[tokio::test]
-async fn a_guest_sees_only_the_builds_from_its_own_address() {
-    let site = Site::new(&rules());
-    for address in ["192.0.2.7", "192.0.2.9"] {
-        site.record_miss("public", address, "urn:wanted");
-    }
-    let builds = site.all_links("builds", "./build?").await;
-    assert!(
-        builds.len() == 1 && builds[0].contains("192.0.2.7"),
-        "{builds:?}"
-    );
-    assert!(site.get(&builds[0]).await.contains("never pushed"));
-    let other = builds[0].replace("192.0.2.7", "192.0.2.9");
-    assert_eq!(site.get_with(&other, &[]).await.status, 404);
-    assert_eq!(site.get_with(&other, &[COOKIE]).await.status, 200);
-}
-
-#[tokio::test]
-async fn a_miss_is_explained_by_what_happened_before_it() {
-    let site = Site::new("");
-    let mut expected = Vec::new();
-    for (name, why, reason) in [
-        ("urn:a", "one of its blobs was evicted: no rule", "evicted"),
-        ("urn:b", "an operator removed it: token:root", "removed"),
-    ] {
-        let keys = vec![RefKey::new(RefKind::Blob, "", name, vec![])];
-        let (why, index) = (why.into(), 1);
-        (site.removed)(RemovedRefs { keys, why, index });
-        site.record_miss("", "192.0.2.7", name);
-        expected.push(reason);
-    }
-    for (at, refused, reason) in [
-        (1, None, "evicted"),
-        (2, Some("anonymous".into()), "push denied"),
-        (u64::from(u32::MAX), None, "never pushed"),
-    ] {
-        let action = Digest::of(&at.to_le_bytes());
-        let cache = &site.cluster.admin.results.finder.cache;
-        cache.note(
-            ActionKey::of("", action.into()),
-            ResultEvent { at, refused },
-        );
-        site.record_miss("", "192.0.2.7", &action.hash_hex());
-        expected.push(reason);
-    }
-    let build = site.all_links("builds", "./build?").await.remove(0);
-    let page = site
-        .get_when(&build, |page| page.contains("an operator"))
-        .await;
-    let reasons = page.split("<span class=\"tag\">").skip(1);
-    let reasons = Vec::from_iter(reasons.filter_map(|rest| rest.split('<').next()));
-    assert_eq!(reasons, expected);
-    assert!(!page.contains("token:root"));
-}
-
-#[tokio::test]
-async fn a_viewer_without_refs_starts_at_the_builds() {
-    let site = Site::new(&rules());
-    assert_eq!(
-        site.get_with("", &[COOKIE]).await.headers["location"],
-        "builds"
-    );
-    assert_eq!(site.get_with("", &[]).await.status, 403);
-}
-
-#[tokio::test]
-async fn a_login_needs_a_valid_token_from_a_form_of_this_site() {
-    let site = Site::new(&rules());
-    let log_in = async |headers: &[(&str, &str)], form: &str| {
-        site.send(Request::post("/ui/login"), headers, form).await
-    };
-    let own = [("origin", "https://cache.example")];
-    let reply = log_in(&own, "token=+secret%0A&page=space&query=instance%3Dteam").await;
-    assert_eq!(reply.headers["location"], "./space?instance=team");
-    let cookie = "weir_token=secret; Max-Age=604800; HttpOnly; SameSite=Lax; Secure";
-    assert_eq!(reply.headers["set-cookie"], cookie);
-    let elsewhere = log_in(&own, "token=secret&page=%2F%2Fevil.example").await;
-    assert_eq!(elsewhere.headers["location"], "./");
-    for (header, form) in [
-        (own[0], "token=wrong"),
-        (("origin", "https://evil.example"), "token=secret"),
-        (("origin", "null"), "token=secret"),
-        (("sec-fetch-site", "same-site"), "token=secret"),
-    ] {
-        let reply = log_in(&[header], form).await;
-        assert!(reply.status.is_client_error(), "{header:?}");
-        assert!(!reply.headers.contains_key("set-cookie"), "{header:?}");
-    }
-}
-
-/// Follows every link from the first pages.
-#[tokio::test]
-async fn what_clients_wrote_stays_text_on_every_page() {
-    let site = Site::new("");
-    let hostile = "<i>\"'&\u{202e}";
-    let files = [
-        (&*format!("{hostile}/{hostile}.html"), "<i>"),
-        ("link", "-><i>"),
-    ];
-    site.push("<i>", (hostile, "01"), &files[1..], 1).await;
-    site.push("<i>", (hostile, "<i>"), &files, 2).await;
-    site.record_miss("<i>", "192.0.2.7", "urn:<i>");
-    let mut unvisited = vec!["./".to_owned(), "./builds".to_owned()];
-    let (mut seen, mut downloads) = (std::collections::BTreeSet::new(), 0);
-    while let Some(link) = unvisited.pop() {
-        if !link.starts_with("./") || !seen.insert(link.clone()) {
-            continue;
+    #[tokio::test]
+    async fn every_page_of_an_instance_needs_permission_to_pull_there() {
+        let site = Site::new(&rules());
+        for instance in ["team", "hidden"] {
+            site.push(instance, ("app", "01"), &[("file", "content")], 1)
+                .await;
+            site.record_miss(instance, "192.0.2.9", "urn:wanted");
         }
-        if link.starts_with("./download") {
-            let headers = site.get_with(&link, &[]).await.headers;
-            let disposition = headers["content-disposition"].to_str().unwrap();
-            assert!(disposition.starts_with("attachment;") && !disposition.contains('<'));
-            assert_eq!(disposition.matches('"').count(), 2, "{disposition}");
-            assert_eq!(headers["content-type"], "application/octet-stream");
-            assert_eq!(
-                headers["content-security-policy"],
-                "default-src 'none'; sandbox"
+        for page in [
+            "?",
+            "project?name=os&",
+            "find?q=app&",
+            "element?name=os/app&",
+            "artifact?name=os/app/01&",
+            "files?name=os/app/01&",
+            "download?name=os/app/01&",
+            "download?name=os/app/01&path=file&",
+            "download?name=os/app/01&log=build&",
+            "compare?old=os/app/01&new=os/app/weak&",
+            "rebuilds?",
+            "build?identity=anonymous&address=192.0.2.9&",
+            "space?",
+            "releases?",
+        ] {
+            let status = async |instance, headers| {
+                site.get_with(&format!("{page}instance={instance}"), headers)
+                    .await
+                    .status
+                    .as_u16()
+            };
+            let statuses = [
+                status("team", &[COOKIE][..]).await,
+                status("team", &[]).await,
+                status("hidden", &[COOKIE]).await,
+            ];
+            assert_eq!(statuses, [200, 403, 403], "{page}");
+        }
+        for page in ["", "builds", "space", "releases"] {
+            let body = site.get_with(page, &[COOKIE]).await.body;
+            assert!(!body.contains("instance=hidden"), "{page}");
+            assert!(
+                body.contains("token:dev") && !body.contains("Log in"),
+                "{page}"
             );
-            downloads += 1;
-            continue;
         }
-        let page = site.get(&link).await;
-        // Values of form fields have to stay exact, and are not shown.
-        let shown = page.split('<').filter_map(|it| Some(it.split_once('>')?.1));
-        let shown = String::from_iter(shown);
-        assert!(!page.contains("<i>"), "{link}: {page}");
-        assert!(!shown.contains(['\u{202e}', '\x1b']), "{link}: {shown}");
-        unvisited.extend(links(&page, "href=\""));
     }
-    assert!(downloads >= 5, "{seen:?}");
-    for page in ["artifact", "files", "compare", "build", "space", "connect"] {
+
+    #[tokio::test]
+    async fn a_guest_sees_only_the_builds_from_its_own_address() {
+        let site = Site::new(&rules());
+        for address in ["192.0.2.7", "192.0.2.9"] {
+            site.record_miss("public", address, "urn:wanted");
+        }
+        let builds = site.all_links("builds", "./build?").await;
         assert!(
-            seen.iter()
-                .any(|link| link.starts_with(&format!("./{page}?"))),
-            "{page}"
+            builds.len() == 1 && builds[0].contains("192.0.2.7"),
+            "{builds:?}"
         );
+        assert!(site.get(&builds[0]).await.contains("never pushed"));
+        let other = builds[0].replace("192.0.2.7", "192.0.2.9");
+        assert_eq!(site.get_with(&other, &[]).await.status, 404);
+        assert_eq!(site.get_with(&other, &[COOKIE]).await.status, 200);
     }
-}
 
-#[tokio::test]
-async fn lists_have_each_name_once_whatever_lies_between() {
-    let site = Site::new("");
-    // As keys, `e1-x/` sorts before `e1/`, and `e10/` right behind it.
-    let names = (0..60).flat_map(|number| [format!("e{number}"), format!("e{number}-x")]);
-    let mut expected = Vec::new();
-    for (number, name) in names.enumerate() {
-        // Every combination of formats.
-        let is_used = |(bit, _): &(usize, _)| (number % 7 + 1) >> bit & 1 == 1;
-        for (_, (kind, prefix)) in FORMATS.iter().enumerate().filter(is_used) {
-            for rest in ["/01", "/02", "", "/too/deep"] {
-                let key = RefKey::new(*kind, "", format!("{prefix}os/{name}{rest}"), vec![]);
-                site.set_ref(key, Digest::of(rest.as_bytes()), 1).await;
-            }
+    #[tokio::test]
+    async fn a_miss_is_explained_by_what_happened_before_it() {
+        let site = Site::new("");
+        let mut expected = Vec::new();
+        for (name, why, reason) in [
+            ("urn:a", "one of its blobs was evicted: no rule", "evicted"),
+            ("urn:b", "an operator removed it: token:root", "removed"),
+        ] {
+            let keys = vec![RefKey::new(RefKind::Blob, "", name, vec![])];
+            let (why, index) = (why.into(), 1);
+            (site.removed)(RemovedRefs { keys, why, index });
+            site.record_miss("", "192.0.2.7", name);
+            expected.push(reason);
         }
-        let link = Link::to("element").with("instance", "");
-        expected.push(link.with("name", format!("os/{name}")).to_string());
+        for (at, refused, reason) in [
+            (1, None, "evicted"),
+            (2, Some("anonymous".into()), "push denied"),
+            (u64::from(u32::MAX), None, "never pushed"),
+        ] {
+            let action = Digest::of(&at.to_le_bytes());
+            let cache = &site.cluster.admin.results.finder.cache;
+            cache.note(
+                ActionKey::of("", action.into()),
+                ResultEvent { at, refused },
+            );
+            site.record_miss("", "192.0.2.7", &action.hash_hex());
+            expected.push(reason);
+        }
+        let build = site.all_links("builds", "./build?").await.remove(0);
+        let page = site
+            .get_when(&build, |page| page.contains("an operator"))
+            .await;
+        let reasons = page.split("<span class=\"tag\">").skip(1);
+        let reasons = Vec::from_iter(reasons.filter_map(|rest| rest.split('<').next()));
+        assert_eq!(reasons, expected);
+        assert!(!page.contains("token:root"));
     }
-    let mut listed = site.all_links("project?name=os", "./element").await;
-    listed.sort();
-    expected.sort();
-    assert_eq!(listed, expected);
-    assert_eq!(site.all_links("", "./project").await.len(), 1);
-    assert_eq!(site.all_links("find?q=e59.bst", "./element").await.len(), 2);
-}
 
-#[tokio::test]
-async fn artifacts_are_listed_by_date_and_only_the_newest_are_kept_as_last() {
-    let site = Site::new("");
-    let key = |number: u64| Digest::of(&number.to_le_bytes()).hash_hex();
-    for number in 0..60 {
-        site.push("", ("app", &key(number)), &[], number).await;
+    #[tokio::test]
+    async fn a_viewer_without_refs_starts_at_the_builds() {
+        let site = Site::new(&rules());
+        assert_eq!(
+            site.get_with("", &[COOKIE]).await.headers["location"],
+            "builds"
+        );
+        assert_eq!(site.get_with("", &[]).await.status, 403);
     }
-    let listed = site.all_links("element?name=os/app", "./artifact").await;
-    let keys = listed.iter().map(|link| link[link.len() - 64..].to_owned());
-    assert_eq!(Vec::from_iter(keys), Vec::from_iter((0..60).rev().map(key)));
 
-    let text = "[[rule]]\nname = 'recent'\nkeep_last = 3\n".to_owned();
-    site.cluster
-        .admin
-        .configuration
-        .set_retention(Rules { text, revision: 0 })
-        .await
-        .unwrap();
-    for (age, link) in listed.iter().enumerate() {
-        let is_kept = site.get(link).await.contains("the rule <b>recent");
-        assert_eq!(is_kept, age < 3, "{age}");
+    #[tokio::test]
+    async fn a_login_needs_a_valid_token_from_a_form_of_this_site() {
+        let site = Site::new(&rules());
+        let log_in = async |headers: &[(&str, &str)], form: &str| {
+            site.send(Request::post("/ui/login"), headers, form).await
+        };
+        let own = [("origin", "https://cache.example")];
+        let reply = log_in(&own, "token=+secret%0A&page=space&query=instance%3Dteam").await;
+        assert_eq!(reply.headers["location"], "./space?instance=team");
+        let cookie = "weir_token=secret; Max-Age=604800; HttpOnly; SameSite=Lax; Secure";
+        assert_eq!(reply.headers["set-cookie"], cookie);
+        let elsewhere = log_in(&own, "token=secret&page=%2F%2Fevil.example").await;
+        assert_eq!(elsewhere.headers["location"], "./");
+        for (header, form) in [
+            (own[0], "token=wrong"),
+            (("origin", "https://evil.example"), "token=secret"),
+            (("origin", "null"), "token=secret"),
+            (("sec-fetch-site", "same-site"), "token=secret"),
+        ] {
+            let reply = log_in(&[header], form).await;
+            assert!(reply.status.is_client_error(), "{header:?}");
+            assert!(!reply.headers.contains_key("set-cookie"), "{header:?}");
+        }
     }
-}
 
-#[tokio::test]
-async fn the_connect_page_has_the_address_of_the_browser_and_the_needed_token() {
-    let site = Site::new(&rules());
-    let public = site.get("connect?tool=bazel&instance=public").await;
-    assert!(
-        public.contains("--remote_cache=grpcs://cache.example:443"),
-        "{public}"
-    );
-    assert!(!public.contains("credential_helper"), "{public}");
-    for private in ["instance=team", "instance=public&push=true"] {
-        let page = site.get(&format!("connect?tool=bazel&{private}")).await;
-        assert!(page.contains("credential_helper"), "{private}");
+    /// Follows every link from the first pages.
+    #[tokio::test]
+    async fn what_clients_wrote_stays_text_on_every_page() {
+        let site = Site::new("");
+        let hostile = "<i>\"'&\u{202e}";
+        let files = [
+            (&*format!("{hostile}/{hostile}.html"), "<i>"),
+            ("link", "-><i>"),
+        ];
+        site.push("<i>", (hostile, "01"), &files[1..], 1).await;
+        site.push("<i>", (hostile, "<i>"), &files, 2).await;
+        site.record_miss("<i>", "192.0.2.7", "urn:<i>");
+        let mut unvisited = vec!["./".to_owned(), "./builds".to_owned()];
+        let (mut seen, mut downloads) = (std::collections::BTreeSet::new(), 0);
+        while let Some(link) = unvisited.pop() {
+            if !link.starts_with("./") || !seen.insert(link.clone()) {
+                continue;
+            }
+            if link.starts_with("./download") {
+                let headers = site.get_with(&link, &[]).await.headers;
+                let disposition = headers["content-disposition"].to_str().unwrap();
+                assert!(disposition.starts_with("attachment;") && !disposition.contains('<'));
+                assert_eq!(disposition.matches('"').count(), 2, "{disposition}");
+                assert_eq!(headers["content-type"], "application/octet-stream");
+                assert_eq!(
+                    headers["content-security-policy"],
+                    "default-src 'none'; sandbox"
+                );
+                downloads += 1;
+                continue;
+            }
+            let page = site.get(&link).await;
+            // Values of form fields have to stay exact, and are not shown.
+            let shown = page.split('<').filter_map(|it| Some(it.split_once('>')?.1));
+            let shown = String::from_iter(shown);
+            assert!(!page.contains("<i>"), "{link}: {page}");
+            assert!(!shown.contains(['\u{202e}', '\x1b']), "{link}: {shown}");
+            unvisited.extend(links(&page, "href=\""));
+        }
+        assert!(downloads >= 5, "{seen:?}");
+        for page in ["artifact", "files", "compare", "build", "space", "connect"] {
+            assert!(
+                seen.iter()
+                    .any(|link| link.starts_with(&format!("./{page}?"))),
+                "{page}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn lists_have_each_name_once_whatever_lies_between() {
+        let site = Site::new("");
+        // As keys, `e1-x/` sorts before `e1/`, and `e10/` right behind it.
+        let names = (0..60).flat_map(|number| [format!("e{number}"), format!("e{number}-x")]);
+        let mut expected = Vec::new();
+        for (number, name) in names.enumerate() {
+            // Every combination of formats.
+            let is_used = |(bit, _): &(usize, _)| (number % 7 + 1) >> bit & 1 == 1;
+            for (_, (kind, prefix)) in FORMATS.iter().enumerate().filter(is_used) {
+                for rest in ["/01", "/02", "", "/too/deep"] {
+                    let key = RefKey::new(*kind, "", format!("{prefix}os/{name}{rest}"), vec![]);
+                    site.set_ref(key, Digest::of(rest.as_bytes()), 1).await;
+                }
+            }
+            let link = Link::to("element").with("instance", "");
+            expected.push(link.with("name", format!("os/{name}")).to_string());
+        }
+        let mut listed = site.all_links("project?name=os", "./element").await;
+        listed.sort();
+        expected.sort();
+        assert_eq!(listed, expected);
+        assert_eq!(site.all_links("", "./project").await.len(), 1);
+        assert_eq!(site.all_links("find?q=e59.bst", "./element").await.len(), 2);
+    }
+
+    #[tokio::test]
+    async fn artifacts_are_listed_by_date_and_only_the_newest_are_kept_as_last() {
+        let site = Site::new("");
+        let key = |number: u64| Digest::of(&number.to_le_bytes()).hash_hex();
+        for number in 0..60 {
+            site.push("", ("app", &key(number)), &[], number).await;
+        }
+        let listed = site.all_links("element?name=os/app", "./artifact").await;
+        let keys = listed.iter().map(|link| link[link.len() - 64..].to_owned());
+        assert_eq!(Vec::from_iter(keys), Vec::from_iter((0..60).rev().map(key)));
+
+        let text = "[[rule]]\nname = 'recent'\nkeep_last = 3\n".to_owned();
+        site.cluster
+            .admin
+            .configuration
+            .set_retention(Rules { text, revision: 0 })
+            .await
+            .unwrap();
+        for (age, link) in listed.iter().enumerate() {
+            let is_kept = site.get(link).await.contains("the rule <b>recent");
+            assert_eq!(is_kept, age < 3, "{age}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_connect_page_has_the_address_of_the_browser_and_the_needed_token() {
+        let site = Site::new(&rules());
+        let public = site.get("connect?tool=bazel&instance=public").await;
+        assert!(
+            public.contains("--remote_cache=grpcs://cache.example:443"),
+            "{public}"
+        );
+        assert!(!public.contains("credential_helper"), "{public}");
+        for private in ["instance=team", "instance=public&push=true"] {
+            let page = site.get(&format!("connect?tool=bazel&{private}")).await;
+            assert!(page.contains("credential_helper"), "{private}");
+        }
     }
 }

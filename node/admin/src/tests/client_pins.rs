@@ -91,164 +91,169 @@ impl Caller {
     }
 }
 
-#[tokio::test]
-async fn a_caller_pins_exactly_where_it_may_push() {
-    let (open, team, both) = (["urn:open"], ["urn:team"], ["urn:open", "urn:team"]);
-    let denied = Err(Code::PermissionDenied);
-    let (rejected, unknown) = (Identity::Rejected("expired"), Err(Code::Unauthenticated));
-    for (identity, port, is_secure, instance, expected) in [
-        (token("ci"), Port::Client, true, None, Ok(&open[..])),
-        (token("ci"), Port::Client, true, Some(""), Ok(&open)),
-        (token("ci"), Port::Admin, true, None, Ok(&open)),
-        (token("ci"), Port::Client, true, Some("team"), denied),
-        (token("ci"), Port::Client, false, None, denied),
-        (token("team"), Port::Client, true, None, Ok(&team)),
-        (token("team"), Port::Client, true, Some("team"), Ok(&team)),
-        (token("admin"), Port::Admin, true, None, Ok(&both)),
-        (token("admin"), Port::Admin, false, None, denied),
-        (token("store"), Port::Client, true, None, denied),
-        (token("store"), Port::Admin, true, None, denied),
-        (Identity::Anonymous, Port::Client, true, None, denied),
-        (rejected, Port::Client, true, None, unknown),
-    ] {
-        let case = format!("{identity} on {port}, secure: {is_secure}, in {instance:?}");
-        let refs = [("", "urn:open"), ("team/a", "urn:team")];
-        let cluster = Cluster::of(1, 1, 1).with_refs(&refs).await;
-        let mut caller = Caller::new(&cluster, identity, port, is_secure);
-        let filter = Some(RefFilter {
-            instance: instance.map(str::to_owned),
-            ..RefFilter::default()
-        });
-        let request = AddPinRequest {
-            filter: filter.clone(),
-            ..pin("", "4.2", 0)
-        };
-        let uris = |outcomes: Result<Vec<PinOutcome>, Status>| {
-            let rows = outcomes.map_err(|status| status.code())?.into_iter();
-            Ok(Vec::from_iter(rows.map(|one| one.row.unwrap().uri)))
-        };
-        let expected = expected.map(|uris| Vec::from_iter(uris.iter().map(|it| (*it).to_owned())));
-        assert_eq!(uris(caller.pin(request).await), expected, "{case}");
-        let pins = cluster.pins().await;
-        let pinned = pins.iter().filter(|line| line.contains("4.2")).count();
-        assert_eq!(pinned, expected.as_ref().map_or(0, Vec::len), "{case}");
-        let request = RemovePinsRequest {
-            filter,
-            ..unpin("4.2")
-        };
-        assert_eq!(uris(caller.unpin(request).await), expected, "{case}");
-        assert_eq!(cluster.pins().await, both, "{case}");
-    }
-}
+mod slow {
+    use super::*;
 
-#[tokio::test]
-async fn a_client_neither_sees_nor_weakens_the_pins_of_others() {
-    let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
-    for name in ["", "4.2"] {
-        cluster.pin(pin("*", name, 0)).await.unwrap();
-    }
-    let mut first = Caller::client(&cluster, "ci");
-    first.pin(pin("*", "4.2", 0)).await.unwrap();
-    let key = RefKey::new(RefKind::Blob, "", "urn:a", vec![]);
-    let before = cluster.consensus.applied_ref(&key).unwrap();
-    // On a client port, `admin` gives no more than `push`.
-    for name in ["ci-2", "admin"] {
-        let (mut other, owner) = (Caller::client(&cluster, name), token(name).to_string());
-        let named = RefFilter {
-            pin: "4.2".into(),
-            ..RefFilter::default()
-        };
-        assert_eq!(other.owners(by_uri("")).await.unwrap(), [""; 0]);
-        let probe = RemovePinsRequest {
-            filter: Some(named),
-            ..unpin("*")
-        };
-        assert_eq!(other.unpin(probe).await.unwrap(), []);
-        for name in ["", "4.2"] {
-            let shorter = AddPinRequest {
-                force: true,
-                ..pin("*", name, 60)
+    #[tokio::test]
+    async fn a_caller_pins_exactly_where_it_may_push() {
+        let (open, team, both) = (["urn:open"], ["urn:team"], ["urn:open", "urn:team"]);
+        let denied = Err(Code::PermissionDenied);
+        let (rejected, unknown) = (Identity::Rejected("expired"), Err(Code::Unauthenticated));
+        for (identity, port, is_secure, instance, expected) in [
+            (token("ci"), Port::Client, true, None, Ok(&open[..])),
+            (token("ci"), Port::Client, true, Some(""), Ok(&open)),
+            (token("ci"), Port::Admin, true, None, Ok(&open)),
+            (token("ci"), Port::Client, true, Some("team"), denied),
+            (token("ci"), Port::Client, false, None, denied),
+            (token("team"), Port::Client, true, None, Ok(&team)),
+            (token("team"), Port::Client, true, Some("team"), Ok(&team)),
+            (token("admin"), Port::Admin, true, None, Ok(&both)),
+            (token("admin"), Port::Admin, false, None, denied),
+            (token("store"), Port::Client, true, None, denied),
+            (token("store"), Port::Admin, true, None, denied),
+            (Identity::Anonymous, Port::Client, true, None, denied),
+            (rejected, Port::Client, true, None, unknown),
+        ] {
+            let case = format!("{identity} on {port}, secure: {is_secure}, in {instance:?}");
+            let refs = [("", "urn:open"), ("team/a", "urn:team")];
+            let cluster = Cluster::of(1, 1, 1).with_refs(&refs).await;
+            let mut caller = Caller::new(&cluster, identity, port, is_secure);
+            let filter = Some(RefFilter {
+                instance: instance.map(str::to_owned),
+                ..RefFilter::default()
+            });
+            let request = AddPinRequest {
+                filter: filter.clone(),
+                ..pin("", "4.2", 0)
             };
-            let row = other.pin(shorter).await.unwrap().remove(0).row.unwrap();
-            assert!(pins_of_row(&row).iter().all(|pin| pin.owner == owner));
+            let uris = |outcomes: Result<Vec<PinOutcome>, Status>| {
+                let rows = outcomes.map_err(|status| status.code())?.into_iter();
+                Ok(Vec::from_iter(rows.map(|one| one.row.unwrap().uri)))
+            };
+            let expected =
+                expected.map(|uris| Vec::from_iter(uris.iter().map(|it| (*it).to_owned())));
+            assert_eq!(uris(caller.pin(request).await), expected, "{case}");
+            let pins = cluster.pins().await;
+            let pinned = pins.iter().filter(|line| line.contains("4.2")).count();
+            assert_eq!(pinned, expected.as_ref().map_or(0, Vec::len), "{case}");
+            let request = RemovePinsRequest {
+                filter,
+                ..unpin("4.2")
+            };
+            assert_eq!(uris(caller.unpin(request).await), expected, "{case}");
+            assert_eq!(cluster.pins().await, both, "{case}");
         }
-        assert_eq!(other.owners(by_uri("")).await.unwrap(), [&*owner; 2]);
-        let everything = RemovePinsRequest {
-            owner: "*".into(),
+    }
+
+    #[tokio::test]
+    async fn a_client_neither_sees_nor_weakens_the_pins_of_others() {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
+        for name in ["", "4.2"] {
+            cluster.pin(pin("*", name, 0)).await.unwrap();
+        }
+        let mut first = Caller::client(&cluster, "ci");
+        first.pin(pin("*", "4.2", 0)).await.unwrap();
+        let key = RefKey::new(RefKind::Blob, "", "urn:a", vec![]);
+        let before = cluster.consensus.applied_ref(&key).unwrap();
+        // On a client port, `admin` gives no more than `push`.
+        for name in ["ci-2", "admin"] {
+            let (mut other, owner) = (Caller::client(&cluster, name), token(name).to_string());
+            let named = RefFilter {
+                pin: "4.2".into(),
+                ..RefFilter::default()
+            };
+            assert_eq!(other.owners(by_uri("")).await.unwrap(), [""; 0]);
+            let probe = RemovePinsRequest {
+                filter: Some(named),
+                ..unpin("*")
+            };
+            assert_eq!(other.unpin(probe).await.unwrap(), []);
+            for name in ["", "4.2"] {
+                let shorter = AddPinRequest {
+                    force: true,
+                    ..pin("*", name, 60)
+                };
+                let row = other.pin(shorter).await.unwrap().remove(0).row.unwrap();
+                assert!(pins_of_row(&row).iter().all(|pin| pin.owner == owner));
+            }
+            assert_eq!(other.owners(by_uri("")).await.unwrap(), [&*owner; 2]);
+            let everything = RemovePinsRequest {
+                owner: "*".into(),
+                ..unpin("*")
+            };
+            assert_eq!(other.unpin(everything).await.unwrap()[0].removed.len(), 2);
+            // Only the revision of the latest pin has changed.
+            let mut expected = before.clone().unwrap();
+            expected.pinned = cluster.state().retention.pinned;
+            assert_eq!(cluster.consensus.applied_ref(&key).unwrap(), Some(expected));
+        }
+        let mut observer = Caller::new(&cluster, Identity::Anonymous, Port::Admin, true);
+        let owners = observer.owners(by_uri("")).await.unwrap();
+        assert_eq!(owners, ["", "", "token:ci"]);
+        let leaked = RemovePinsRequest {
+            owner: "token:ci".into(),
             ..unpin("*")
         };
-        assert_eq!(other.unpin(everything).await.unwrap()[0].removed.len(), 2);
-        // Only the revision of the latest pin has changed.
-        let mut expected = before.clone().unwrap();
-        expected.pinned = cluster.state().retention.pinned;
-        assert_eq!(cluster.consensus.applied_ref(&key).unwrap(), Some(expected));
+        cluster.unpin(leaked).await;
+        assert_eq!(cluster.pins().await, ["urn:a / 4.2/"]);
     }
-    let mut observer = Caller::new(&cluster, Identity::Anonymous, Port::Admin, true);
-    let owners = observer.owners(by_uri("")).await.unwrap();
-    assert_eq!(owners, ["", "", "token:ci"]);
-    let leaked = RemovePinsRequest {
-        owner: "token:ci".into(),
-        ..unpin("*")
-    };
-    cluster.unpin(leaked).await;
-    assert_eq!(cluster.pins().await, ["urn:a / 4.2/"]);
-}
 
-#[tokio::test]
-async fn pins_are_not_listed_to_those_who_may_not_pull_there() {
-    let cluster = Cluster::of(1, 1, 1).with_refs(&[("team", "urn:a")]).await;
-    cluster.pin(pin("*", "secret", 0)).await.unwrap();
-    let mut observer = Caller::new(&cluster, Identity::Anonymous, Port::Admin, true);
-    assert_eq!(observer.owners(by_uri("")).await.unwrap(), [""; 0]);
-    let mut reader = Caller::new(&cluster, Identity::Anonymous, Port::Client, true);
-    let listed = reader.owners(by_uri("")).await;
-    refused(listed, Code::PermissionDenied, "needs permission to push");
-}
-
-#[tokio::test]
-async fn a_client_cannot_restart_a_retention_pass() {
-    let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
-    let (mut ci, mut requests) = (Caller::client(&cluster, "ci"), Vec::new());
-    for _ in 0..2 {
-        ci.pin(pin("*", "4.2", 0)).await.unwrap();
-        ci.unpin(unpin("4.2")).await.unwrap();
-        requests.push(cluster.state().retention.changed);
+    #[tokio::test]
+    async fn pins_are_not_listed_to_those_who_may_not_pull_there() {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[("team", "urn:a")]).await;
+        cluster.pin(pin("*", "secret", 0)).await.unwrap();
+        let mut observer = Caller::new(&cluster, Identity::Anonymous, Port::Admin, true);
+        assert_eq!(observer.owners(by_uri("")).await.unwrap(), [""; 0]);
+        let mut reader = Caller::new(&cluster, Identity::Anonymous, Port::Client, true);
+        let listed = reader.owners(by_uri("")).await;
+        refused(listed, Code::PermissionDenied, "needs permission to push");
     }
-    assert!(
-        requests[0] > 0 && requests[0] == requests[1],
-        "{requests:?}"
-    );
-}
 
-#[tokio::test]
-async fn a_client_has_limits_that_an_operator_has_not() {
-    let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
-    let mut ci = Caller::client(&cluster, "ci");
-    for number in 0..=MAX_CLIENT_PINS {
-        let outcomes = ci.pin(pin("*", &number.to_string(), 0)).await.unwrap();
-        let is_refused = outcomes[0].failure.contains("limit of 300 pins");
-        assert_eq!(is_refused, number == MAX_CLIENT_PINS, "{number}");
+    #[tokio::test]
+    async fn a_client_cannot_restart_a_retention_pass() {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
+        let (mut ci, mut requests) = (Caller::client(&cluster, "ci"), Vec::new());
+        for _ in 0..2 {
+            ci.pin(pin("*", "4.2", 0)).await.unwrap();
+            ci.unpin(unpin("4.2")).await.unwrap();
+            requests.push(cluster.state().retention.changed);
+        }
+        assert!(
+            requests[0] > 0 && requests[0] == requests[1],
+            "{requests:?}"
+        );
     }
-    assert_eq!(
-        cluster.pin(pin("*", "own", 0)).await.unwrap()[0].failure,
-        ""
-    );
 
-    let (_, found) = cluster
-        .consensus
-        .applied_refs(None, 1)
-        .await
-        .unwrap()
-        .remove(0);
-    let key = |number| RefKey::new(RefKind::Blob, "", format!("urn:many:{number}"), vec![]);
-    let keys: Vec<_> = (0..=MAX_CLIENT_REFS).map(key).collect();
-    for keys in keys.chunks(MAX_REFS_PER_COMMAND) {
-        let (keys, value) = (keys.to_vec(), found.value.clone());
-        let set = Command::SetRefs { keys, value };
-        cluster.consensus.propose(set).await.unwrap();
+    #[tokio::test]
+    async fn a_client_has_limits_that_an_operator_has_not() {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
+        let mut ci = Caller::client(&cluster, "ci");
+        for number in 0..=MAX_CLIENT_PINS {
+            let outcomes = ci.pin(pin("*", &number.to_string(), 0)).await.unwrap();
+            let is_refused = outcomes[0].failure.contains("limit of 300 pins");
+            assert_eq!(is_refused, number == MAX_CLIENT_PINS, "{number}");
+        }
+        assert_eq!(
+            cluster.pin(pin("*", "own", 0)).await.unwrap()[0].failure,
+            ""
+        );
+
+        let (_, found) = cluster
+            .consensus
+            .applied_refs(None, 1)
+            .await
+            .unwrap()
+            .remove(0);
+        let key = |number| RefKey::new(RefKind::Blob, "", format!("urn:many:{number}"), vec![]);
+        let keys: Vec<_> = (0..=MAX_CLIENT_REFS).map(key).collect();
+        for keys in keys.chunks(MAX_REFS_PER_COMMAND) {
+            let (keys, value) = (keys.to_vec(), found.value.clone());
+            let set = Command::SetRefs { keys, value };
+            cluster.consensus.propose(set).await.unwrap();
+        }
+        let pinned = ci.pin(pin("urn:many:*", "all", 0)).await;
+        refused(pinned, Code::ResourceExhausted, "at most 20000 refs");
+        let first = cluster.consensus.applied_ref(&key(0)).unwrap();
+        assert!(!first.unwrap().has_pins());
     }
-    let pinned = ci.pin(pin("urn:many:*", "all", 0)).await;
-    refused(pinned, Code::ResourceExhausted, "at most 20000 refs");
-    let first = cluster.consensus.applied_ref(&key(0)).unwrap();
-    assert!(!first.unwrap().has_pins());
 }

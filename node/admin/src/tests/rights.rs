@@ -126,48 +126,6 @@ fn callers() -> Vec<(&'static str, Identity)> {
     callers
 }
 
-#[tokio::test]
-async fn every_method_and_page_needs_its_right() {
-    let rules = RIGHTS.map(|right| {
-        format!(
-            "[[rule]]\nwho = ['certificate:{right}', 'token:{right}']\nmay = '{right}'\n\
-             [[token]]\nname = '{right}'\nsha256 = '{}'\n",
-            weir_auth::access::token_hash(right)
-        )
-    });
-    let access = AccessSource::fixed(Access::parse(&rules.concat()).unwrap());
-    let rank = |right: &str| RIGHTS.iter().position(|known| *known == right).unwrap();
-    let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
-    for (what, needed) in NEEDED.iter().copied() {
-        for (right, identity) in callers() {
-            for (address, is_secure) in [
-                ("127.0.0.1:7", true),
-                ("192.0.2.7:7", true),
-                ("192.0.2.7:7", false),
-            ] {
-                let connection = Connection {
-                    port: Port::Admin,
-                    local_port: 8982,
-                    address: Some(address.parse().unwrap()),
-                    identity: identity.clone(),
-                    is_secure,
-                    is_tls: is_secure,
-                    route: Default::default(),
-                    access: access.now(),
-                    notes: None,
-                    via: Default::default(),
-                };
-                let is_local = address.starts_with("127.");
-                let may = rank(right) >= rank(needed) && (is_secure || needed != "admin");
-                let cell = format!("{what} by {connection}, secure: {is_secure}");
-                let response = routes.clone().oneshot(request(what, connection)).await;
-                let denied = is_denied(&response.unwrap());
-                assert_eq!(denied, !(may || is_local || needed == "nothing"), "{cell}");
-            }
-        }
-    }
-}
-
 /// A browser posts any bytes to `localhost` for any page, and a web hook for anybody.
 #[tokio::test]
 async fn a_web_page_cannot_call_methods_from_the_own_machine() {
@@ -264,5 +222,51 @@ async fn a_rule_that_would_miss_its_instances_is_refused() {
             is_set,
             "{instance}"
         );
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_method_and_page_needs_its_right() {
+        let rules = RIGHTS.map(|right| {
+            format!(
+                "[[rule]]\nwho = ['certificate:{right}', 'token:{right}']\nmay = '{right}'\n\
+             [[token]]\nname = '{right}'\nsha256 = '{}'\n",
+                weir_auth::access::token_hash(right)
+            )
+        });
+        let access = AccessSource::fixed(Access::parse(&rules.concat()).unwrap());
+        let rank = |right: &str| RIGHTS.iter().position(|known| *known == right).unwrap();
+        let routes = Cluster::of(1, 1, 1).admin.routes().prepare();
+        for (what, needed) in NEEDED.iter().copied() {
+            for (right, identity) in callers() {
+                for (address, is_secure) in [
+                    ("127.0.0.1:7", true),
+                    ("192.0.2.7:7", true),
+                    ("192.0.2.7:7", false),
+                ] {
+                    let connection = Connection {
+                        port: Port::Admin,
+                        local_port: 8982,
+                        address: Some(address.parse().unwrap()),
+                        identity: identity.clone(),
+                        is_secure,
+                        is_tls: is_secure,
+                        route: Default::default(),
+                        access: access.now(),
+                        notes: None,
+                        via: Default::default(),
+                    };
+                    let is_local = address.starts_with("127.");
+                    let may = rank(right) >= rank(needed) && (is_secure || needed != "admin");
+                    let cell = format!("{what} by {connection}, secure: {is_secure}");
+                    let response = routes.clone().oneshot(request(what, connection)).await;
+                    let denied = is_denied(&response.unwrap());
+                    assert_eq!(denied, !(may || is_local || needed == "nothing"), "{cell}");
+                }
+            }
+        }
     }
 }

@@ -96,254 +96,258 @@ impl Scene {
 
 const ALL: &[&str] = &["n1", "n2", "n3"];
 
-#[tokio::test(start_paused = true)]
-async fn slots_of_a_removed_node_are_under_replicated_until_their_handoff_is_done() {
-    let cluster = Cluster::of(5, 2, 2);
-    cluster.report.lock().unwrap().blobs = 1;
-    cluster.down(5);
-    let lost = cluster.admin.status().await.nodes[4].slots;
-    cluster.remove("n5", true, false).await.unwrap();
-    let mut scene = Scene::on(cluster).await;
-    assert_eq!(scene.status().under_replicated, lost);
-    scene.exports(&format!("weir_under_replicated_slots {lost}"));
+mod slow {
+    use super::*;
 
-    scene.cluster.hand_off(&[1, 2, 3], 2).await;
-    scene = Scene::on(scene.cluster).await;
-    assert!((1..lost).contains(&scene.status().under_replicated));
-    scene.cluster.hand_off(&[4], 2).await;
-    assert_eq!(Scene::on(scene.cluster).await.status().under_replicated, 0);
-}
+    #[tokio::test(start_paused = true)]
+    async fn slots_of_a_removed_node_are_under_replicated_until_their_handoff_is_done() {
+        let cluster = Cluster::of(5, 2, 2);
+        cluster.report.lock().unwrap().blobs = 1;
+        cluster.down(5);
+        let lost = cluster.admin.status().await.nodes[4].slots;
+        cluster.remove("n5", true, false).await.unwrap();
+        let mut scene = Scene::on(cluster).await;
+        assert_eq!(scene.status().under_replicated, lost);
+        scene.exports(&format!("weir_under_replicated_slots {lost}"));
 
-#[tokio::test]
-async fn a_drain_leaves_no_slot_under_replicated() {
-    let cluster = Cluster::of(4, 3, 2);
-    cluster.admin.members.drain("n4", false).await.unwrap();
-    assert_eq!(Scene::on(cluster).await.status().under_replicated, 0);
-}
-
-#[tokio::test]
-async fn a_node_that_returns_is_under_replicated_until_it_has_caught_up() {
-    let mut scene = Scene::of(3, 2, 2).await;
-    scene.node(2).repair = RepairReport::default();
-    let status = scene.status();
-    assert_eq!(status.under_replicated, status.nodes[1].slots);
-    scene.check(Health::Healthy, &["n2"], "copies are being compared");
-    scene.node(2).repair.look_age_ms = 1;
-    scene.node(2).repair.lacking_blobs = 7;
-    assert_eq!(scene.status().under_replicated, 7);
-}
-
-#[tokio::test]
-async fn blobs_of_unknown_size_are_not_zero_bytes_left() {
-    let cluster = Cluster::of(3, 3, 2);
-    {
-        let mut report = cluster.report.lock().unwrap();
-        (report.blobs, report.bytes) = (10, 10 << 20);
-        report.repair.lacking_blobs = 542;
+        scene.cluster.hand_off(&[1, 2, 3], 2).await;
+        scene = Scene::on(scene.cluster).await;
+        assert!((1..lost).contains(&scene.status().under_replicated));
+        scene.cluster.hand_off(&[4], 2).await;
+        assert_eq!(Scene::on(scene.cluster).await.status().under_replicated, 0);
     }
-    let text = cluster.admin.status().await.to_text();
-    assert!(text.contains("fetched them: 542.0 MiB left"), "{text}");
-}
 
-#[tokio::test]
-async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    for small in [2, 3] {
-        scene.node(small).usage.high_water_bytes = GIB;
+    #[tokio::test]
+    async fn a_drain_leaves_no_slot_under_replicated() {
+        let cluster = Cluster::of(4, 3, 2);
+        cluster.admin.members.drain("n4", false).await.unwrap();
+        assert_eq!(Scene::on(cluster).await.status().under_replicated, 0);
     }
-    scene.check(Health::Healthy, ALL, "every blob has 3 copies ·");
-    scene.node(2).usage.evicted_blobs = 1;
-    scene.check(Health::Degraded, ALL, "older blobs have fewer than 3");
-    scene.node(3).usage.evicted_blobs = 1;
-    let said = "n1 keeps what is evicted on n2, n3 (space for 10.0 GiB against 1.0 GiB)";
-    scene.check(Health::Degraded, &["n2", "n3"], said);
-    assert_eq!(scene.status().under_replicated, 0, "waiting does not help");
 
-    for small in [2, 3] {
-        scene.node(small).repair.declined_blobs = 5_000;
+    #[tokio::test]
+    async fn a_node_that_returns_is_under_replicated_until_it_has_caught_up() {
+        let mut scene = Scene::of(3, 2, 2).await;
+        scene.node(2).repair = RepairReport::default();
+        let status = scene.status();
+        assert_eq!(status.under_replicated, status.nodes[1].slots);
+        scene.check(Health::Healthy, &["n2"], "copies are being compared");
+        scene.node(2).repair.look_age_ms = 1;
+        scene.node(2).repair.lacking_blobs = 7;
+        assert_eq!(scene.status().under_replicated, 7);
     }
-    scene.reports.roles.leader = Some(NodeId(2));
-    scene.silence(1);
-    let said = "older ones that only it had space for cannot be read";
-    scene.check(Health::Degraded, &[], said);
-}
 
-#[tokio::test]
-async fn a_full_cache_with_equal_volumes_is_healthy() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    for (id, declined) in [(1, 0), (2, 120), (3, 300)] {
-        scene.node(id).usage.evicted_blobs = 5_000;
-        scene.node(id).repair.declined_blobs = declined;
+    #[tokio::test]
+    async fn blobs_of_unknown_size_are_not_zero_bytes_left() {
+        let cluster = Cluster::of(3, 3, 2);
+        {
+            let mut report = cluster.report.lock().unwrap();
+            (report.blobs, report.bytes) = (10, 10 << 20);
+            report.repair.lacking_blobs = 542;
+        }
+        let text = cluster.admin.status().await.to_text();
+        assert!(text.contains("fetched them: 542.0 MiB left"), "{text}");
     }
-    scene.node(3).usage.high_water_bytes = 9 * GIB;
-    let said = "every blob has 3 copies, except those being evicted";
-    scene.check(Health::Healthy, ALL, said);
-}
 
-#[tokio::test]
-async fn equal_volumes_in_uneven_zones_are_healthy_and_keep_older_blobs_in_one_zone() {
-    let mut members: Vec<_> = (1..=4).map(|id| (NodeId(id), member(id))).collect();
-    members[3].1.zone = "zone-1".into();
-    let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
-    let mut scene = Scene::on(Cluster::on(consensus, 4)).await;
-    for id in [2, 3] {
-        scene.node(id).usage.evicted_blobs = 1;
+    #[tokio::test]
+    async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        for small in [2, 3] {
+            scene.node(small).usage.high_water_bytes = GIB;
+        }
+        scene.check(Health::Healthy, ALL, "every blob has 3 copies ·");
+        scene.node(2).usage.evicted_blobs = 1;
+        scene.check(Health::Degraded, ALL, "older blobs have fewer than 3");
+        scene.node(3).usage.evicted_blobs = 1;
+        let said = "n1 keeps what is evicted on n2, n3 (space for 10.0 GiB against 1.0 GiB)";
+        scene.check(Health::Degraded, &["n2", "n3"], said);
+        assert_eq!(scene.status().under_replicated, 0, "waiting does not help");
+
+        for small in [2, 3] {
+            scene.node(small).repair.declined_blobs = 5_000;
+        }
+        scene.reports.roles.leader = Some(NodeId(2));
+        scene.silence(1);
+        let said = "older ones that only it had space for cannot be read";
+        scene.check(Health::Degraded, &[], said);
     }
-    let said = "older blobs have fewer than 3 copies";
-    scene.check(Health::Healthy, &["n2", "n3"], said);
-}
 
-#[tokio::test]
-async fn links_between_other_nodes_count() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.cut(2, 3);
-    let said = "n2 cannot reach n3 (no route)";
-    scene.check(Health::Degraded, &["n2", "n3"], said);
-    scene.cut(2, 1);
-    scene.check(Health::Degraded, &["n2"], "the leader: pushes from there");
-    assert_eq!(scene.status().nodes[1].unreachable, ["n1", "n3"]);
-    // Its peers are still backing off.
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.cut(2, 3);
-    scene.node(3).up_seconds = 1;
-    scene.check(Health::Healthy, &["n2", "n3"], "");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_reports_an_unreachable_peer_until_it_answers_again() {
-    let cluster = Cluster::of(3, 3, 2);
-    let report = cluster.admin.peer_report();
-    cluster.down(3);
-    tokio::time::sleep(Duration::from_millis(5_100)).await;
-    assert!(report().unreachable.keys().eq([&NodeId(3)]));
-    cluster.peers.heal();
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(report().unreachable, BTreeMap::new());
-    assert!(!report().leaderless);
-    cluster.consensus.set_quorum(false);
-    assert!(report().leaderless);
-}
-
-#[tokio::test]
-async fn a_leader_that_does_not_answer_is_no_leader() {
-    let mut scene = Scene::of(5, 3, 2).await;
-    scene.reports.roles.leader = Some(NodeId(2));
-    scene.silence(2);
-    scene.check(Health::Unavailable, &[], "cannot reach the leader, n2");
-    let row = &scene.status().nodes[1];
-    assert_eq!((&*row.state, &*row.role), ("down", "voter"));
-    scene.exports("weir_leader_known 0");
-}
-
-#[tokio::test]
-async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
-    let mut scene = Scene::of(3, 3, 1).await;
-    let stalled = scene.node(1);
-    (stalled.volume, stalled.oldest_write_ms) = (VolumeState::Stalled, 12_500);
-    scene.reports.roles.leader = Some(NodeId(2));
-    scene.check(Health::Degraded, &["n1"], "the volume of n1 is stalled");
-    assert_eq!(scene.status().under_replicated, 16_384);
-    scene.exports("weir_volume_stalled 1");
-    scene.exports("weir_volume_oldest_write_seconds 12.5");
-
-    let mut scene = Scene::of(3, 3, 2).await;
-    for id in [2, 3] {
-        scene.node(id).volume = VolumeState::Stalled;
+    #[tokio::test]
+    async fn a_full_cache_with_equal_volumes_is_healthy() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        for (id, declined) in [(1, 0), (2, 120), (3, 300)] {
+            scene.node(id).usage.evicted_blobs = 5_000;
+            scene.node(id).repair.declined_blobs = declined;
+        }
+        scene.node(3).usage.high_water_bytes = 9 * GIB;
+        let said = "every blob has 3 copies, except those being evicted";
+        scene.check(Health::Healthy, ALL, said);
     }
-    scene.check(Health::Unavailable, &[], "all blobs have one copy");
-}
 
-#[tokio::test]
-async fn a_node_outside_raft_is_no_part_of_the_majority() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.node(3).raft_trouble = "its log was lost".into();
-    let said = "n3 accepts no pushes of refs: its log was lost";
-    scene.check(Health::Degraded, &["n3"], said);
-    scene.node(3).raft_trouble.clear();
-    scene.node(3).leaderless = true;
-    scene.check(Health::Degraded, &["n3"], "n3 knows no leader");
-    scene.node(1).raft_trouble = "its log was lost".into();
-    scene.exports("weir_raft_ok 0");
-}
+    #[tokio::test]
+    async fn equal_volumes_in_uneven_zones_are_healthy_and_keep_older_blobs_in_one_zone() {
+        let mut members: Vec<_> = (1..=4).map(|id| (NodeId(id), member(id))).collect();
+        members[3].1.zone = "zone-1".into();
+        let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
+        let mut scene = Scene::on(Cluster::on(consensus, 4)).await;
+        for id in [2, 3] {
+            scene.node(id).usage.evicted_blobs = 1;
+        }
+        let said = "older blobs have fewer than 3 copies";
+        scene.check(Health::Healthy, &["n2", "n3"], said);
+    }
 
-#[tokio::test]
-async fn a_full_node_takes_no_uploads_between_two_refusals() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.node(3).repair.lacking_blobs = 9;
-    scene.node(3).repair.trouble = "this node is full".into();
-    scene.check(Health::Degraded, &["n3"], "(trouble: this node is full)");
-}
+    #[tokio::test]
+    async fn links_between_other_nodes_count() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.cut(2, 3);
+        let said = "n2 cannot reach n3 (no route)";
+        scene.check(Health::Degraded, &["n2", "n3"], said);
+        scene.cut(2, 1);
+        scene.check(Health::Degraded, &["n2"], "the leader: pushes from there");
+        assert_eq!(scene.status().nodes[1].unreachable, ["n1", "n3"]);
+        // Its peers are still backing off.
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.cut(2, 3);
+        scene.node(3).up_seconds = 1;
+        scene.check(Health::Healthy, &["n2", "n3"], "");
+    }
 
-#[tokio::test]
-async fn with_a_write_quorum_of_one_the_other_owners_must_be_settled() {
-    let mut scene = Scene::of(3, 2, 1).await;
-    scene.check(Health::Healthy, ALL, "every blob has 2 copies");
-    scene.node(3).repair.settled = false;
-    scene.check(Health::Healthy, &["n3"], "copies are being compared");
-}
-
-#[tokio::test]
-async fn a_refusal_gets_no_advice_beside_that_of_the_store() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.node(3).volume = VolumeState::Refusing;
-    scene.node(3).why = "no space on the disk".into();
-    let text = scene.status().to_text();
-    assert!(text.contains("no space on the disk"), "{text}");
-    assert!(!text.contains("lease"), "{text}");
-}
-
-#[tokio::test]
-async fn the_clock_that_differs_from_the_majority_is_blamed() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    scene.node(2).unix_seconds += 30;
-    scene.check(Health::Healthy, ALL, "");
-    scene.node(2).unix_seconds = NOW;
-    // The node that is asked.
-    scene.node(1).unix_seconds = NOW - 400 * DAY;
-    let said = "the clock of n1 is 400d behind the other nodes";
-    scene.check(Health::Degraded, ALL, said);
-    assert_eq!(scene.status().weaker.len(), 1);
-    scene.exports(&format!("weir_clock_offset_seconds -{}", 400 * DAY));
-    scene.silence(3);
-    let said = "the clocks disagree: that of n2 is 400d ahead of that of n1";
-    scene.check(Health::Degraded, &[], said);
-}
-
-#[tokio::test]
-async fn a_certificate_expires_by_the_clocks_of_the_majority() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    let until = |expires_at| {
-        Some(CertificateReport {
-            expires_at,
-            ..CertificateReport::default()
-        })
-    };
-    scene.node(2).certificate = until(NOW - 1);
-    scene.check(Health::Degraded, ALL, "the certificate of n2 has expired");
-    assert_eq!(scene.status().to_text().matches("certificate").count(), 1);
-    scene.node(2).certificate = until(NOW + 90 * DAY);
-    scene.node(1).unix_seconds = NOW + 400 * DAY;
-    assert!(!scene.status().to_text().contains("certificate"));
-}
-
-#[tokio::test]
-async fn incidents_that_are_over_are_shown_and_degrade_nothing() {
-    let mut scene = Scene::of(3, 3, 2).await;
-    (scene.node(1).state_reloads, scene.node(1).dropped_log_lines) = (1, 40);
-    scene.check(Health::Healthy, ALL, "n1 has reloaded its state");
-    scene.check(Health::Healthy, ALL, "n1 has dropped 40 log lines");
-    scene.exports("weir_state_reloads_total 1");
-    scene.exports("weir_dropped_log_lines_total 40");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_that_has_just_started_waits_for_the_leader() {
-    let cluster = Cluster::of(3, 3, 2);
-    cluster.consensus.set_quorum(false);
-    let heartbeat = async {
+    #[tokio::test(start_paused = true)]
+    async fn a_node_reports_an_unreachable_peer_until_it_answers_again() {
+        let cluster = Cluster::of(3, 3, 2);
+        let report = cluster.admin.peer_report();
+        cluster.down(3);
+        tokio::time::sleep(Duration::from_millis(5_100)).await;
+        assert!(report().unreachable.keys().eq([&NodeId(3)]));
+        cluster.peers.heal();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.consensus.set_quorum(true);
-    };
-    let (status, ()) = tokio::join!(cluster.admin.status(), heartbeat);
-    assert_eq!(status.health(), Health::Healthy);
+        assert_eq!(report().unreachable, BTreeMap::new());
+        assert!(!report().leaderless);
+        cluster.consensus.set_quorum(false);
+        assert!(report().leaderless);
+    }
+
+    #[tokio::test]
+    async fn a_leader_that_does_not_answer_is_no_leader() {
+        let mut scene = Scene::of(5, 3, 2).await;
+        scene.reports.roles.leader = Some(NodeId(2));
+        scene.silence(2);
+        scene.check(Health::Unavailable, &[], "cannot reach the leader, n2");
+        let row = &scene.status().nodes[1];
+        assert_eq!((&*row.state, &*row.role), ("down", "voter"));
+        scene.exports("weir_leader_known 0");
+    }
+
+    #[tokio::test]
+    async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
+        let mut scene = Scene::of(3, 3, 1).await;
+        let stalled = scene.node(1);
+        (stalled.volume, stalled.oldest_write_ms) = (VolumeState::Stalled, 12_500);
+        scene.reports.roles.leader = Some(NodeId(2));
+        scene.check(Health::Degraded, &["n1"], "the volume of n1 is stalled");
+        assert_eq!(scene.status().under_replicated, 16_384);
+        scene.exports("weir_volume_stalled 1");
+        scene.exports("weir_volume_oldest_write_seconds 12.5");
+
+        let mut scene = Scene::of(3, 3, 2).await;
+        for id in [2, 3] {
+            scene.node(id).volume = VolumeState::Stalled;
+        }
+        scene.check(Health::Unavailable, &[], "all blobs have one copy");
+    }
+
+    #[tokio::test]
+    async fn a_node_outside_raft_is_no_part_of_the_majority() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.node(3).raft_trouble = "its log was lost".into();
+        let said = "n3 accepts no pushes of refs: its log was lost";
+        scene.check(Health::Degraded, &["n3"], said);
+        scene.node(3).raft_trouble.clear();
+        scene.node(3).leaderless = true;
+        scene.check(Health::Degraded, &["n3"], "n3 knows no leader");
+        scene.node(1).raft_trouble = "its log was lost".into();
+        scene.exports("weir_raft_ok 0");
+    }
+
+    #[tokio::test]
+    async fn a_full_node_takes_no_uploads_between_two_refusals() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.node(3).repair.lacking_blobs = 9;
+        scene.node(3).repair.trouble = "this node is full".into();
+        scene.check(Health::Degraded, &["n3"], "(trouble: this node is full)");
+    }
+
+    #[tokio::test]
+    async fn with_a_write_quorum_of_one_the_other_owners_must_be_settled() {
+        let mut scene = Scene::of(3, 2, 1).await;
+        scene.check(Health::Healthy, ALL, "every blob has 2 copies");
+        scene.node(3).repair.settled = false;
+        scene.check(Health::Healthy, &["n3"], "copies are being compared");
+    }
+
+    #[tokio::test]
+    async fn a_refusal_gets_no_advice_beside_that_of_the_store() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.node(3).volume = VolumeState::Refusing;
+        scene.node(3).why = "no space on the disk".into();
+        let text = scene.status().to_text();
+        assert!(text.contains("no space on the disk"), "{text}");
+        assert!(!text.contains("lease"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn the_clock_that_differs_from_the_majority_is_blamed() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.node(2).unix_seconds += 30;
+        scene.check(Health::Healthy, ALL, "");
+        scene.node(2).unix_seconds = NOW;
+        // The node that is asked.
+        scene.node(1).unix_seconds = NOW - 400 * DAY;
+        let said = "the clock of n1 is 400d behind the other nodes";
+        scene.check(Health::Degraded, ALL, said);
+        assert_eq!(scene.status().weaker.len(), 1);
+        scene.exports(&format!("weir_clock_offset_seconds -{}", 400 * DAY));
+        scene.silence(3);
+        let said = "the clocks disagree: that of n2 is 400d ahead of that of n1";
+        scene.check(Health::Degraded, &[], said);
+    }
+
+    #[tokio::test]
+    async fn a_certificate_expires_by_the_clocks_of_the_majority() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        let until = |expires_at| {
+            Some(CertificateReport {
+                expires_at,
+                ..CertificateReport::default()
+            })
+        };
+        scene.node(2).certificate = until(NOW - 1);
+        scene.check(Health::Degraded, ALL, "the certificate of n2 has expired");
+        assert_eq!(scene.status().to_text().matches("certificate").count(), 1);
+        scene.node(2).certificate = until(NOW + 90 * DAY);
+        scene.node(1).unix_seconds = NOW + 400 * DAY;
+        assert!(!scene.status().to_text().contains("certificate"));
+    }
+
+    #[tokio::test]
+    async fn incidents_that_are_over_are_shown_and_degrade_nothing() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        (scene.node(1).state_reloads, scene.node(1).dropped_log_lines) = (1, 40);
+        scene.check(Health::Healthy, ALL, "n1 has reloaded its state");
+        scene.check(Health::Healthy, ALL, "n1 has dropped 40 log lines");
+        scene.exports("weir_state_reloads_total 1");
+        scene.exports("weir_dropped_log_lines_total 40");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_has_just_started_waits_for_the_leader() {
+        let cluster = Cluster::of(3, 3, 2);
+        cluster.consensus.set_quorum(false);
+        let heartbeat = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.consensus.set_quorum(true);
+        };
+        let (status, ()) = tokio::join!(cluster.admin.status(), heartbeat);
+        assert_eq!(status.health(), Health::Healthy);
+    }
 }

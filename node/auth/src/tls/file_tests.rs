@@ -75,198 +75,202 @@ fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(order).collect()
 }
 
-#[test]
-fn pem_is_read_however_it_was_saved_and_in_any_order() {
-    type Save = fn(&str) -> Vec<u8>;
-    let forms: [(&str, Save); 11] = [
-        ("plain", |text| text.into()),
-        ("BOM", |text| format!("{BOM}{text}").into()),
-        ("CRLF", |text| text.replace('\n', "\r\n").into()),
-        ("UTF-16 LE", |text| {
-            utf16(&format!("{BOM}{text}"), u16::to_le_bytes)
-        }),
-        ("UTF-16 BE", |text| {
-            utf16(&format!("{BOM}{text}"), u16::to_be_bytes)
-        }),
-        ("escaped", |text| text.replace('\n', "\\n").into()),
-        ("JSON string", |text| {
-            format!("{:?}\n", text.replace('\n', "\r\n")).into()
-        }),
-        ("one line", |text| text.replace('\n', " ").into()),
-        ("indented", |text| {
-            format!("  {}", text.replace('\n', "\n  ")).into()
-        }),
-        ("no final newline", |text| text.trim_end().into()),
-        ("text before", |text| {
-            format!("subject=CN = größe\n{text}").into()
-        }),
-    ];
-    let chain = Chain::new(|_| {});
-    let expected = Vec::from_iter(chain.links.iter().map(|link| link.der().clone()));
-    for (form, save) in forms {
-        for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
-            // Each was saved by itself, and then joined with `cat`.
-            let joined = order.map(|index| save(&chain.links[index].pem())).concat();
-            let config = chain.config();
-            let file = chain.put("leaf.pem", joined);
-            let key = chain.put("key.pem", save(&chain.key.serialize_pem()));
-            let (read, key) = read_identity(&file, &key).expect(form);
-            assert_eq!(read, expected, "{form} {order:?}");
-            assert_eq!(key.secret_der(), chain.key.serialize_der(), "{form}");
-            assert!(Tls::load(&config, None).expect(form).is_some());
+mod slow {
+    use super::*;
+
+    #[test]
+    fn pem_is_read_however_it_was_saved_and_in_any_order() {
+        type Save = fn(&str) -> Vec<u8>;
+        let forms: [(&str, Save); 11] = [
+            ("plain", |text| text.into()),
+            ("BOM", |text| format!("{BOM}{text}").into()),
+            ("CRLF", |text| text.replace('\n', "\r\n").into()),
+            ("UTF-16 LE", |text| {
+                utf16(&format!("{BOM}{text}"), u16::to_le_bytes)
+            }),
+            ("UTF-16 BE", |text| {
+                utf16(&format!("{BOM}{text}"), u16::to_be_bytes)
+            }),
+            ("escaped", |text| text.replace('\n', "\\n").into()),
+            ("JSON string", |text| {
+                format!("{:?}\n", text.replace('\n', "\r\n")).into()
+            }),
+            ("one line", |text| text.replace('\n', " ").into()),
+            ("indented", |text| {
+                format!("  {}", text.replace('\n', "\n  ")).into()
+            }),
+            ("no final newline", |text| text.trim_end().into()),
+            ("text before", |text| {
+                format!("subject=CN = größe\n{text}").into()
+            }),
+        ];
+        let chain = Chain::new(|_| {});
+        let expected = Vec::from_iter(chain.links.iter().map(|link| link.der().clone()));
+        for (form, save) in forms {
+            for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
+                // Each was saved by itself, and then joined with `cat`.
+                let joined = order.map(|index| save(&chain.links[index].pem())).concat();
+                let config = chain.config();
+                let file = chain.put("leaf.pem", joined);
+                let key = chain.put("key.pem", save(&chain.key.serialize_pem()));
+                let (read, key) = read_identity(&file, &key).expect(form);
+                assert_eq!(read, expected, "{form} {order:?}");
+                assert_eq!(key.secret_der(), chain.key.serialize_der(), "{form}");
+                assert!(Tls::load(&config, None).expect(form).is_some());
+            }
         }
     }
-}
 
-#[test]
-fn der_and_base64_are_read() {
-    let chain = Chain::new(|_| {});
-    let (der, pem) = (chain.links[0].der(), chain.links[0].pem());
-    let key = chain.put("key.der", chain.key.serialize_der());
-    let encoded = [BASE64_STANDARD.encode(pem), BASE64_STANDARD.encode(der)];
-    for bytes in [der.as_ref(), encoded[0].as_bytes(), encoded[1].as_bytes()] {
-        let (read, _) = read_identity(&chain.put("leaf", bytes), &key).unwrap();
-        assert_eq!(read, std::slice::from_ref(der));
-    }
-    let ca = Authority::open(&chain.path("ca")).unwrap();
-    chain.run("openssl crl -in ca/crl.pem -outform DER -out crl.der");
-    let config = TlsConfig {
-        client_ca: Some(ca.certificate()),
-        client_crl: Some(chain.path("crl.der")),
-        ..chain.config()
-    };
-    assert_eq!(check(&config), Default::default());
-}
-
-#[test]
-fn a_ca_that_is_commented_out_is_not_trusted() {
-    let chain = Chain::new(|_| {});
-    let [_, old, new] = chain.links.each_ref().map(Certificate::pem);
-    let every_line: String = old.lines().map(|line| format!("# {line}\n")).collect();
-    for old in [every_line, format!("#{old}"), format!("old: {old}")] {
-        let read = read_certificates(&chain.put("cas.pem", old + &new)).unwrap();
-        assert_eq!(read, [chain.links[2].der().clone()]);
-    }
-}
-
-#[test]
-fn an_unusable_file_gets_its_cause_and_a_command_that_converts_it() {
-    let chain = Chain::new(|_| {});
-    let request = "openssl req -new -key key.pem -subj /CN=a";
-    let version_1 = format!("{request} | openssl x509 -req -signkey key.pem");
-    let encrypt = "openssl pkcs8 -topk8 -in key.pem -passout pass:word";
-    let (encrypt_der, bundle) = (
-        format!("{encrypt} -outform DER"),
-        "openssl crl2pkcs7 -nocrl -certfile leaf.pem",
-    );
-    let bundle_der = format!("{bundle} -outform DER");
-    for (is_key, create, cause) in [
-        (true, encrypt, "encrypted"),
-        (true, &encrypt_der, "encrypted"),
-        (
-            true,
-            "openssl ec -in key.pem -aes128 -passout pass:word",
-            "encrypted",
-        ),
-        (
-            true,
-            "openssl pkey -in key.pem -pubout",
-            "only a public key",
-        ),
-        (true, "openssl genrsa 1024", "unsupported type"),
-        (true, "cat leaf.pem", "only certificates"),
-        (
-            false,
-            "openssl pkcs12 -export -in leaf.pem -inkey key.pem -passout pass:word",
-            "PKCS#12",
-        ),
-        (false, bundle, "PKCS#7"),
-        (false, &bundle_der, "PKCS#7"),
-        (
-            false,
-            "openssl x509 -in leaf.pem -trustout",
-            "trust settings",
-        ),
-        (false, request, "signing request"),
-        (false, "cat key.pem", "only a private key"),
-        (false, "head -n 3 leaf.pem", "no END line"),
-        (false, "sed '2s/./?/' leaf.pem", "not valid base64"),
-        (false, "sed 3d leaf.pem", "damaged"),
-        (false, "echo", "empty"),
-        (false, &version_1, "version 1"),
-    ] {
-        chain.run(&format!("{create} > other"));
-        let read = |name: &str| match is_key {
-            true => read_identity(&chain.path("leaf.pem"), &chain.path(name)),
-            false => read_identity(&chain.path(name), &chain.path("key.pem")),
+    #[test]
+    fn der_and_base64_are_read() {
+        let chain = Chain::new(|_| {});
+        let (der, pem) = (chain.links[0].der(), chain.links[0].pem());
+        let key = chain.put("key.der", chain.key.serialize_der());
+        let encoded = [BASE64_STANDARD.encode(pem), BASE64_STANDARD.encode(der)];
+        for bytes in [der.as_ref(), encoded[0].as_bytes(), encoded[1].as_bytes()] {
+            let (read, _) = read_identity(&chain.put("leaf", bytes), &key).unwrap();
+            assert_eq!(read, std::slice::from_ref(der));
+        }
+        let ca = Authority::open(&chain.path("ca")).unwrap();
+        chain.run("openssl crl -in ca/crl.pem -outform DER -out crl.der");
+        let config = TlsConfig {
+            client_ca: Some(ca.certificate()),
+            client_crl: Some(chain.path("crl.der")),
+            ..chain.config()
         };
-        let error = match read("other") {
-            // OpenSSL 3.2 and later create no version 1 certificates.
-            Ok(_) if cause == "version 1" => continue,
-            read => read.expect_err(create).to_string(),
-        };
-        assert!(
-            error.contains("other: ") && error.contains(cause),
-            "{create}: {error}"
+        assert_eq!(check(&config), Default::default());
+    }
+
+    #[test]
+    fn a_ca_that_is_commented_out_is_not_trusted() {
+        let chain = Chain::new(|_| {});
+        let [_, old, new] = chain.links.each_ref().map(Certificate::pem);
+        let every_line: String = old.lines().map(|line| format!("# {line}\n")).collect();
+        for old in [every_line, format!("#{old}"), format!("old: {old}")] {
+            let read = read_certificates(&chain.put("cas.pem", old + &new)).unwrap();
+            assert_eq!(read, [chain.links[2].der().clone()]);
+        }
+    }
+
+    #[test]
+    fn an_unusable_file_gets_its_cause_and_a_command_that_converts_it() {
+        let chain = Chain::new(|_| {});
+        let request = "openssl req -new -key key.pem -subj /CN=a";
+        let version_1 = format!("{request} | openssl x509 -req -signkey key.pem");
+        let encrypt = "openssl pkcs8 -topk8 -in key.pem -passout pass:word";
+        let (encrypt_der, bundle) = (
+            format!("{encrypt} -outform DER"),
+            "openssl crl2pkcs7 -nocrl -certfile leaf.pem",
         );
-        if let Some((_, command)) = error.split_once("convert it with `") {
-            let needs_password = matches!(cause, "encrypted" | "PKCS#12");
-            let password = if needs_password {
-                " -passin pass:word"
-            } else {
-                ""
+        let bundle_der = format!("{bundle} -outform DER");
+        for (is_key, create, cause) in [
+            (true, encrypt, "encrypted"),
+            (true, &encrypt_der, "encrypted"),
+            (
+                true,
+                "openssl ec -in key.pem -aes128 -passout pass:word",
+                "encrypted",
+            ),
+            (
+                true,
+                "openssl pkey -in key.pem -pubout",
+                "only a public key",
+            ),
+            (true, "openssl genrsa 1024", "unsupported type"),
+            (true, "cat leaf.pem", "only certificates"),
+            (
+                false,
+                "openssl pkcs12 -export -in leaf.pem -inkey key.pem -passout pass:word",
+                "PKCS#12",
+            ),
+            (false, bundle, "PKCS#7"),
+            (false, &bundle_der, "PKCS#7"),
+            (
+                false,
+                "openssl x509 -in leaf.pem -trustout",
+                "trust settings",
+            ),
+            (false, request, "signing request"),
+            (false, "cat key.pem", "only a private key"),
+            (false, "head -n 3 leaf.pem", "no END line"),
+            (false, "sed '2s/./?/' leaf.pem", "not valid base64"),
+            (false, "sed 3d leaf.pem", "damaged"),
+            (false, "echo", "empty"),
+            (false, &version_1, "version 1"),
+        ] {
+            chain.run(&format!("{create} > other"));
+            let read = |name: &str| match is_key {
+                true => read_identity(&chain.path("leaf.pem"), &chain.path(name)),
+                false => read_identity(&chain.path(name), &chain.path("key.pem")),
             };
-            let command = command.trim_end_matches('`');
-            chain.run(&format!("{command}{password}"));
-            read(command.rsplit(' ').next().unwrap()).expect(command);
+            let error = match read("other") {
+                // OpenSSL 3.2 and later create no version 1 certificates.
+                Ok(_) if cause == "version 1" => continue,
+                read => read.expect_err(create).to_string(),
+            };
+            assert!(
+                error.contains("other: ") && error.contains(cause),
+                "{create}: {error}"
+            );
+            if let Some((_, command)) = error.split_once("convert it with `") {
+                let needs_password = matches!(cause, "encrypted" | "PKCS#12");
+                let password = if needs_password {
+                    " -passin pass:word"
+                } else {
+                    ""
+                };
+                let command = command.trim_end_matches('`');
+                chain.run(&format!("{command}{password}"));
+                read(command.rsplit(' ').next().unwrap()).expect(command);
+            }
         }
     }
-}
 
-#[test]
-fn the_check_warns_of_a_certificate_that_clients_reject() {
-    type Change = fn(&mut CertificateParams);
-    let faults: [(Change, &str); 4] = [
-        (
-            |leaf| leaf.not_after = date_time_ymd(2001, 1, 1),
-            "expired at 2001-01-01",
-        ),
-        (
-            |leaf| leaf.not_before = date_time_ymd(3001, 1, 1),
-            "not valid before 3001",
-        ),
-        (|leaf| leaf.subject_alt_names.clear(), "subjectAltName"),
-        (
-            |leaf| leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
-            "serverAuth",
-        ),
-    ];
-    for (change, expected) in faults {
-        let findings = check(&Chain::new(change).config());
-        assert_eq!(
-            (findings.errors.len(), findings.warnings.len()),
-            (0, 1),
-            "{findings:?}"
-        );
-        assert!(findings.warnings[0].contains(expected), "{findings:?}");
+    #[test]
+    fn the_check_warns_of_a_certificate_that_clients_reject() {
+        type Change = fn(&mut CertificateParams);
+        let faults: [(Change, &str); 4] = [
+            (
+                |leaf| leaf.not_after = date_time_ymd(2001, 1, 1),
+                "expired at 2001-01-01",
+            ),
+            (
+                |leaf| leaf.not_before = date_time_ymd(3001, 1, 1),
+                "not valid before 3001",
+            ),
+            (|leaf| leaf.subject_alt_names.clear(), "subjectAltName"),
+            (
+                |leaf| leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
+                "serverAuth",
+            ),
+        ];
+        for (change, expected) in faults {
+            let findings = check(&Chain::new(change).config());
+            assert_eq!(
+                (findings.errors.len(), findings.warnings.len()),
+                (0, 1),
+                "{findings:?}"
+            );
+            assert!(findings.warnings[0].contains(expected), "{findings:?}");
+        }
     }
-}
 
-#[test]
-fn the_check_reports_every_file_also_with_names() {
-    let chain = Chain::new(|_| {});
-    let findings = check(&TlsConfig {
-        names: vec!["cache.example".into()],
-        client_ca: Some(chain.path("missing.pem")),
-        client_crl: Some(chain.put("crl.pem", "")),
-        ..TlsConfig::default()
-    });
-    let [ca, crl] = &findings.errors[..] else {
-        panic!("{findings:?}");
-    };
-    assert!(ca.starts_with("tls.client_ca: cannot read"), "{ca}");
-    assert!(
-        crl.starts_with("tls.client_crl: ") && crl.ends_with("the file is empty"),
-        "{crl}"
-    );
+    #[test]
+    fn the_check_reports_every_file_also_with_names() {
+        let chain = Chain::new(|_| {});
+        let findings = check(&TlsConfig {
+            names: vec!["cache.example".into()],
+            client_ca: Some(chain.path("missing.pem")),
+            client_crl: Some(chain.put("crl.pem", "")),
+            ..TlsConfig::default()
+        });
+        let [ca, crl] = &findings.errors[..] else {
+            panic!("{findings:?}");
+        };
+        assert!(ca.starts_with("tls.client_ca: cannot read"), "{ca}");
+        assert!(
+            crl.starts_with("tls.client_crl: ") && crl.ends_with("the file is empty"),
+            "{crl}"
+        );
+    }
 }

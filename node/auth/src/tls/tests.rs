@@ -203,19 +203,6 @@ fn a_resumed_session_does_not_outlive_its_certificate() {
     }
 }
 
-#[tokio::test]
-async fn an_open_connection_does_not_outlive_its_certificate() {
-    let mut files = Files::new();
-    let tls = with_client_ca(&mut files);
-    let soon = OffsetDateTime::now_utc() + Duration::from_secs(1);
-    let expiring = connect(&files, &tls, soon);
-    let lasting = connect(&files, &tls, date_time_ymd(3001, 1, 1));
-    tokio::spawn(Arc::clone(&tls).follow(Task::new("tls-reload")));
-    let closed = timeout(Duration::from_secs(60), expiring).await;
-    assert!(closed.is_ok(), "it is still open");
-    assert!(lasting.now_or_never().is_none());
-}
-
 /// The TLS of a node that accepts the clients of these CAs, with their revocation lists.
 fn with_client_cas(files: &mut Files, cas: &[Authority]) -> Arc<Tls> {
     let joined = |file: fn(&Authority) -> PathBuf| -> String {
@@ -267,4 +254,21 @@ fn two_cas_with_one_subject_and_revocation_lists_load_with_a_warning() {
     assert!(warning.contains(expected), "{warning}");
     files.config.client_crl = None;
     assert_eq!(files.load().unwrap().unwrap().warning(), None);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_open_connection_does_not_outlive_its_certificate() {
+        let mut files = Files::new();
+        let tls = with_client_ca(&mut files);
+        let soon = OffsetDateTime::now_utc() + Duration::from_secs(1);
+        let expiring = connect(&files, &tls, soon);
+        let lasting = connect(&files, &tls, date_time_ymd(3001, 1, 1));
+        tokio::spawn(Arc::clone(&tls).follow(Task::new("tls-reload")));
+        let closed = timeout(Duration::from_secs(60), expiring).await;
+        assert!(closed.is_ok(), "it is still open");
+        assert!(lasting.now_or_never().is_none());
+    }
 }

@@ -93,39 +93,43 @@ fn a_build_that_used_two_nodes_is_one_and_the_next_run_another() {
 }
 
 #[test]
-fn the_log_keeps_to_its_limits_and_drops_idle_clients_first() {
-    let log = BuildLog::default();
-    let name = |number: u64| format!("{number:0300}");
-    for number in 0..3 * MAX_BUILDS as u64 {
-        let invocation = number.to_string();
-        record(&log, &invocation, number, entry(Outcome::Hit, "a"));
-        record(&log, "busy", number, entry(Outcome::Absent, &name(number)));
-    }
-    assert_eq!(log.read(&BuildQuery::default()).builds.len(), MAX_BUILDS);
-    let busy = detailed(&log, "busy").remove(0);
-    assert_eq!(busy.misses, 3 * MAX_BUILDS as u64);
-    assert_eq!(busy.entries.len() as u64, NAMES_PER_CLASS);
-
-    for build in 0..30 {
-        for number in 0..NAMES_PER_CLASS {
-            let invocation = format!("large {build}");
-            record(&log, &invocation, 0, entry(Outcome::Hit, &name(number)));
-        }
-    }
-    let disk = SimDisk::new();
-    log.save(&disk).unwrap();
-    let saved = disk.open(Path::new(FILE)).unwrap().len().unwrap();
-    assert!((MAX_BYTES / 2..MAX_BYTES).contains(&(saved as usize)));
-    assert!(detailed(&log, "busy").is_empty());
-    let loaded = BuildLog::load(&disk);
-    assert_eq!(detailed(&loaded, "large 29"), detailed(&log, "large 29"));
-    assert_eq!(loaded.0.lock().bytes, log.0.lock().bytes);
-}
-
-#[test]
 fn a_damaged_file_is_an_empty_log() {
     let disk = SimDisk::new();
     replace_file(&disk, Path::new(FILE), b"\x0a\x7fcut").unwrap();
     let read = BuildLog::load(&disk).read(&BuildQuery::default());
     assert_eq!(read, BuildRecords::default());
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_log_keeps_to_its_limits_and_drops_idle_clients_first() {
+        let log = BuildLog::default();
+        let name = |number: u64| format!("{number:0300}");
+        for number in 0..3 * MAX_BUILDS as u64 {
+            let invocation = number.to_string();
+            record(&log, &invocation, number, entry(Outcome::Hit, "a"));
+            record(&log, "busy", number, entry(Outcome::Absent, &name(number)));
+        }
+        assert_eq!(log.read(&BuildQuery::default()).builds.len(), MAX_BUILDS);
+        let busy = detailed(&log, "busy").remove(0);
+        assert_eq!(busy.misses, 3 * MAX_BUILDS as u64);
+        assert_eq!(busy.entries.len() as u64, NAMES_PER_CLASS);
+
+        for build in 0..30 {
+            for number in 0..NAMES_PER_CLASS {
+                let invocation = format!("large {build}");
+                record(&log, &invocation, 0, entry(Outcome::Hit, &name(number)));
+            }
+        }
+        let disk = SimDisk::new();
+        log.save(&disk).unwrap();
+        let saved = disk.open(Path::new(FILE)).unwrap().len().unwrap();
+        assert!((MAX_BYTES / 2..MAX_BYTES).contains(&(saved as usize)));
+        assert!(detailed(&log, "busy").is_empty());
+        let loaded = BuildLog::load(&disk);
+        assert_eq!(detailed(&loaded, "large 29"), detailed(&log, "large 29"));
+        assert_eq!(loaded.0.lock().bytes, log.0.lock().bytes);
+    }
 }

@@ -207,29 +207,6 @@ async fn older_clients_speak_tls_1_2() {
 }
 
 #[tokio::test]
-async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
-    let scene = Scene::new(PortSettings::client).await;
-    let [first, second] = ["one", "two"].map(|name| issue(&scene.ca, Purpose::Client, name));
-    let mut one = scene.connect(Some(&first)).await.unwrap();
-    let mut two = scene.connect(Some(&second)).await.unwrap();
-    for stream in [&mut one, &mut two] {
-        assert!(ask(stream).await.unwrap().contains("200 OK"));
-    }
-    // Idle meanwhile, and told nevertheless.
-    let following = tokio::spawn(scene.tls.clone().follow(Task::new("tls-reload")));
-    scene
-        .ca
-        .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])
-        .unwrap();
-    let ended = timeout(LIMIT, one.read(&mut [0; 64])).await.unwrap();
-    assert!(!ended.is_ok_and(|length| length > 0));
-    assert!(ask(&mut two).await.unwrap().contains("200 OK"));
-    let refusal = scene.refusal(&first).await;
-    assert!(refusal.contains("Revoked"), "{refusal}");
-    following.abort();
-}
-
-#[tokio::test]
 async fn plain_text_is_told_of_tls_where_it_is_not_accepted() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = TcpStream::connect(scene.address).await.unwrap();
@@ -241,4 +218,31 @@ async fn plain_text_is_told_of_tls_where_it_is_not_accepted() {
     assert!(ask(&mut stream).await.unwrap().contains("200 OK"));
     let mut stream = scene.connect(None).await.unwrap();
     assert!(ask(&mut stream).await.unwrap().contains("200 OK"));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
+        let scene = Scene::new(PortSettings::client).await;
+        let [first, second] = ["one", "two"].map(|name| issue(&scene.ca, Purpose::Client, name));
+        let mut one = scene.connect(Some(&first)).await.unwrap();
+        let mut two = scene.connect(Some(&second)).await.unwrap();
+        for stream in [&mut one, &mut two] {
+            assert!(ask(stream).await.unwrap().contains("200 OK"));
+        }
+        // Idle meanwhile, and told nevertheless.
+        let following = tokio::spawn(scene.tls.clone().follow(Task::new("tls-reload")));
+        scene
+            .ca
+            .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])
+            .unwrap();
+        let ended = timeout(LIMIT, one.read(&mut [0; 64])).await.unwrap();
+        assert!(!ended.is_ok_and(|length| length > 0));
+        assert!(ask(&mut two).await.unwrap().contains("200 OK"));
+        let refusal = scene.refusal(&first).await;
+        assert!(refusal.contains("Revoked"), "{refusal}");
+        following.abort();
+    }
 }

@@ -97,26 +97,6 @@ async fn check_cut(disk: &SimDisk, at: usize, keep: Keep, blobs: &[Acknowledged]
     assert!(found.is_empty(), "{}", context());
 }
 
-#[tokio::test]
-async fn puts_uploads_and_new_segments_survive_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut blobs = Vec::new();
-    for (seed, len) in [
-        (1, 100),
-        (2, 20_000),
-        (3, 20_000),
-        (4, 70_000),
-        (5, 200_000),
-    ] {
-        blobs.push(put(&store, &disk, seed, len).await);
-    }
-    blobs.push(put(&store, &disk, 6, (1 << 20) + 1).await);
-    blobs.push(put(&store, &disk, 7, 1).await);
-    drop(store);
-    check_cuts(&disk, 0, &blobs, 3).await;
-}
-
 /// The plainest case, in a moment: small, in more than one piece, and a file.
 #[tokio::test]
 async fn what_was_answered_survives_a_cut_right_after() {
@@ -128,16 +108,6 @@ async fn what_was_answered_survives_a_cut_right_after() {
         drop(store);
         check_cut(&disk, at, Keep::Nothing, &[blob]).await;
     }
-}
-
-#[tokio::test]
-async fn groups_of_writers_survive_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let writers = (0..40).map(|seed| put(&store, &disk, 100 + seed, 1_000 + 100 * seed as usize));
-    let blobs = futures::future::join_all(writers).await;
-    drop(store);
-    check_cuts(&disk, 0, &blobs, 3).await;
 }
 
 /// A store in which groups are large enough to be written while earlier ones are synced.
@@ -164,144 +134,6 @@ async fn upload_overlapping(store: &LocalStore, disk: &SimDisk) -> Vec<Acknowled
     uploads.into_iter().flatten().collect()
 }
 
-#[tokio::test]
-async fn overlapping_groups_survive_a_cut_anywhere_and_store_each_blob_once() {
-    let disk = SimDisk::new();
-    let store = open_pipelined(&disk);
-    let from = disk.operations();
-    let blobs = upload_overlapping(&store, &disk).await;
-    assert_eq!(blobs.len(), 24);
-    let bytes = store.volume.used();
-    assert!((6_000_000..6_400_000).contains(&bytes), "{bytes} bytes");
-    drop(store);
-    check_cuts(&disk, from, &blobs, 1).await;
-}
-
-#[tokio::test]
-async fn a_failed_sync_among_overlapping_groups_loses_nothing_acknowledged() {
-    for nth in 1..=5 {
-        let disk = SimDisk::new();
-        let store = open_pipelined(&disk);
-        disk.fail_sync(nth);
-        let blobs = upload_overlapping(&store, &disk).await;
-        assert!(blobs.len() < 24, "sync {nth} did not fail");
-        let at = disk.operations();
-        drop(store);
-        check_cut(&disk, at, Keep::Nothing, &blobs).await;
-    }
-}
-
-#[tokio::test]
-async fn closing_and_opening_survive_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let mut blobs = Vec::new();
-    for round in 0..3 {
-        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-        for seed in 0..4 {
-            blobs.push(put(&store, &disk, 200 + 10 * round + seed, 12_000).await);
-        }
-        if round == 1 {
-            blobs.push(put(&store, &disk, 290, (1 << 20) + 5).await);
-        }
-        store.close();
-    }
-    assert!(checkpoint::Reader::open(&disk).unwrap().is_some());
-    check_cuts(&disk, 0, &blobs, 3).await;
-}
-
-#[tokio::test]
-async fn eviction_survives_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut blobs = Vec::new();
-    for seed in 0..12 {
-        blobs.push(put(&store, &disk, 300 + seed, 9_000).await);
-    }
-    let from = disk.operations();
-    // Every other blob is leased for longer than the others.
-    store.clock.advance(Lease::SHORT.seconds * 2);
-    let (kept, cold): (Vec<_>, Vec<_>) = (0..blobs.len()).partition(|index| index % 2 == 0);
-    for index in kept {
-        assert!(store.touch(&blobs[index].digest).is_present());
-    }
-    for index in cold {
-        blobs[index].until = from;
-    }
-    let evicted = store.evict(u64::MAX);
-    assert!(evicted > 20_000, "only {evicted} bytes were freed");
-    store.write_checkpoint();
-    blobs.push(put(&store, &disk, 399, 9_000).await);
-    drop(store);
-    assert!(disk.operations() > from + 10);
-    check_cuts(&disk, from, &blobs, 3).await;
-}
-
-/// P6: a lease that was promised lasts through a cut at any moment after it, and
-/// what was idle goes at once where all leases are known.
-#[tokio::test]
-async fn leases_survive_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut blobs = Vec::new();
-    for (seed, len) in [(1, 9_000), (2, 9_000), (3, (1 << 20) + 9), (4, 9_000)] {
-        blobs.push(put(&store, &disk, 600 + seed, len).await.digest);
-    }
-    store.clock.advance(LEASE_OVER);
-    // The last one is left alone; a checkpoint comes between the others.
-    let mut promised = Vec::new();
-    for digest in &blobs[..3] {
-        let missing = store.find_missing(&[*digest], Lease::SHORT).await;
-        assert!(missing.unwrap().is_empty());
-        promised.push((*digest, disk.operations()));
-        if promised.len() == 2 {
-            store.write_checkpoint();
-        }
-    }
-    drop(store);
-    let (from, end) = (promised[0].1, disk.operations());
-    for at in from..=end {
-        for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(1)] {
-            let cut = disk.after_power_cut(at, keep);
-            let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
-            store.evict(u64::MAX);
-            for (digest, after) in &promised {
-                let held = store.index.contains(digest);
-                assert!(
-                    held || *after > at,
-                    "{digest} went, cut after {at} {keep:?}"
-                );
-            }
-            let idle = store.index.contains(&blobs[3]);
-            assert!(!idle, "nobody asked for it, cut after {at} {keep:?}");
-        }
-    }
-}
-
-/// A power cut keeps any part of the last group, which is no damage.
-#[tokio::test]
-async fn a_group_that_was_cut_off_raises_no_alarm() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    put(&store, &disk, 1, 100).await;
-    let from = disk.operations();
-    let group = (0..10).map(|seed| Verified::of(sample(seed, 1_500)));
-    let responses = store.put_batch(group.collect()).await;
-    assert!(responses.iter().all(Result::is_ok));
-    let to = disk.operations();
-    drop(store);
-    let mut found = BTreeSet::new();
-    for at in from..=to {
-        for seed in 0..50 {
-            let cut = disk.after_power_cut(at, Keep::Sampled(seed));
-            assert!(fsck::check(&cut).unwrap().is_clean());
-            let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
-            assert_eq!(store.scrub_report().damaged, 0, "cut after {at}, {seed}");
-            found.insert(store.report().blobs);
-        }
-    }
-    assert!(found.len() > 3, "{found:?}");
-}
-
 /// A checkpoint covers a part of a segment, which is empty after a crash and removed.
 /// What comes next must not seem to be covered.
 #[tokio::test]
@@ -326,83 +158,260 @@ async fn the_number_of_a_segment_that_has_gone_is_not_given_again() {
     }
 }
 
-#[tokio::test]
-async fn checkpoints_between_writes_survive_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut blobs = Vec::new();
-    for round in 0..3 {
-        for seed in 0..3 {
-            blobs.push(put(&store, &disk, 400 + 10 * round + seed, 9_000).await);
-        }
-        store.write_checkpoint();
-    }
-    blobs.push(put(&store, &disk, 499, 9_000).await);
-    drop(store);
-    check_cuts(&disk, 0, &blobs, 3).await;
-    // And without the checkpoint, from the segments alone.
-    let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
-    cut.remove(Path::new(checkpoint::PATH)).unwrap();
-    check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test]
-async fn compression_survives_a_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut blobs = Vec::new();
-    for (seed, len) in [(1, 20_000), (2, 20_000), (3, (1 << 20) + 9), (4, 900)] {
-        blobs.push(upload(&store, &disk, compressible(seed, len)).await);
-        if seed == 1 {
+    /// P6: a lease that was promised lasts through a cut at any moment after it, and
+    /// what was idle goes at once where all leases are known.
+    #[tokio::test]
+    async fn leases_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for (seed, len) in [(1, 9_000), (2, 9_000), (3, (1 << 20) + 9), (4, 9_000)] {
+            blobs.push(put(&store, &disk, 600 + seed, len).await.digest);
+        }
+        store.clock.advance(LEASE_OVER);
+        // The last one is left alone; a checkpoint comes between the others.
+        let mut promised = Vec::new();
+        for digest in &blobs[..3] {
+            let missing = store.find_missing(&[*digest], Lease::SHORT).await;
+            assert!(missing.unwrap().is_empty());
+            promised.push((*digest, disk.operations()));
+            if promised.len() == 2 {
+                store.write_checkpoint();
+            }
+        }
+        drop(store);
+        let (from, end) = (promised[0].1, disk.operations());
+        for at in from..=end {
+            for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(1)] {
+                let cut = disk.after_power_cut(at, keep);
+                let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
+                store.evict(u64::MAX);
+                for (digest, after) in &promised {
+                    let held = store.index.contains(digest);
+                    assert!(
+                        held || *after > at,
+                        "{digest} went, cut after {at} {keep:?}"
+                    );
+                }
+                let idle = store.index.contains(&blobs[3]);
+                assert!(!idle, "nobody asked for it, cut after {at} {keep:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn checkpoints_between_writes_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for round in 0..3 {
+            for seed in 0..3 {
+                blobs.push(put(&store, &disk, 400 + 10 * round + seed, 9_000).await);
+            }
             store.write_checkpoint();
         }
-    }
-    let from = disk.operations();
-    store.compress_now().await.unwrap();
-    assert!(store.compression().saved_bytes > 600_000);
-    blobs.push(put(&store, &disk, 5, 900).await);
-    drop(store);
-    check_cuts(&disk, from, &blobs, 1).await;
-    // And from the files alone, where both forms may exist.
-    for at in from..=disk.operations() {
-        let cut = disk.after_power_cut(at, Keep::Sampled(at as u64));
-        assert!(fsck::check(&cut).unwrap().is_clean(), "cut after {at}");
+        blobs.push(put(&store, &disk, 499, 9_000).await);
+        drop(store);
+        check_cuts(&disk, 0, &blobs, 3).await;
+        // And without the checkpoint, from the segments alone.
+        let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
         cut.remove(Path::new(checkpoint::PATH)).unwrap();
-        let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
-        for blob in &blobs[..4] {
-            let read = store.get_batch(&[blob.digest]).await.remove(0);
-            assert!(read.unwrap() == blob.bytes, "cut after {at}");
-        }
+        check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
     }
 }
 
-/// The marks are only in the checkpoint, which lists the blobs as they were before.
-#[tokio::test]
-async fn leases_and_marks_survive_a_cut_anywhere_in_a_rewrite() {
-    let disk = SimDisk::new();
-    let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-    let mut digests = Vec::new();
-    for len in [9_000, (1 << 20) + 9] {
-        digests.push(put_bytes(&*store, compressible(1, len)).await.unwrap());
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn puts_uploads_and_new_segments_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for (seed, len) in [
+            (1, 100),
+            (2, 20_000),
+            (3, 20_000),
+            (4, 70_000),
+            (5, 200_000),
+        ] {
+            blobs.push(put(&store, &disk, seed, len).await);
+        }
+        blobs.push(put(&store, &disk, 6, (1 << 20) + 1).await);
+        blobs.push(put(&store, &disk, 7, 1).await);
+        drop(store);
+        check_cuts(&disk, 0, &blobs, 3).await;
     }
-    store.clock.advance(LEASE_OVER);
-    let lease = Lease {
-        pass: 3,
-        ..Lease::SHORT
-    };
-    store.find_missing(&digests, lease).await.unwrap();
-    store.leases.close();
-    marker::remove(&disk).unwrap();
-    store.write_checkpoint();
-    let states = |store: &LocalStore| [0, 1].map(|it| store.index.lease_state(&digests[it]));
-    let (from, expected) = (disk.operations(), states(&store));
-    store.compress_now().await.unwrap();
-    drop(store);
-    for at in from..=disk.operations() {
-        for keep in [Keep::Nothing, Keep::Everything] {
-            let cut = disk.after_power_cut(at, keep);
+
+    #[tokio::test]
+    async fn groups_of_writers_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let writers =
+            (0..40).map(|seed| put(&store, &disk, 100 + seed, 1_000 + 100 * seed as usize));
+        let blobs = futures::future::join_all(writers).await;
+        drop(store);
+        check_cuts(&disk, 0, &blobs, 3).await;
+    }
+
+    #[tokio::test]
+    async fn overlapping_groups_survive_a_cut_anywhere_and_store_each_blob_once() {
+        let disk = SimDisk::new();
+        let store = open_pipelined(&disk);
+        let from = disk.operations();
+        let blobs = upload_overlapping(&store, &disk).await;
+        assert_eq!(blobs.len(), 24);
+        let bytes = store.volume.used();
+        assert!((6_000_000..6_400_000).contains(&bytes), "{bytes} bytes");
+        drop(store);
+        check_cuts(&disk, from, &blobs, 1).await;
+    }
+
+    #[tokio::test]
+    async fn a_failed_sync_among_overlapping_groups_loses_nothing_acknowledged() {
+        for nth in 1..=5 {
+            let disk = SimDisk::new();
+            let store = open_pipelined(&disk);
+            disk.fail_sync(nth);
+            let blobs = upload_overlapping(&store, &disk).await;
+            assert!(blobs.len() < 24, "sync {nth} did not fail");
+            let at = disk.operations();
+            drop(store);
+            check_cut(&disk, at, Keep::Nothing, &blobs).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_and_opening_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let mut blobs = Vec::new();
+        for round in 0..3 {
+            let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+            for seed in 0..4 {
+                blobs.push(put(&store, &disk, 200 + 10 * round + seed, 12_000).await);
+            }
+            if round == 1 {
+                blobs.push(put(&store, &disk, 290, (1 << 20) + 5).await);
+            }
+            store.close();
+        }
+        assert!(checkpoint::Reader::open(&disk).unwrap().is_some());
+        check_cuts(&disk, 0, &blobs, 3).await;
+    }
+
+    #[tokio::test]
+    async fn eviction_survives_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for seed in 0..12 {
+            blobs.push(put(&store, &disk, 300 + seed, 9_000).await);
+        }
+        let from = disk.operations();
+        // Every other blob is leased for longer than the others.
+        store.clock.advance(Lease::SHORT.seconds * 2);
+        let (kept, cold): (Vec<_>, Vec<_>) = (0..blobs.len()).partition(|index| index % 2 == 0);
+        for index in kept {
+            assert!(store.touch(&blobs[index].digest).is_present());
+        }
+        for index in cold {
+            blobs[index].until = from;
+        }
+        let evicted = store.evict(u64::MAX);
+        assert!(evicted > 20_000, "only {evicted} bytes were freed");
+        store.write_checkpoint();
+        blobs.push(put(&store, &disk, 399, 9_000).await);
+        drop(store);
+        assert!(disk.operations() > from + 10);
+        check_cuts(&disk, from, &blobs, 3).await;
+    }
+
+    /// A power cut keeps any part of the last group, which is no damage.
+    #[tokio::test]
+    async fn a_group_that_was_cut_off_raises_no_alarm() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        put(&store, &disk, 1, 100).await;
+        let from = disk.operations();
+        let group = (0..10).map(|seed| Verified::of(sample(seed, 1_500)));
+        let responses = store.put_batch(group.collect()).await;
+        assert!(responses.iter().all(Result::is_ok));
+        let to = disk.operations();
+        drop(store);
+        let mut found = BTreeSet::new();
+        for at in from..=to {
+            for seed in 0..50 {
+                let cut = disk.after_power_cut(at, Keep::Sampled(seed));
+                assert!(fsck::check(&cut).unwrap().is_clean());
+                let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
+                assert_eq!(store.scrub_report().damaged, 0, "cut after {at}, {seed}");
+                found.insert(store.report().blobs);
+            }
+        }
+        assert!(found.len() > 3, "{found:?}");
+    }
+
+    #[tokio::test]
+    async fn compression_survives_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for (seed, len) in [(1, 20_000), (2, 20_000), (3, (1 << 20) + 9), (4, 900)] {
+            blobs.push(upload(&store, &disk, compressible(seed, len)).await);
+            if seed == 1 {
+                store.write_checkpoint();
+            }
+        }
+        let from = disk.operations();
+        store.compress_now().await.unwrap();
+        assert!(store.compression().saved_bytes > 600_000);
+        blobs.push(put(&store, &disk, 5, 900).await);
+        drop(store);
+        check_cuts(&disk, from, &blobs, 1).await;
+        // And from the files alone, where both forms may exist.
+        for at in from..=disk.operations() {
+            let cut = disk.after_power_cut(at, Keep::Sampled(at as u64));
+            assert!(fsck::check(&cut).unwrap().is_clean(), "cut after {at}");
+            cut.remove(Path::new(checkpoint::PATH)).unwrap();
             let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
-            assert_eq!(states(&store), expected, "cut after {at}, {keep:?}");
+            for blob in &blobs[..4] {
+                let read = store.get_batch(&[blob.digest]).await.remove(0);
+                assert!(read.unwrap() == blob.bytes, "cut after {at}");
+            }
+        }
+    }
+
+    /// The marks are only in the checkpoint, which lists the blobs as they were before.
+    #[tokio::test]
+    async fn leases_and_marks_survive_a_cut_anywhere_in_a_rewrite() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut digests = Vec::new();
+        for len in [9_000, (1 << 20) + 9] {
+            digests.push(put_bytes(&*store, compressible(1, len)).await.unwrap());
+        }
+        store.clock.advance(LEASE_OVER);
+        let lease = Lease {
+            pass: 3,
+            ..Lease::SHORT
+        };
+        store.find_missing(&digests, lease).await.unwrap();
+        store.leases.close();
+        marker::remove(&disk).unwrap();
+        store.write_checkpoint();
+        let states = |store: &LocalStore| [0, 1].map(|it| store.index.lease_state(&digests[it]));
+        let (from, expected) = (disk.operations(), states(&store));
+        store.compress_now().await.unwrap();
+        drop(store);
+        for at in from..=disk.operations() {
+            for keep in [Keep::Nothing, Keep::Everything] {
+                let cut = disk.after_power_cut(at, keep);
+                let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
+                assert_eq!(states(&store), expected, "cut after {at}, {keep:?}");
+            }
         }
     }
 }

@@ -65,43 +65,6 @@ async fn filled() -> (SimDisk, Vec<Digest>) {
 }
 
 #[tokio::test]
-async fn the_first_failure_fences_the_volume_and_loses_nothing() {
-    for of_sync in [false, true] {
-        let mut nth = 0;
-        loop {
-            nth += 1;
-            let disk = SimDisk::new();
-            let store = open(&disk).unwrap();
-            match of_sync {
-                true => disk.fail_sync(nth),
-                false => disk.fail_write(nth),
-            }
-            let (stored, error) = put_some(&store).await;
-            let Some(error) = error else { break };
-            let context = format!("{} {nth}", if of_sync { "sync" } else { "write" });
-            assert!(matches!(error, Error::Fenced(_)), "{context}: {error}");
-            let later = put_bytes(&*store, sample(77, 10)).await.unwrap_err();
-            assert!(matches!(later, Error::Fenced(_)), "{context}: {later}");
-            let large = store.put(Digest::of(&sample(78, 2 << 20))).await;
-            assert!(matches!(large.err(), Some(Error::Fenced(_))), "{context}");
-            assert_eq!(store.report().volume, VolumeState::Fenced);
-            for digest in &stored {
-                assert!(read(&store, *digest).await.is_ok(), "{context}");
-            }
-            store.close();
-            let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
-            let store = open(&cut).unwrap();
-            for digest in &stored {
-                let bytes = read(&store, *digest).await.unwrap();
-                assert_eq!(Digest::of(&bytes), *digest, "{context}");
-            }
-            assert_eq!(store.report().volume, VolumeState::Ok);
-        }
-        assert!(nth > 8, "only {nth} operations were tried");
-    }
-}
-
-#[tokio::test]
 async fn nothing_is_written_after_a_segment_could_not_be_sealed() {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
@@ -110,23 +73,6 @@ async fn nothing_is_written_after_a_segment_could_not_be_sealed() {
     let stored = put_bytes(&*store, sample(2, 40_000)).await;
     assert!(matches!(stored, Err(Error::Fenced(_))), "{stored:?}");
     assert_eq!(segment_files(&disk).len(), 1);
-}
-
-/// Large uploads are synced while they are received. The kernel tells the error of a sync once, so
-/// that the last one may well succeed.
-#[tokio::test]
-async fn a_failed_sync_within_an_upload_fails_it() {
-    for nth in 1..=3 {
-        let disk = SimDisk::new();
-        let store = open(&disk).unwrap();
-        disk.fail_sync(nth);
-        let bytes = sample(nth, 20 << 20);
-        let digest = Digest::of(&bytes);
-        let error = put_bytes(&*store, bytes).await.unwrap_err();
-        assert!(matches!(error, Error::Fenced(_)), "{nth}: {error}");
-        let found = read(&store, digest).await;
-        assert!(matches!(found, Err(Error::NotFound(_))), "{nth}: {found:?}");
-    }
 }
 
 #[tokio::test]
@@ -184,29 +130,6 @@ async fn check_damaged(disk: SimDisk, stored: &[Digest], most: usize, context: &
     for (seed, len) in [(1, 50), (2, 30_000), (3, 40_000), (5, 8), (6, 60_000)] {
         let digest = put_bytes(&*store, sample(seed, len)).await.unwrap();
         assert!(read(&store, digest).await.is_ok(), "{context}");
-    }
-}
-
-#[tokio::test]
-async fn flipped_bits_cost_a_blob_and_never_give_wrong_bytes() {
-    let (disk, stored) = filled().await;
-    let mut paths = vec![Path::new(checkpoint::PATH).to_owned()];
-    for entry in disk.list(Path::new(segments::DIR)).unwrap() {
-        paths.push(Path::new(segments::DIR).join(entry.name));
-    }
-    let large = stored.iter().find(|digest| digest.size > 1 << 20).unwrap();
-    paths.push(files::path(large));
-    assert!(paths.len() >= 4, "{paths:?}");
-    for path in &paths {
-        let most = usize::from(path != Path::new(checkpoint::PATH));
-        flip(&disk, path, async |damaged, offset| {
-            let context = format!("{} offset {offset}", path.display());
-            check_damaged(damaged.clone(), &stored, most, &context).await;
-            // The same without the checkpoint: the scan finds the damage.
-            let _ = damaged.remove(Path::new(checkpoint::PATH));
-            check_damaged(damaged, &stored, most, &format!("{context}, scan")).await;
-        })
-        .await;
     }
 }
 
@@ -340,37 +263,6 @@ fn segment_files(disk: &SimDisk) -> Vec<std::path::PathBuf> {
         .collect()
 }
 
-/// A disk that does not answer for a while must not cost what is on it: opening
-/// may neither cut off nor remove what it cannot read.
-#[tokio::test]
-async fn what_cannot_be_read_at_start_is_left_where_it_is() {
-    let (disk, stored) = without_checkpoint().await;
-    let files = segment_files(&disk);
-    assert!(files.len() > 2, "{files:?}");
-    for file in &files {
-        for offset in [0, 100, 40_000] {
-            let disk = disk.after_power_cut(0, Keep::Everything);
-            disk.fail_reads(file, offset).unwrap();
-            // It may open without the blobs in question, or reject.
-            if let Ok(store) = open(&disk) {
-                store.close();
-            }
-            disk.fail_reads(file, u64::MAX).unwrap();
-            for path in [checkpoint::PATH, leases::marker::PATH] {
-                // A checkpoint would only repeat what could not be read.
-                let _ = disk.remove(Path::new(path));
-            }
-            let store = open(&disk).unwrap();
-            let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
-            assert!(
-                missing.is_empty(),
-                "{} from {offset}: {missing:?}",
-                file.display()
-            );
-        }
-    }
-}
-
 /// Only the newest segment may end in a write that was cut off; in an older one
 /// the same is damage, to be told and kept.
 #[tokio::test]
@@ -468,4 +360,120 @@ fn files_of(disk: &SimDisk) -> Vec<String> {
     let uploads = disk.list(Path::new(files::TEMP_DIR)).unwrap();
     found.extend(uploads.into_iter().map(|entry| entry.name));
     found
+}
+
+mod slow {
+    use super::*;
+
+    /// Large uploads are synced while they are received. The kernel tells the error of a sync once, so
+    /// that the last one may well succeed.
+    #[tokio::test]
+    async fn a_failed_sync_within_an_upload_fails_it() {
+        for nth in 1..=3 {
+            let disk = SimDisk::new();
+            let store = open(&disk).unwrap();
+            disk.fail_sync(nth);
+            let bytes = sample(nth, 20 << 20);
+            let digest = Digest::of(&bytes);
+            let error = put_bytes(&*store, bytes).await.unwrap_err();
+            assert!(matches!(error, Error::Fenced(_)), "{nth}: {error}");
+            let found = read(&store, digest).await;
+            assert!(matches!(found, Err(Error::NotFound(_))), "{nth}: {found:?}");
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_first_failure_fences_the_volume_and_loses_nothing() {
+        for of_sync in [false, true] {
+            let mut nth = 0;
+            loop {
+                nth += 1;
+                let disk = SimDisk::new();
+                let store = open(&disk).unwrap();
+                match of_sync {
+                    true => disk.fail_sync(nth),
+                    false => disk.fail_write(nth),
+                }
+                let (stored, error) = put_some(&store).await;
+                let Some(error) = error else { break };
+                let context = format!("{} {nth}", if of_sync { "sync" } else { "write" });
+                assert!(matches!(error, Error::Fenced(_)), "{context}: {error}");
+                let later = put_bytes(&*store, sample(77, 10)).await.unwrap_err();
+                assert!(matches!(later, Error::Fenced(_)), "{context}: {later}");
+                let large = store.put(Digest::of(&sample(78, 2 << 20))).await;
+                assert!(matches!(large.err(), Some(Error::Fenced(_))), "{context}");
+                assert_eq!(store.report().volume, VolumeState::Fenced);
+                for digest in &stored {
+                    assert!(read(&store, *digest).await.is_ok(), "{context}");
+                }
+                store.close();
+                let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
+                let store = open(&cut).unwrap();
+                for digest in &stored {
+                    let bytes = read(&store, *digest).await.unwrap();
+                    assert_eq!(Digest::of(&bytes), *digest, "{context}");
+                }
+                assert_eq!(store.report().volume, VolumeState::Ok);
+            }
+            assert!(nth > 8, "only {nth} operations were tried");
+        }
+    }
+
+    #[tokio::test]
+    async fn flipped_bits_cost_a_blob_and_never_give_wrong_bytes() {
+        let (disk, stored) = filled().await;
+        let mut paths = vec![Path::new(checkpoint::PATH).to_owned()];
+        for entry in disk.list(Path::new(segments::DIR)).unwrap() {
+            paths.push(Path::new(segments::DIR).join(entry.name));
+        }
+        let large = stored.iter().find(|digest| digest.size > 1 << 20).unwrap();
+        paths.push(files::path(large));
+        assert!(paths.len() >= 4, "{paths:?}");
+        for path in &paths {
+            let most = usize::from(path != Path::new(checkpoint::PATH));
+            flip(&disk, path, async |damaged, offset| {
+                let context = format!("{} offset {offset}", path.display());
+                check_damaged(damaged.clone(), &stored, most, &context).await;
+                // The same without the checkpoint: the scan finds the damage.
+                let _ = damaged.remove(Path::new(checkpoint::PATH));
+                check_damaged(damaged, &stored, most, &format!("{context}, scan")).await;
+            })
+            .await;
+        }
+    }
+
+    /// A disk that does not answer for a while must not cost what is on it: opening
+    /// may neither cut off nor remove what it cannot read.
+    #[tokio::test]
+    async fn what_cannot_be_read_at_start_is_left_where_it_is() {
+        let (disk, stored) = without_checkpoint().await;
+        let files = segment_files(&disk);
+        assert!(files.len() > 2, "{files:?}");
+        for file in &files {
+            for offset in [0, 100, 40_000] {
+                let disk = disk.after_power_cut(0, Keep::Everything);
+                disk.fail_reads(file, offset).unwrap();
+                // It may open without the blobs in question, or reject.
+                if let Ok(store) = open(&disk) {
+                    store.close();
+                }
+                disk.fail_reads(file, u64::MAX).unwrap();
+                for path in [checkpoint::PATH, leases::marker::PATH] {
+                    // A checkpoint would only repeat what could not be read.
+                    let _ = disk.remove(Path::new(path));
+                }
+                let store = open(&disk).unwrap();
+                let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
+                assert!(
+                    missing.is_empty(),
+                    "{} from {offset}: {missing:?}",
+                    file.display()
+                );
+            }
+        }
+    }
 }

@@ -41,41 +41,6 @@ async fn fill(store: &LocalStore, round: u64) {
     }
 }
 
-/// After a power cut anywhere, and closed or not: a check lists what a start
-/// finds, copies that were dropped left out as far as they are for a start, and
-/// calls nothing damaged that a cut explains.
-#[tokio::test]
-async fn a_list_is_what_a_start_would_find() {
-    let disk = SimDisk::new();
-    let store = open(&disk);
-    fill(&store, 1).await;
-    store.write_checkpoint();
-    fill(&store, 2).await;
-    store.close();
-    drop(store);
-    let store = open(&disk);
-    fill(&store, 3).await;
-    store.close();
-    drop(store);
-    let mut sizes = BTreeSet::new();
-    for at in 0..=disk.operations() {
-        for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(at as u64)] {
-            let cut = disk.after_power_cut(at, keep);
-            let (report, holdings) = fsck::list(&cut).unwrap();
-            let listed: BTreeSet<Digest> = holdings.keys().copied().collect();
-            let found = inventory(&open(&cut)).await;
-            let found: BTreeSet<Digest> = found.iter().map(|held| held.digest).collect();
-            assert_eq!(listed, found, "cut after {at} operations, {keep:?}");
-            assert!(
-                report.is_clean(),
-                "cut after {at} operations, {keep:?}: {report}"
-            );
-            sizes.insert(found.len());
-        }
-    }
-    assert!(sizes.len() >= 6, "{sizes:?}");
-}
-
 #[tokio::test]
 async fn a_list_says_where_and_leaves_out_what_is_damaged() {
     let disk = SimDisk::new();
@@ -134,4 +99,43 @@ async fn what_is_absent_is_damage_after_a_clean_stop_and_may_be_evicted_after_a_
     drop(store);
     let report = fsck::check(&disk).unwrap();
     assert_eq!((report.damaged, report.evicted_or_missing), (0, 2));
+}
+
+mod long {
+    use super::*;
+
+    /// After a power cut anywhere, and closed or not: a check lists what a start
+    /// finds, copies that were dropped left out as far as they are for a start, and
+    /// calls nothing damaged that a cut explains.
+    #[tokio::test]
+    async fn a_list_is_what_a_start_would_find() {
+        let disk = SimDisk::new();
+        let store = open(&disk);
+        fill(&store, 1).await;
+        store.write_checkpoint();
+        fill(&store, 2).await;
+        store.close();
+        drop(store);
+        let store = open(&disk);
+        fill(&store, 3).await;
+        store.close();
+        drop(store);
+        let mut sizes = BTreeSet::new();
+        for at in 0..=disk.operations() {
+            for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(at as u64)] {
+                let cut = disk.after_power_cut(at, keep);
+                let (report, holdings) = fsck::list(&cut).unwrap();
+                let listed: BTreeSet<Digest> = holdings.keys().copied().collect();
+                let found = inventory(&open(&cut)).await;
+                let found: BTreeSet<Digest> = found.iter().map(|held| held.digest).collect();
+                assert_eq!(listed, found, "cut after {at} operations, {keep:?}");
+                assert!(
+                    report.is_clean(),
+                    "cut after {at} operations, {keep:?}: {report}"
+                );
+                sizes.insert(found.len());
+            }
+        }
+        assert!(sizes.len() >= 6, "{sizes:?}");
+    }
 }

@@ -292,48 +292,52 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
     adopt(&store, &copy(1, oldest + 1_000, 0)).await.unwrap();
 }
 
-/// Two full stores that hold different blobs and offer them to each other come
-/// to rest: nothing moves for ever between eviction and repair.
-#[tokio::test]
-async fn full_stores_that_offer_to_each_other_come_to_rest() {
-    let (left, right) = (open_on(&SimDisk::new()), open_on(&SimDisk::new()));
-    for (store, seeds) in [(&left, 0..400), (&right, 200..600)] {
-        for seed in seeds {
-            store.clock.advance(60);
-            // The first evictions begin when leases of 3 h are over.
-            let _ = put_bytes(&**store, sample(seed, LEN)).await;
+mod slow {
+    use super::*;
+
+    /// Two full stores that hold different blobs and offer them to each other come
+    /// to rest: nothing moves for ever between eviction and repair.
+    #[tokio::test]
+    async fn full_stores_that_offer_to_each_other_come_to_rest() {
+        let (left, right) = (open_on(&SimDisk::new()), open_on(&SimDisk::new()));
+        for (store, seeds) in [(&left, 0..400), (&right, 200..600)] {
+            for seed in seeds {
+                store.clock.advance(60);
+                // The first evictions begin when leases of 3 h are over.
+                let _ = put_bytes(&**store, sample(seed, LEN)).await;
+            }
+            store.clock.advance(LEASE_OVER);
         }
-        store.clock.advance(LEASE_OVER);
-    }
-    let mut moved = Vec::new();
-    for _ in 0..12 {
-        let mut adopted = 0;
-        for (from, to) in [(&left, &right), (&right, &left)] {
-            let held = list(from).await;
-            let here = to.hold(&held).await;
-            for (held, here) in held.iter().zip(here) {
-                if here || to.declines(held) {
-                    continue;
-                }
-                let Ok(bytes) = from.read_batch(&[held.digest]).await.remove(0) else {
-                    continue;
-                };
-                let put = to.adopt(*held).await;
-                let put = match put {
-                    Ok(put) => put_verified(put, Verified::of(bytes)).await,
-                    Err(error) => Err(error),
-                };
-                match put {
-                    Ok(()) => adopted += 1,
-                    Err(Error::Exhausted(_)) => {}
-                    Err(error) => panic!("{error}"),
+        let mut moved = Vec::new();
+        for _ in 0..12 {
+            let mut adopted = 0;
+            for (from, to) in [(&left, &right), (&right, &left)] {
+                let held = list(from).await;
+                let here = to.hold(&held).await;
+                for (held, here) in held.iter().zip(here) {
+                    if here || to.declines(held) {
+                        continue;
+                    }
+                    let Ok(bytes) = from.read_batch(&[held.digest]).await.remove(0) else {
+                        continue;
+                    };
+                    let put = to.adopt(*held).await;
+                    let put = match put {
+                        Ok(put) => put_verified(put, Verified::of(bytes)).await,
+                        Err(error) => Err(error),
+                    };
+                    match put {
+                        Ok(()) => adopted += 1,
+                        Err(Error::Exhausted(_)) => {}
+                        Err(error) => panic!("{error}"),
+                    }
                 }
             }
+            moved.push(adopted);
+            if adopted == 0 {
+                break;
+            }
         }
-        moved.push(adopted);
-        if adopted == 0 {
-            break;
-        }
+        assert_eq!(moved.last(), Some(&0), "{moved:?}");
     }
-    assert_eq!(moved.last(), Some(&0), "{moved:?}");
 }

@@ -234,21 +234,25 @@ impl Run {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+mod long {
+    use super::*;
 
-    #[test]
-    fn a_store_is_a_map_that_forgets_only_what_is_not_leased(steps in steps()) {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
-            let mut run = Run::new();
-            for step in steps {
-                run.step(step).await;
-            }
-            run.find().await;
-            for pick in 0..run.stored.len() {
-                run.read(pick, 0, u64::MAX).await;
-            }
-        });
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_store_is_a_map_that_forgets_only_what_is_not_leased(steps in steps()) {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(async {
+                let mut run = Run::new();
+                for step in steps {
+                    run.step(step).await;
+                }
+                run.find().await;
+                for pick in 0..run.stored.len() {
+                    run.read(pick, 0, u64::MAX).await;
+                }
+            });
+        }
     }
 }

@@ -61,59 +61,6 @@ async fn a_store_keeps_a_bounded_number_of_segments_open() {
 }
 
 #[tokio::test]
-async fn running_out_of_descriptors_at_any_open_costs_neither_volume_nor_blob() {
-    for handles in 0..24 {
-        let disk = SimDisk::new();
-        let store = open(&disk);
-        let mut stored = fill(&store, 0..8).await;
-        store.clock.advance(LEASE_OVER);
-        let leased = store.find_missing(&stored, Lease::SHORT).await;
-        assert!(leased.unwrap().is_empty());
-
-        disk.set_handles(handles);
-        for (seed, len) in [(10, 40_000), (11, (1 << 20) + 1), (12, 40_000)] {
-            stored.extend(put_bytes(&*store, sample(seed, len)).await);
-        }
-        store.write_checkpoint();
-        for error in store
-            .get_batch(&stored)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
-            assert!(matches!(error, Error::Io { .. }), "{handles}: {error}");
-        }
-        disk.set_handles(u64::MAX);
-
-        let report = store.report();
-        assert_eq!(report.volume, VolumeState::Ok, "{handles}: {}", report.why);
-        assert_eq!(store.quarantined(), [], "{handles}");
-        stored.extend(fill(&store, 20..22).await);
-        check_readable(&store, &stored).await;
-        let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
-        check_readable(&open(&cut), &stored).await;
-    }
-}
-
-#[tokio::test]
-async fn a_start_without_descriptors_quarantines_nothing() {
-    let disk = SimDisk::new();
-    let stored = put_bytes(&*open(&disk), sample(1, (1 << 20) + 1)).await;
-    let stored = [stored.unwrap()];
-    for handles in 0.. {
-        let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
-        cut.set_handles(handles);
-        let opened = LocalStore::open(small(), Arc::new(cut.clone()));
-        cut.set_handles(u64::MAX);
-        let has_opened = opened.is_ok();
-        check_readable(&opened.unwrap_or_else(|_| open(&cut)), &stored).await;
-        if has_opened {
-            break;
-        }
-    }
-}
-
-#[tokio::test]
 async fn transfers_of_large_blobs_keep_to_their_share_of_descriptors() {
     let store = open(&SimDisk::new());
     let digest = put_bytes(&*store, sample(1, (1 << 20) + 1)).await.unwrap();
@@ -128,4 +75,61 @@ async fn transfers_of_large_blobs_keep_to_their_share_of_descriptors() {
     }
     streams.pop();
     check_readable(&store, &[digest]).await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn running_out_of_descriptors_at_any_open_costs_neither_volume_nor_blob() {
+        for handles in 0..24 {
+            let disk = SimDisk::new();
+            let store = open(&disk);
+            let mut stored = fill(&store, 0..8).await;
+            store.clock.advance(LEASE_OVER);
+            let leased = store.find_missing(&stored, Lease::SHORT).await;
+            assert!(leased.unwrap().is_empty());
+
+            disk.set_handles(handles);
+            for (seed, len) in [(10, 40_000), (11, (1 << 20) + 1), (12, 40_000)] {
+                stored.extend(put_bytes(&*store, sample(seed, len)).await);
+            }
+            store.write_checkpoint();
+            for error in store
+                .get_batch(&stored)
+                .await
+                .into_iter()
+                .filter_map(Result::err)
+            {
+                assert!(matches!(error, Error::Io { .. }), "{handles}: {error}");
+            }
+            disk.set_handles(u64::MAX);
+
+            let report = store.report();
+            assert_eq!(report.volume, VolumeState::Ok, "{handles}: {}", report.why);
+            assert_eq!(store.quarantined(), [], "{handles}");
+            stored.extend(fill(&store, 20..22).await);
+            check_readable(&store, &stored).await;
+            let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
+            check_readable(&open(&cut), &stored).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_start_without_descriptors_quarantines_nothing() {
+        let disk = SimDisk::new();
+        let stored = put_bytes(&*open(&disk), sample(1, (1 << 20) + 1)).await;
+        let stored = [stored.unwrap()];
+        for handles in 0.. {
+            let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
+            cut.set_handles(handles);
+            let opened = LocalStore::open(small(), Arc::new(cut.clone()));
+            cut.set_handles(u64::MAX);
+            let has_opened = opened.is_ok();
+            check_readable(&opened.unwrap_or_else(|_| open(&cut)), &stored).await;
+            if has_opened {
+                break;
+            }
+        }
+    }
 }

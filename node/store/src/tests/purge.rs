@@ -273,36 +273,6 @@ async fn a_full_store_erases_and_a_full_disk_loses_nothing() {
 }
 
 #[tokio::test]
-async fn an_erasure_survives_a_power_cut_anywhere() {
-    let disk = SimDisk::new();
-    let store = open(&disk);
-    let secret = sample(1, 500);
-    let mut kept = neighbours(&store, 100..103).await;
-    let digest = put_bytes(&*store, secret.clone()).await.unwrap();
-    store.write_checkpoint();
-    kept.extend(neighbours(&store, 103..106).await);
-    let from = disk.operations();
-    purge(&store, &[&secret]).await;
-    drop(store);
-    assert!(disk.operations() > from + 8);
-    for at in from..=disk.operations() {
-        for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(at as u64)] {
-            let context = format!("cut after {at} operations, {keep:?}");
-            let cut = disk.after_power_cut(at, keep);
-            assert!(fsck::check(&cut).unwrap().is_clean(), "{context}");
-            let store = open(&cut);
-            purge(&store, &[&secret]).await;
-            assert!(!store.index.contains(&digest), "{context}");
-            assert!(files_with(&cut, &secret).is_empty(), "{context}");
-            assert!(are_readable(&store, &kept).await, "{context}");
-            assert_eq!(store.scrub_report().damaged, 0, "{context}");
-            store.close();
-            assert!(fsck::check(&cut).unwrap().is_clean(), "{context}");
-        }
-    }
-}
-
-#[tokio::test]
 async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
     let disk = SimDisk::new();
     let store = open(&disk);
@@ -340,4 +310,38 @@ async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
     }
     assert!(are_readable(&store, &kept).await);
     assert!(store.report().blobs == 4 && store.report().bytes < 2 * 52_000);
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_erasure_survives_a_power_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = open(&disk);
+        let secret = sample(1, 500);
+        let mut kept = neighbours(&store, 100..103).await;
+        let digest = put_bytes(&*store, secret.clone()).await.unwrap();
+        store.write_checkpoint();
+        kept.extend(neighbours(&store, 103..106).await);
+        let from = disk.operations();
+        purge(&store, &[&secret]).await;
+        drop(store);
+        assert!(disk.operations() > from + 8);
+        for at in from..=disk.operations() {
+            for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(at as u64)] {
+                let context = format!("cut after {at} operations, {keep:?}");
+                let cut = disk.after_power_cut(at, keep);
+                assert!(fsck::check(&cut).unwrap().is_clean(), "{context}");
+                let store = open(&cut);
+                purge(&store, &[&secret]).await;
+                assert!(!store.index.contains(&digest), "{context}");
+                assert!(files_with(&cut, &secret).is_empty(), "{context}");
+                assert!(are_readable(&store, &kept).await, "{context}");
+                assert_eq!(store.scrub_report().damaged, 0, "{context}");
+                store.close();
+                assert!(fsck::check(&cut).unwrap().is_clean(), "{context}");
+            }
+        }
+    }
 }

@@ -34,49 +34,6 @@ async fn newest(store: &LocalStore, space: Keyspace, action: ActionKey) -> Optio
 }
 
 #[tokio::test]
-async fn the_newest_result_is_found_after_any_start() {
-    let disk = SimDisk::new();
-    let open = || LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
-    let spaces = [Keyspace::SHARED, Keyspace::of_namespace(7)].map(Keyspace::results);
-    let actions = (1..=ACTIONS).map(|number| ActionKey([number; 16]));
-    let actions: Vec<_> = actions.collect();
-    let check = async |store: &LocalStore| {
-        for action in &actions {
-            for space in spaces {
-                let expected = record(space, *action, VERSIONS + space.namespace).into_bytes();
-                assert_eq!(newest(store, space, *action).await, Some(expected));
-            }
-        }
-        let other = ActionKey([ACTIONS + 1; 16]);
-        assert_eq!(newest(store, spaces[0], other).await, None);
-    };
-
-    let store = open();
-    // The newest is not the last that comes.
-    for version in (1..=VERSIONS).rev() {
-        let of_version = |action: &ActionKey| {
-            spaces.map(|space| record(space, *action, version + space.namespace))
-        };
-        let records = actions.iter().flat_map(of_version);
-        let stored = store.put_batch(records.collect()).await;
-        assert!(stored.iter().all(Result::is_ok));
-        if version == 3 {
-            store.write_checkpoint();
-        }
-    }
-    check(&store).await;
-    // Like a crash: some are behind the checkpoint.
-    drop(store);
-    let store = open();
-    check(&store).await;
-    store.close();
-    drop(store);
-    check(&open()).await;
-    disk.remove(Path::new("index.checkpoint")).unwrap();
-    check(&open()).await;
-}
-
-#[tokio::test]
 async fn evicted_results_are_remembered() {
     let store = LocalStore::open(small(), Arc::new(SimDisk::new())).unwrap();
     let space = Keyspace::SHARED.results();
@@ -96,4 +53,51 @@ async fn evicted_results_are_remembered() {
         gone += u8::from(is_remembered);
     }
     assert!(gone > 0);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newest_result_is_found_after_any_start() {
+        let disk = SimDisk::new();
+        let open = || LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
+        let spaces = [Keyspace::SHARED, Keyspace::of_namespace(7)].map(Keyspace::results);
+        let actions = (1..=ACTIONS).map(|number| ActionKey([number; 16]));
+        let actions: Vec<_> = actions.collect();
+        let check = async |store: &LocalStore| {
+            for action in &actions {
+                for space in spaces {
+                    let expected = record(space, *action, VERSIONS + space.namespace).into_bytes();
+                    assert_eq!(newest(store, space, *action).await, Some(expected));
+                }
+            }
+            let other = ActionKey([ACTIONS + 1; 16]);
+            assert_eq!(newest(store, spaces[0], other).await, None);
+        };
+
+        let store = open();
+        // The newest is not the last that comes.
+        for version in (1..=VERSIONS).rev() {
+            let of_version = |action: &ActionKey| {
+                spaces.map(|space| record(space, *action, version + space.namespace))
+            };
+            let records = actions.iter().flat_map(of_version);
+            let stored = store.put_batch(records.collect()).await;
+            assert!(stored.iter().all(Result::is_ok));
+            if version == 3 {
+                store.write_checkpoint();
+            }
+        }
+        check(&store).await;
+        // Like a crash: some are behind the checkpoint.
+        drop(store);
+        let store = open();
+        check(&store).await;
+        store.close();
+        drop(store);
+        check(&open()).await;
+        disk.remove(Path::new("index.checkpoint")).unwrap();
+        check(&open()).await;
+    }
 }

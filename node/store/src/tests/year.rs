@@ -390,55 +390,59 @@ impl Year {
     }
 }
 
-#[tokio::test]
-#[expect(clippy::print_stdout, reason = "shown when the run fails")]
-async fn what_is_kept_stays_whole_for_a_year_and_the_rest_goes() {
-    let seed = rand::random();
-    let seed = std::env::var("WEIR_SEED").map_or(seed, |text| text.parse().unwrap());
-    println!("WEIR_SEED={seed}");
-    let mut year = Year::new(seed);
-    let (mut counts, mut kept) = (Vec::new(), 0);
-    for day in 0..DAYS {
-        year.now.fetch_add(DAY, Relaxed);
-        for store in year.stores.values() {
-            store.clock.advance(DAY as u32);
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[expect(clippy::print_stdout, reason = "shown when the run fails")]
+    async fn what_is_kept_stays_whole_for_a_year_and_the_rest_goes() {
+        let seed = rand::random();
+        let seed = std::env::var("WEIR_SEED").map_or(seed, |text| text.parse().unwrap());
+        println!("WEIR_SEED={seed}");
+        let mut year = Year::new(seed);
+        let (mut counts, mut kept) = (Vec::new(), 0);
+        for day in 0..DAYS {
+            year.now.fetch_add(DAY, Relaxed);
+            for store in year.stores.values() {
+                store.clock.advance(DAY as u32);
+            }
+            if day % 9 == 4 {
+                let erased = year.lose_a_node();
+                year.repair(erased).await;
+            }
+            if day % 20 == 10 {
+                year.change_rules().await;
+            }
+            if day % 3 == 0 {
+                year.change_pins().await;
+            }
+            for element in 0..ARTIFACTS {
+                year.push(day, element).await;
+            }
+            year.repair(None).await;
+            for store in year.stores.values() {
+                store.compress_now().await.unwrap();
+            }
+            year.sweep().await;
+            kept += year.check(day).await;
+            counts.push(year.refs().await.len());
         }
-        if day % 9 == 4 {
-            let erased = year.lose_a_node();
-            year.repair(erased).await;
-        }
-        if day % 20 == 10 {
-            year.change_rules().await;
-        }
-        if day % 3 == 0 {
-            year.change_pins().await;
-        }
-        for element in 0..ARTIFACTS {
-            year.push(day, element).await;
-        }
-        year.repair(None).await;
-        for store in year.stores.values() {
-            store.compress_now().await.unwrap();
-        }
-        year.sweep().await;
-        kept += year.check(day).await;
-        counts.push(year.refs().await.len());
+        let pushed = DAYS * ARTIFACTS - year.refused;
+        println!(
+            "{pushed} pushed, {} refused, refs: {counts:?}",
+            year.refused
+        );
+        assert!(kept > 5_000, "{kept} are too few to say anything");
+        assert!(year.images.len() > 50, "{} images", year.images.len());
+        assert!(year.refused < pushed / 20, "{} refused", year.refused);
+        assert!(
+            year.stores
+                .values()
+                .all(|it| it.compression().saved_bytes > 0)
+        );
+        let most = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
+        let (first, second) = (most(&counts[60..200]), most(&counts[225..]));
+        assert!(second < first * 3 / 2, "{second} refs after {first}");
+        assert!(second < pushed as usize / 3, "{second} of {pushed}");
     }
-    let pushed = DAYS * ARTIFACTS - year.refused;
-    println!(
-        "{pushed} pushed, {} refused, refs: {counts:?}",
-        year.refused
-    );
-    assert!(kept > 5_000, "{kept} are too few to say anything");
-    assert!(year.images.len() > 50, "{} images", year.images.len());
-    assert!(year.refused < pushed / 20, "{} refused", year.refused);
-    assert!(
-        year.stores
-            .values()
-            .all(|it| it.compression().saved_bytes > 0)
-    );
-    let most = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
-    let (first, second) = (most(&counts[60..200]), most(&counts[225..]));
-    assert!(second < first * 3 / 2, "{second} refs after {first}");
-    assert!(second < pushed as usize / 3, "{second} of {pushed}");
 }

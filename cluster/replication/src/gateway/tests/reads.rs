@@ -286,34 +286,6 @@ async fn what_a_newer_epoch_put_on_new_owners_is_found_by_an_old_view() {
     assert!(gateway.get_batch(&[digest]).await[0].is_ok());
 }
 
-/// In round trips, each of which takes a tenth of a second here.
-#[tokio::test(start_paused = true)]
-async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
-    for nodes in [5, 40] {
-        let zones = ["a", "b", "c", "d"].into_iter().cycle();
-        let network = Network::new(&zones.take(nodes).collect::<Vec<_>>());
-        let delay = Duration::from_millis(100);
-        for id in 2..=nodes as u64 {
-            network.fault(
-                node(id),
-                Faults {
-                    delay,
-                    ..Faults::default()
-                },
-            );
-        }
-        let absent = (0..100_u64).map(|seed| Digest::of(&seed.to_be_bytes()));
-        let absent: Vec<_> = absent.collect();
-        let since = Instant::now();
-        let responses = network.gateway(1).get_batch(&absent).await;
-        let round_trips = since.elapsed().as_millis() / delay.as_millis();
-        let told = |response: &_| matches!(response, Err(Error::NotFound(_)));
-        assert!(responses.iter().all(told), "{responses:?}");
-        // Its three owners, then all the others.
-        assert_eq!(round_trips, 4, "with {nodes} nodes");
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_node_that_hangs_delays_no_second_miss() {
     let network = Network::new(&["a", "b", "c", "d", "e", "f"]);
@@ -395,4 +367,36 @@ async fn an_own_disk_that_hangs_holds_up_no_batch() {
     assert!(gateway.get_batch(&[digest]).await.remove(0).unwrap() == bytes);
     let took = since.elapsed();
     assert!(took < Duration::from_secs(5), "{took:?}");
+}
+
+mod long {
+    use super::*;
+
+    /// In round trips, each of which takes a tenth of a second here.
+    #[tokio::test(start_paused = true)]
+    async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
+        for nodes in [5, 40] {
+            let zones = ["a", "b", "c", "d"].into_iter().cycle();
+            let network = Network::new(&zones.take(nodes).collect::<Vec<_>>());
+            let delay = Duration::from_millis(100);
+            for id in 2..=nodes as u64 {
+                network.fault(
+                    node(id),
+                    Faults {
+                        delay,
+                        ..Faults::default()
+                    },
+                );
+            }
+            let absent = (0..100_u64).map(|seed| Digest::of(&seed.to_be_bytes()));
+            let absent: Vec<_> = absent.collect();
+            let since = Instant::now();
+            let responses = network.gateway(1).get_batch(&absent).await;
+            let round_trips = since.elapsed().as_millis() / delay.as_millis();
+            let told = |response: &_| matches!(response, Err(Error::NotFound(_)));
+            assert!(responses.iter().all(told), "{responses:?}");
+            // Its three owners, then all the others.
+            assert_eq!(round_trips, 4, "with {nodes} nodes");
+        }
+    }
 }

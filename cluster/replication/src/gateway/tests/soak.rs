@@ -129,22 +129,26 @@ async fn run(seed: u64) {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn what_was_acknowledged_is_found_under_faults() {
-    let number = |name| -> Option<u64> {
-        let text = std::env::var(name).ok()?;
-        Some(text.parse().expect(name))
-    };
-    let seeds = match number("WEIR_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("WEIR_SEEDS").unwrap_or(12),
-    };
-    for seed in seeds {
-        // Shown when the run fails.
-        #[allow(clippy::print_stdout)]
-        {
-            println!("seed {seed}: WEIR_SEED={seed} repeats this run");
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn what_was_acknowledged_is_found_under_faults() {
+        let number = |name| -> Option<u64> {
+            let text = std::env::var(name).ok()?;
+            Some(text.parse().expect(name))
+        };
+        let seeds = match number("WEIR_SEED") {
+            Some(seed) => seed..seed + 1,
+            None => 0..number("WEIR_SEEDS").unwrap_or(12),
+        };
+        for seed in seeds {
+            // Shown when the run fails.
+            #[allow(clippy::print_stdout)]
+            {
+                println!("seed {seed}: WEIR_SEED={seed} repeats this run");
+            }
+            run(seed).await;
         }
-        run(seed).await;
     }
 }

@@ -43,20 +43,6 @@ fn owners(network: &Network, digest: Digest) -> Vec<NodeId> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_owner_gets_its_copy_and_nobody_else() {
-    let network = Network::new(&["a", "b", "c", "a", "b"]);
-    for seed in 0..20 {
-        let bytes = sample(seed, 3 << 20);
-        let digest = Digest::of(&bytes);
-        upload(network.gateway(1), &bytes).await.unwrap();
-        network.held_by(digest, 3).await;
-        let mut expected = owners(&network, digest);
-        expected.sort_unstable();
-        assert_eq!(network.holders(digest), expected);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_quorum_is_enough_and_a_minority_is_not() {
     for zones in [["a", "b", "c"], ["a", "a", "a"]] {
         let network = Network::new(&zones);
@@ -94,51 +80,6 @@ async fn two_copies_in_one_zone_are_no_quorum_while_another_zone_lives() {
         let batch = vec![Verified::of(small.clone())];
         assert!(network.gateway(1).put_batch(batch).await[0].is_ok());
         assert!(network.holders(Digest::of(&small)).contains(&node(3)));
-    }
-}
-
-/// Zones a, a and b, and then a whole zone of three nodes: what is left takes
-/// uploads and confirms them, and waits for nobody once it knows who is dead.
-#[tokio::test(start_paused = true)]
-async fn a_zone_that_is_gone_stops_no_upload() {
-    let away = |silent: bool| Faults {
-        down: !silent,
-        silent,
-        ..Faults::default()
-    };
-    for zones in [&["a", "a", "b"][..], &["a", "a", "a", "b", "b", "b"]] {
-        for silent in [false, true] {
-            let network = Network::new(zones);
-            let gone = (1..).zip(zones).filter(|(_, zone)| **zone == "b");
-            gone.for_each(|(id, _)| network.fault(node(id), away(silent)));
-            for seed in 0..12 {
-                let since = Instant::now();
-                let bytes = sample(seed, if seed % 2 == 0 { 3 << 20 } else { 900 });
-                let gateway = network.gateway(1 + seed % 2);
-                upload(gateway, &bytes).await.unwrap();
-                let small = Verified::of(sample(100 + seed, 900));
-                let asked = [Digest::of(&bytes), small.digest()];
-                assert!(gateway.put_batch(vec![small]).await[0].is_ok());
-                let missing = gateway.find_missing(&asked, Lease::SHORT).await.unwrap();
-                assert!(missing.is_empty(), "{zones:?} {silent} {seed}: {missing:?}");
-                let limit = if seed < 2 { 20_000 } else { 100 };
-                let took = since.elapsed().as_millis();
-                assert!(took < limit, "{zones:?} {silent} {seed}: {took} ms");
-                if seed == 1 {
-                    tokio::time::sleep(Duration::from_secs(15)).await;
-                }
-            }
-            // The zone is back: copies are spread again, and those that are not
-            // count as missing until they are.
-            network.peers.heal();
-            // A question that went unanswered holds up the next for so long.
-            tokio::time::sleep(Duration::from_secs(7)).await;
-            let (old, new) = (Digest::of(&sample(0, 3 << 20)), sample(500, 3 << 20));
-            upload(network.gateway(1), &new).await.unwrap();
-            let asked = [old, Digest::of(&new)];
-            let missing = network.gateway(1).find_missing(&asked, Lease::SHORT).await;
-            assert_eq!(missing.unwrap(), [0], "{zones:?} {silent}");
-        }
     }
 }
 
@@ -233,33 +174,6 @@ async fn an_owner_that_dies_in_a_small_upload_is_replaced() {
     upload(network.gateway(1), &bytes).await.unwrap();
     network.held_by(digest, 3).await;
     assert!(!network.holders(digest).contains(&victim));
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_owner_that_dies_in_a_large_upload_is_done_without() {
-    let network = Network::new(&["a", "b", "c"]);
-    let bytes = sample(3, LARGE);
-    let breaks_after = Some(20 << 20);
-    network.fault(
-        node(2),
-        Faults {
-            breaks_after,
-            ..Faults::default()
-        },
-    );
-    upload(network.gateway(1), &bytes).await.unwrap();
-    network.held_by(Digest::of(&bytes), 2).await;
-    network.fault(
-        node(3),
-        Faults {
-            breaks_after,
-            ..Faults::default()
-        },
-    );
-    let error = upload(network.gateway(1), &sample(4, LARGE))
-        .await
-        .unwrap_err();
-    assert!(matches!(error, Error::NoQuorum(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -524,4 +438,94 @@ async fn small_pieces_do_not_keep_their_messages_in_memory() {
     }
     upload.commit().await.unwrap();
     assert!(read(network.gateway(2), digest).await.unwrap() == bytes);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn every_owner_gets_its_copy_and_nobody_else() {
+        let network = Network::new(&["a", "b", "c", "a", "b"]);
+        for seed in 0..20 {
+            let bytes = sample(seed, 3 << 20);
+            let digest = Digest::of(&bytes);
+            upload(network.gateway(1), &bytes).await.unwrap();
+            network.held_by(digest, 3).await;
+            let mut expected = owners(&network, digest);
+            expected.sort_unstable();
+            assert_eq!(network.holders(digest), expected);
+        }
+    }
+
+    /// Zones a, a and b, and then a whole zone of three nodes: what is left takes
+    /// uploads and confirms them, and waits for nobody once it knows who is dead.
+    #[tokio::test(start_paused = true)]
+    async fn a_zone_that_is_gone_stops_no_upload() {
+        let away = |silent: bool| Faults {
+            down: !silent,
+            silent,
+            ..Faults::default()
+        };
+        for zones in [&["a", "a", "b"][..], &["a", "a", "a", "b", "b", "b"]] {
+            for silent in [false, true] {
+                let network = Network::new(zones);
+                let gone = (1..).zip(zones).filter(|(_, zone)| **zone == "b");
+                gone.for_each(|(id, _)| network.fault(node(id), away(silent)));
+                for seed in 0..12 {
+                    let since = Instant::now();
+                    let bytes = sample(seed, if seed % 2 == 0 { 3 << 20 } else { 900 });
+                    let gateway = network.gateway(1 + seed % 2);
+                    upload(gateway, &bytes).await.unwrap();
+                    let small = Verified::of(sample(100 + seed, 900));
+                    let asked = [Digest::of(&bytes), small.digest()];
+                    assert!(gateway.put_batch(vec![small]).await[0].is_ok());
+                    let missing = gateway.find_missing(&asked, Lease::SHORT).await.unwrap();
+                    assert!(missing.is_empty(), "{zones:?} {silent} {seed}: {missing:?}");
+                    let limit = if seed < 2 { 20_000 } else { 100 };
+                    let took = since.elapsed().as_millis();
+                    assert!(took < limit, "{zones:?} {silent} {seed}: {took} ms");
+                    if seed == 1 {
+                        tokio::time::sleep(Duration::from_secs(15)).await;
+                    }
+                }
+                // The zone is back: copies are spread again, and those that are not
+                // count as missing until they are.
+                network.peers.heal();
+                // A question that went unanswered holds up the next for so long.
+                tokio::time::sleep(Duration::from_secs(7)).await;
+                let (old, new) = (Digest::of(&sample(0, 3 << 20)), sample(500, 3 << 20));
+                upload(network.gateway(1), &new).await.unwrap();
+                let asked = [old, Digest::of(&new)];
+                let missing = network.gateway(1).find_missing(&asked, Lease::SHORT).await;
+                assert_eq!(missing.unwrap(), [0], "{zones:?} {silent}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_dies_in_a_large_upload_is_done_without() {
+        let network = Network::new(&["a", "b", "c"]);
+        let bytes = sample(3, LARGE);
+        let breaks_after = Some(20 << 20);
+        network.fault(
+            node(2),
+            Faults {
+                breaks_after,
+                ..Faults::default()
+            },
+        );
+        upload(network.gateway(1), &bytes).await.unwrap();
+        network.held_by(Digest::of(&bytes), 2).await;
+        network.fault(
+            node(3),
+            Faults {
+                breaks_after,
+                ..Faults::default()
+            },
+        );
+        let error = upload(network.gateway(1), &sample(4, LARGE))
+            .await
+            .unwrap_err();
+        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+    }
 }

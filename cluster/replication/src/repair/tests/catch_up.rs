@@ -40,29 +40,33 @@ async fn behind() -> (Cluster, Digest) {
     (cluster, last)
 }
 
-/// Seen with `weir dev` after 1,500 uploads, 300 at once: one blob, which a read
-/// had asked for, had come in ten seconds, and so hundreds were to take two hours.
-#[tokio::test(start_paused = true)]
-async fn what_was_missed_comes_in_seconds_and_nothing_else_is_foretold() {
-    let (cluster, wanted) = behind().await;
-    // Its owner is told before it looks.
-    let _ = cluster.gateway(3).get_batch(&[wanted]).await;
-    let begun = Instant::now();
-    let mut foretold = Vec::new();
-    while cluster.store(3).digests().len() < BLOBS as usize {
-        let report = cluster.report(3);
-        let seconds = report.lacking_bytes.checked_div(report.bytes_per_second);
-        foretold.extend(seconds.map(|seconds| (begun.elapsed(), seconds)));
-        assert!(begun.elapsed() < Duration::from_secs(120), "{report:?}");
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-    let took = begun.elapsed();
-    assert!(!foretold.is_empty());
-    for (at, seconds) in foretold {
-        let left = (took - at).as_secs();
-        assert!(
-            seconds <= 3 * left + 10,
-            "after {at:?} of {took:?} it was to take {seconds} s more"
-        );
+mod slow {
+    use super::*;
+
+    /// Seen with `weir dev` after 1,500 uploads, 300 at once: one blob, which a read
+    /// had asked for, had come in ten seconds, and so hundreds were to take two hours.
+    #[tokio::test(start_paused = true)]
+    async fn what_was_missed_comes_in_seconds_and_nothing_else_is_foretold() {
+        let (cluster, wanted) = behind().await;
+        // Its owner is told before it looks.
+        let _ = cluster.gateway(3).get_batch(&[wanted]).await;
+        let begun = Instant::now();
+        let mut foretold = Vec::new();
+        while cluster.store(3).digests().len() < BLOBS as usize {
+            let report = cluster.report(3);
+            let seconds = report.lacking_bytes.checked_div(report.bytes_per_second);
+            foretold.extend(seconds.map(|seconds| (begun.elapsed(), seconds)));
+            assert!(begun.elapsed() < Duration::from_secs(120), "{report:?}");
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        let took = begun.elapsed();
+        assert!(!foretold.is_empty());
+        for (at, seconds) in foretold {
+            let left = (took - at).as_secs();
+            assert!(
+                seconds <= 3 * left + 10,
+                "after {at:?} of {took:?} it was to take {seconds} s more"
+            );
+        }
     }
 }

@@ -164,14 +164,18 @@ async fn crash_after(calls: u64, mover: u64) -> bool {
     crashed
 }
 
-/// An owner that gains blobs, and the node that drains.
-#[tokio::test(start_paused = true)]
-async fn a_mover_may_end_at_any_step() {
-    for mover in [3, 2] {
-        let mut calls = 0;
-        while crash_after(calls, mover).await {
-            calls += 1;
+mod long {
+    use super::*;
+
+    /// An owner that gains blobs, and the node that drains.
+    #[tokio::test(start_paused = true)]
+    async fn a_mover_may_end_at_any_step() {
+        for mover in [3, 2] {
+            let mut calls = 0;
+            while crash_after(calls, mover).await {
+                calls += 1;
+            }
+            assert!(calls > 5, "node {mover} was done after {calls} calls");
         }
-        assert!(calls > 5, "node {mover} was done after {calls} calls");
     }
 }

@@ -244,56 +244,61 @@ fn run(seed: u64, state: &Arc<ClusterState>, view: &View) {
     assert!(model.state.members.len() > 2);
 }
 
-#[test]
-fn any_content_ends_up_on_its_owners_and_each_copy_moves_once() {
-    let three = state_of(&["a", "b", "c"], 3, 2);
-    let six = state_of(&["a", "b", "c", "a", "b", "c"], 3, 2);
-    let changed = epoch_of(&six, &[1, 2, 3, 5]);
-    for state in [three, six, changed] {
-        let view = View::from_state(NodeId(1), &state, None);
-        for seed in 0..8 {
-            run(seed, &state, &view);
+mod long {
+    use super::*;
+
+    #[test]
+    fn any_content_ends_up_on_its_owners_and_each_copy_moves_once() {
+        let three = state_of(&["a", "b", "c"], 3, 2);
+        let six = state_of(&["a", "b", "c", "a", "b", "c"], 3, 2);
+        let changed = epoch_of(&six, &[1, 2, 3, 5]);
+        for state in [three, six, changed] {
+            let view = View::from_state(NodeId(1), &state, None);
+            for seed in 0..8 {
+                run(seed, &state, &view);
+            }
         }
     }
-}
 
-/// An owner whose volume was fenced said that it wants what it has. Back on the
-/// same content it is asked again, and else only when content has changed.
-#[test]
-fn an_owner_that_starts_again_is_offered_the_same_again() {
-    let state = epoch_of(&state_of(&["a", "b", "c", "d"], 3, 2), &[1, 2, 3]);
-    let me = NodeId(4);
-    let view = View::from_state(me, &state, None);
-    let own = summaries_of(&BTreeSet::from([Digest::of(b"blob")]));
-    let opened = |opened| {
-        let mut summaries = own.clone();
-        summaries.version.opened = opened;
-        Arc::new(summaries)
-    };
-    let mut others: PeerSummaries = (1..=3).map(|id| (NodeId(id), opened(id))).collect();
-    let told = surplus::offers(&view, &own, &others, |_| false);
-    assert_eq!(told.len(), 1);
-    let not_told =
-        |others: &PeerSummaries| surplus::offers(&view, &own, others, |offer| told.contains(offer));
-    assert_eq!(not_told(&others), []);
-    others.insert(NodeId(2), opened(20));
-    let again = not_told(&others);
-    assert_eq!(again.len(), 1, "{again:?}");
-}
+    /// An owner whose volume was fenced said that it wants what it has. Back on the
+    /// same content it is asked again, and else only when content has changed.
+    #[test]
+    fn an_owner_that_starts_again_is_offered_the_same_again() {
+        let state = epoch_of(&state_of(&["a", "b", "c", "d"], 3, 2), &[1, 2, 3]);
+        let me = NodeId(4);
+        let view = View::from_state(me, &state, None);
+        let own = summaries_of(&BTreeSet::from([Digest::of(b"blob")]));
+        let opened = |opened| {
+            let mut summaries = own.clone();
+            summaries.version.opened = opened;
+            Arc::new(summaries)
+        };
+        let mut others: PeerSummaries = (1..=3).map(|id| (NodeId(id), opened(id))).collect();
+        let told = surplus::offers(&view, &own, &others, |_| false);
+        assert_eq!(told.len(), 1);
+        let not_told = |others: &PeerSummaries| {
+            surplus::offers(&view, &own, others, |offer| told.contains(offer))
+        };
+        assert_eq!(not_told(&others), []);
+        others.insert(NodeId(2), opened(20));
+        let again = not_told(&others);
+        assert_eq!(again.len(), 1, "{again:?}");
+    }
 
-#[test]
-fn the_mark_waits_for_every_member_and_every_slot() {
-    let state = state_of(&["a", "b", "c"], 3, 2);
-    let view = View::from_state(NodeId(1), &state, None);
-    let reached = |ids: &[u64]| -> PeerSummaries {
-        let empty = Arc::new(summaries_of(&BTreeSet::new()));
-        ids.iter()
-            .map(|id| (NodeId(*id), Arc::clone(&empty)))
-            .collect()
-    };
-    assert!(plan::may_mark_handoff(&view, &reached(&[2, 3]), 0));
-    assert!(!plan::may_mark_handoff(&view, &reached(&[2, 3]), 1));
-    assert!(!plan::may_mark_handoff(&view, &reached(&[2]), 0));
-    let outside = View::from_state(NodeId(3), &epoch_of(&state, &[1, 2]), None);
-    assert!(!plan::may_mark_handoff(&outside, &reached(&[1, 2]), 0));
+    #[test]
+    fn the_mark_waits_for_every_member_and_every_slot() {
+        let state = state_of(&["a", "b", "c"], 3, 2);
+        let view = View::from_state(NodeId(1), &state, None);
+        let reached = |ids: &[u64]| -> PeerSummaries {
+            let empty = Arc::new(summaries_of(&BTreeSet::new()));
+            ids.iter()
+                .map(|id| (NodeId(*id), Arc::clone(&empty)))
+                .collect()
+        };
+        assert!(plan::may_mark_handoff(&view, &reached(&[2, 3]), 0));
+        assert!(!plan::may_mark_handoff(&view, &reached(&[2, 3]), 1));
+        assert!(!plan::may_mark_handoff(&view, &reached(&[2]), 0));
+        let outside = View::from_state(NodeId(3), &epoch_of(&state, &[1, 2]), None);
+        assert!(!plan::may_mark_handoff(&outside, &reached(&[1, 2]), 0));
+    }
 }

@@ -199,23 +199,27 @@ async fn run(seed: u64) {
     run.cluster.settle().await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn what_was_acknowledged_ends_up_on_its_owners() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>());
-    let seeds = match (number("WEIR_SEED"), number("WEIR_SEEDS")) {
-        (Some(seed), _) => {
-            let seed = seed.expect("WEIR_SEED is a number");
-            seed..seed + 1
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn what_was_acknowledged_ends_up_on_its_owners() {
+        let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>());
+        let seeds = match (number("WEIR_SEED"), number("WEIR_SEEDS")) {
+            (Some(seed), _) => {
+                let seed = seed.expect("WEIR_SEED is a number");
+                seed..seed + 1
+            }
+            (None, Some(seeds)) => 0..seeds.expect("WEIR_SEEDS is a number"),
+            (None, None) => 0..30,
+        };
+        for seed in seeds {
+            // Shown when the run fails.
+            #[allow(clippy::print_stdout)]
+            {
+                println!("seed {seed}: WEIR_SEED={seed} repeats this run");
+            }
+            run(seed).await;
         }
-        (None, Some(seeds)) => 0..seeds.expect("WEIR_SEEDS is a number"),
-        (None, None) => 0..30,
-    };
-    for seed in seeds {
-        // Shown when the run fails.
-        #[allow(clippy::print_stdout)]
-        {
-            println!("seed {seed}: WEIR_SEED={seed} repeats this run");
-        }
-        run(seed).await;
     }
 }

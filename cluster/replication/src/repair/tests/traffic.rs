@@ -64,34 +64,6 @@ fn contents() -> impl Iterator<Item = Bytes> {
     all.filter(|bytes| Digest::of(bytes).slot().index() < SLOTS)
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_dead_member_costs_an_idle_cluster_next_to_nothing() {
-    let mut cluster = Cluster::new(ZONES, 5, 3, 2);
-    cluster.write(1, 200).await;
-    cluster.settle().await;
-    tokio::time::sleep(INTERVAL * 4).await;
-    let healthy = said_in(&cluster, INTERVAL * 20).await;
-    cluster.kill(2);
-    cluster.write(1, 50).await;
-    tokio::time::sleep(INTERVAL * 20).await;
-    let degraded = said_in(&cluster, INTERVAL * 20).await;
-    assert!(
-        degraded.messages() <= 2 * healthy.messages() && degraded.bytes <= 2 * healthy.bytes,
-        "{healthy:?}, and {degraded:?} with a dead member"
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn idle_traffic_of_a_node_does_not_grow_with_a_large_cluster() {
-    let messages_of_one = async |nodes: usize| {
-        let cluster = Cluster::new(&ZONES.repeat(nodes / ZONES.len()), nodes, 3, 2);
-        cluster.settle().await;
-        said_in(&cluster, INTERVAL * 10).await.messages() / nodes as u64
-    };
-    let (few, many) = (messages_of_one(30).await, messages_of_one(60).await);
-    assert!(many.abs_diff(few) < few / 4, "{few} and {many} messages");
-}
-
 /// Traffic during half a minute of uploads, while a member is down.
 async fn said_under_uploads(held: u32) -> Said {
     let mut cluster = Cluster::new(ZONES, 5, 3, 2);
@@ -119,10 +91,42 @@ async fn said_under_uploads(held: u32) -> Said {
     said(&cluster)
 }
 
-#[tokio::test(start_paused = true)]
-async fn what_is_said_under_uploads_does_not_grow_with_what_is_held() {
-    let few = said_under_uploads(200 * SLOTS as u32).await;
-    let many = said_under_uploads(2_000 * SLOTS as u32).await;
-    assert!(many.messages() <= 2 * few.messages(), "{few:?}, {many:?}");
-    assert!(many.bytes <= 2 * few.bytes, "{few:?}, {many:?}");
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_member_costs_an_idle_cluster_next_to_nothing() {
+        let mut cluster = Cluster::new(ZONES, 5, 3, 2);
+        cluster.write(1, 200).await;
+        cluster.settle().await;
+        tokio::time::sleep(INTERVAL * 4).await;
+        let healthy = said_in(&cluster, INTERVAL * 20).await;
+        cluster.kill(2);
+        cluster.write(1, 50).await;
+        tokio::time::sleep(INTERVAL * 20).await;
+        let degraded = said_in(&cluster, INTERVAL * 20).await;
+        assert!(
+            degraded.messages() <= 2 * healthy.messages() && degraded.bytes <= 2 * healthy.bytes,
+            "{healthy:?}, and {degraded:?} with a dead member"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_traffic_of_a_node_does_not_grow_with_a_large_cluster() {
+        let messages_of_one = async |nodes: usize| {
+            let cluster = Cluster::new(&ZONES.repeat(nodes / ZONES.len()), nodes, 3, 2);
+            cluster.settle().await;
+            said_in(&cluster, INTERVAL * 10).await.messages() / nodes as u64
+        };
+        let (few, many) = (messages_of_one(30).await, messages_of_one(60).await);
+        assert!(many.abs_diff(few) < few / 4, "{few} and {many} messages");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_said_under_uploads_does_not_grow_with_what_is_held() {
+        let few = said_under_uploads(200 * SLOTS as u32).await;
+        let many = said_under_uploads(2_000 * SLOTS as u32).await;
+        assert!(many.messages() <= 2 * few.messages(), "{few:?}, {many:?}");
+        assert!(many.bytes <= 2 * few.bytes, "{few:?}, {many:?}");
+    }
 }

@@ -57,25 +57,6 @@ fn a_rule_that_keeps_nothing_has_a_row() {
     assert_eq!(Survey::default().usage(&rules, 7).rules, [expected]);
 }
 
-#[test]
-fn many_blobs_are_estimated_in_little_memory() {
-    let mut survey = Survey::default();
-    for first in (0..1_000_000).step_by(10_000) {
-        let counting = Counting {
-            instance: &first.to_string(),
-            kept: kept(RuleSet::of(0), 1),
-            pushed_at: 0,
-        };
-        survey.add(&counting, closure(first..first + 20_000));
-    }
-    assert!(survey.small.blobs.len() <= SAMPLED);
-    let (found, expected) = (survey.kept_bytes() as f64, 1_010_000_000.0);
-    assert!((found / expected - 1.0).abs() < 0.02, "{found}");
-    let usage = survey.usage(&Rules::default(), 0);
-    assert_eq!(usage.instances.len(), MAX_USAGE_ROWS);
-    assert_eq!(usage.instances[MAX_USAGE_ROWS - 1].refs, 100 - 63);
-}
-
 /// Each day brings ten blobs, which are kept for 30 days or for ever.
 #[test]
 fn the_forecast_knows_that_what_comes_goes_again() {
@@ -173,4 +154,27 @@ fn the_forecast_counts_only_new_chunks() {
     assert_eq!(survey.kept_bytes(), 3_000 * MIB);
     let days = survey.days_until_full(229 * MIB).unwrap();
     assert!(days.abs_diff(100) <= 1, "{days}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn many_blobs_are_estimated_in_little_memory() {
+        let mut survey = Survey::default();
+        for first in (0..1_000_000).step_by(10_000) {
+            let counting = Counting {
+                instance: &first.to_string(),
+                kept: kept(RuleSet::of(0), 1),
+                pushed_at: 0,
+            };
+            survey.add(&counting, closure(first..first + 20_000));
+        }
+        assert!(survey.small.blobs.len() <= SAMPLED);
+        let (found, expected) = (survey.kept_bytes() as f64, 1_010_000_000.0);
+        assert!((found / expected - 1.0).abs() < 0.02, "{found}");
+        let usage = survey.usage(&Rules::default(), 0);
+        assert_eq!(usage.instances.len(), MAX_USAGE_ROWS);
+        assert_eq!(usage.instances[MAX_USAGE_ROWS - 1].refs, 100 - 63);
+    }
 }

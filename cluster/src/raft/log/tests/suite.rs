@@ -22,11 +22,6 @@ use crate::raft::{
     types::{LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
-#[tokio::test]
-async fn openraft_is_content() {
-    Suite::test_all(Stores).await.unwrap();
-}
-
 struct Stores;
 
 impl StoreBuilder<TypeConfig, LogStore, Portable, tempfile::TempDir> for Stores {
@@ -114,5 +109,14 @@ impl RaftStateMachine<TypeConfig> for Portable {
     async fn get_current_snapshot(&mut self) -> Result<Option<PortableSnapshot>, io::Error> {
         let current = self.inner.get_current_snapshot().await?;
         current.map(|current| self.pack(current)).transpose()
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn openraft_is_content() {
+        Suite::test_all(Stores).await.unwrap();
     }
 }

@@ -35,20 +35,6 @@ fn keys() -> impl Strategy<Value = Vec<u8>> {
     (collection::vec(0..3u8, 1..6), tail).prop_map(|(key, tail)| [key, vec![9; tail]].concat())
 }
 
-proptest! {
-    #[test]
-    fn a_table_reads_like_the_map_that_it_was_written_from(
-        entries in collection::btree_map(keys(), collection::vec(any::<u8>(), 0..9), 0..120),
-        least in keys(),
-    ) {
-        let file = write(&entries);
-        for least in [Vec::new(), least] {
-            let expected = Vec::from_iter(entries.clone().split_off(&least));
-            prop_assert_eq!(read(&file, &least).unwrap(), expected);
-        }
-    }
-}
-
 #[test]
 fn every_changed_byte_and_every_cut_is_an_error() {
     let file = write(&(1..=50).map(|key| (vec![key], vec![key; 90])).collect());
@@ -70,4 +56,22 @@ fn keys_out_of_order_are_refused() {
     let mut writer = TableWriter::new(SimDisk::new().create(Path::new("table")).unwrap());
     writer.push(b"b", b"").unwrap();
     assert!(writer.push(b"b", b"").is_err() && writer.push(b"a", b"").is_err());
+}
+
+mod slow {
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_table_reads_like_the_map_that_it_was_written_from(
+            entries in collection::btree_map(keys(), collection::vec(any::<u8>(), 0..9), 0..120),
+            least in keys(),
+        ) {
+            let file = write(&entries);
+            for least in [Vec::new(), least] {
+                let expected = Vec::from_iter(entries.clone().split_off(&least));
+                prop_assert_eq!(read(&file, &least).unwrap(), expected);
+            }
+        }
+    }
 }

@@ -175,39 +175,44 @@ mod tests {
         }
     }
 
-    /// Two projects share a third of the blobs, and a rule keeps those.
-    #[test]
-    fn shared_blobs_count_in_each_group_but_are_freed_by_none() {
-        for (count, tolerance) in [(3_000, 0.0), (300_000, 0.02)] {
-            let mut tally = Tally::default();
-            let [old, new] = ["old", "new"].map(|name| tally.group(Dimension::Project, "", name));
-            let pin = tally.group(Dimension::Pin, "", "4.2");
-            let third = |which| {
-                (0..count)
-                    .filter(move |number| number % 3 == which)
-                    .map(blob)
-            };
-            for blob in third(0).chain(third(1)) {
-                tally.add(&blob, &[old, pin], 0);
-            }
-            for blob in third(1).chain(third(2)) {
-                tally.add(&blob, &[new, Tally::RULES], GROWTH_SECONDS);
-            }
-            assert_eq!(tally.is_exact(), tolerance == 0.0);
-            assert!(tally.memory_bytes <= SAMPLE_BYTES);
-            let [first, shared, last] =
-                [0, 1, 2].map(|it| third(it).map(|it| it.size).sum::<u64>());
-            let rows = tally.finish(GROWTH_SECONDS);
-            assert_eq!(rows.len(), 3);
-            for row in rows {
-                let expected = match &*row.group.name {
-                    "new" => [shared + last, last, last],
-                    _ => [first + shared, first, 0],
+    mod slow {
+        use super::*;
+
+        /// Two projects share a third of the blobs, and a rule keeps those.
+        #[test]
+        fn shared_blobs_count_in_each_group_but_are_freed_by_none() {
+            for (count, tolerance) in [(3_000, 0.0), (300_000, 0.02)] {
+                let mut tally = Tally::default();
+                let [old, new] =
+                    ["old", "new"].map(|name| tally.group(Dimension::Project, "", name));
+                let pin = tally.group(Dimension::Pin, "", "4.2");
+                let third = |which| {
+                    (0..count)
+                        .filter(move |number| number % 3 == which)
+                        .map(blob)
                 };
-                let counted = [row.bytes, row.exclusive_bytes, row.new_bytes];
-                for (counted, expected) in counted.into_iter().zip(expected) {
-                    let error = counted.abs_diff(expected) as f64;
-                    assert!(error <= tolerance * expected as f64, "{row:?}: {expected}");
+                for blob in third(0).chain(third(1)) {
+                    tally.add(&blob, &[old, pin], 0);
+                }
+                for blob in third(1).chain(third(2)) {
+                    tally.add(&blob, &[new, Tally::RULES], GROWTH_SECONDS);
+                }
+                assert_eq!(tally.is_exact(), tolerance == 0.0);
+                assert!(tally.memory_bytes <= SAMPLE_BYTES);
+                let [first, shared, last] =
+                    [0, 1, 2].map(|it| third(it).map(|it| it.size).sum::<u64>());
+                let rows = tally.finish(GROWTH_SECONDS);
+                assert_eq!(rows.len(), 3);
+                for row in rows {
+                    let expected = match &*row.group.name {
+                        "new" => [shared + last, last, last],
+                        _ => [first + shared, first, 0],
+                    };
+                    let counted = [row.bytes, row.exclusive_bytes, row.new_bytes];
+                    for (counted, expected) in counted.into_iter().zip(expected) {
+                        let error = counted.abs_diff(expected) as f64;
+                        assert!(error <= tolerance * expected as f64, "{row:?}: {expected}");
+                    }
                 }
             }
         }

@@ -283,10 +283,8 @@ async fn keys_are_fetched_through_a_proxy_and_verified_with_the_outbound_ca() {
     );
     let mut ca = tempfile::NamedTempFile::new().unwrap();
     std::io::Write::write_all(&mut ca, issuer.ca.as_bytes()).unwrap();
-    let mut config = OutboundConfig {
-        proxy: Some(proxy.local_addr().unwrap().to_string()),
-        ..OutboundConfig::default()
-    };
+    let mut config = OutboundConfig::default();
+    config.proxy = Some(proxy.local_addr().unwrap().to_string());
     let server = issuer.address;
     tokio::spawn(async move {
         while let Ok((client, _)) = proxy.accept().await {
