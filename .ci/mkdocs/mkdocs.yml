@@ -114,3 +114,4 @@ nav:
     - adr/0033-browsing-without-an-index.md
     - adr/0034-deletion-needs-proof.md
     - adr/0035-requests-through-proxies.md
+    - adr/0036-crates-are-the-layers.md
