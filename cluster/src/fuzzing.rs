@@ -169,6 +169,7 @@ fn open_journal(disk: &SimDisk) -> Result<(Journal, Records), JournalError> {
 }
 
 fn manifest(input: &[u8]) {
+    #[expect(clippy::disallowed_methods, reason = "it is the target")]
     if let Ok(digests) = manifest::decode(input, ArtifactParts::all()) {
         assert!(digests.len() * 40 <= input.len());
     }

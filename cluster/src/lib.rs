@@ -3,6 +3,8 @@
 //! This is also the public interface of `weir-core`, `weir-net`, `weir-state` and
 //! `weir-replication`, whose modules it exports under their stable paths.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod raft;

@@ -4,6 +4,8 @@
 //! Figures are to be read as ratios: `sha256` is what the machine hashes on one
 //! core in the same run.
 
+#![allow(clippy::disallowed_methods, reason = "it is an independent client")]
+
 #[path = "api/compression.rs"]
 mod compression;
 

@@ -2,6 +2,7 @@
 //!
 //! `cargo bench -p weir-node --bench store`
 
+#![allow(clippy::disallowed_methods, reason = "it is an independent client")]
 #![allow(clippy::print_stdout, reason = "a bench prints what it measures")]
 
 #[path = "store/full.rs"]

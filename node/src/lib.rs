@@ -3,6 +3,8 @@
 //! [`assemble`] creates every part and connects them: begin to read there. The other modules that
 //! only export items give them their stable paths.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod assemble;
 mod background;
 pub mod cli;

@@ -4,6 +4,8 @@
 //! A simulated thread (see `weir_cluster::simulation`) does all of it on the spot, so that a
 //! run depends on its seed alone.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use std::{
     ops::{Deref, DerefMut},
     sync::LazyLock,
@@ -90,7 +92,7 @@ impl Throttle {
     const MIN_SLICE: Duration = Duration::from_micros(500);
     const CYCLE: DutyCycle = DutyCycle::new(1.0, Duration::from_millis(10));
 
-    pub fn new() -> Self {
+    pub fn start() -> Self {
         let working_since = Instant::now();
         Self { working_since }
     }

@@ -4,6 +4,8 @@
 //! A simulated thread (see `weir_cluster::simulation`) has one seeded generator for all that
 //! runs on it, so that a run depends on its seed alone.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use rand::{
     Rng, RngCore,
     distr::{Distribution, StandardUniform},

@@ -4,6 +4,8 @@
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod background;
 pub mod blob;
 pub mod blocking;

@@ -4,6 +4,8 @@
 //! tens of kilobytes of code per call site. Behind a box it is compiled once per output
 //! type, at the cost of one allocation per task.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 

@@ -3,6 +3,8 @@
 //! The addresses of a name race each other (RFC 8305). Trying them in turn would spend the caller's
 //! whole timeout on a first one that drops packets, as filtered IPv6 or a lost zone does.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use std::{io, net::SocketAddr, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};

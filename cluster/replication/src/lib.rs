@@ -8,6 +8,8 @@
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod action_cache;
 pub mod chunking;
 pub mod gateway;

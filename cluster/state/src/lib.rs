@@ -9,6 +9,8 @@
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod action_records;
 pub mod apply;
 pub mod archive;

@@ -1,6 +1,6 @@
 //! Agreed part of retention: rules, and the passes that keep blobs.
 //!
-//! The loop around it is in [`weir_replication::retention`].
+//! The loop around it is in `weir_replication::retention`.
 
 use std::collections::BTreeMap;
 

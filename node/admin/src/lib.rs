@@ -11,6 +11,8 @@
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod browse_service;
 mod cluster_handle;
 mod configuration;

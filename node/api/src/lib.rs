@@ -2,6 +2,8 @@
 //! request, call `weir-service`, and encode the response. Internal to Weir, except for what
 //! `weir_node` exports.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod browse;
 pub mod client_config;
 pub mod grpc;

@@ -18,6 +18,8 @@
 //!   retired pack. So a former leader's late requests do no harm.
 //! - Nothing is written or deleted while the bucket has later history than the cluster.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod archiver;
 pub mod backup_format;
 pub mod backups;

@@ -4,6 +4,8 @@
 //! checked against their requests: one that does not match fails with DATA_LOSS. Hashes are for the
 //! caller to verify.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;

@@ -1,6 +1,8 @@
 //! What happens to every request before and after its handler: [`listen`] accepts, identifies and
 //! admits it, and [`telemetry`] counts it. Internal to Weir, except for what `weir_node` exports.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod build_log;
 pub mod config;
 pub mod listen;

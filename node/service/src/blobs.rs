@@ -1,5 +1,5 @@
-//! Blobs for callers: presence and reads. Batches are in [`batches`](super::batches), streamed
-//! uploads in [`uploads`](super::uploads).
+//! Blobs for callers: presence and reads. Batches are in `batches`, streamed
+//! uploads in `uploads`.
 
 use std::{borrow::Cow, sync::Arc};
 

@@ -1,5 +1,5 @@
 //! Uploads that clients compress with Zstandard (zstd). Downloads are in
-//! [`compressed_reads`](super::compressed_reads).
+//! `compressed_reads`.
 //!
 //! ```text
 //! client ── zstd ──► Decoder ──► the upload of a plain blob ──► owners

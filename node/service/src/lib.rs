@@ -17,6 +17,8 @@
 //! on a miss: mirror, archived_refs ─ jobs ─ read_through ─► sources
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::sync::Arc;
 
 use tokio::sync::mpsc;

@@ -44,7 +44,7 @@ pub type SourceStream = BoxStream<'static, Result<Bytes, SourceError>>;
 /// fails at once while it is known to be down. Digests keep their local keyspace.
 #[async_trait]
 pub trait BlobSource: Send + Sync + 'static {
-    /// Reads blobs of at most 1 MiB each and [`SOURCE_BATCH_BYTES`] together. One result per digest.
+    /// Reads blobs of at most 1 MiB each and `SOURCE_BATCH_BYTES` together. One result per digest.
     async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>>;
 
     /// Reads a whole blob of any size.

@@ -146,7 +146,7 @@ impl BlobDirectory {
             match closure::listed(blob, bytes.as_deref(), !saved.without) {
                 Ok(blobs) => listed.extend(closure::digests(blobs)),
                 Err(Unreadable::Missing(_)) => closure.unreadable = Some(blob),
-                Err(Unreadable::Corrupt { cause, .. }) => return Err(cause.into()),
+                Err(Unreadable::Corrupt { cause, .. }) => return Err((*cause).into()),
             }
         }
         for (blob, parts) in walk.finish() {

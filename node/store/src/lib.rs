@@ -35,6 +35,8 @@
 //!
 //! Not guaranteed: that two processes can open the same directory.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod admission;
 mod blocking;
 mod capacity;

@@ -1,5 +1,7 @@
 //! Tests of the client port: a real server on a free port, real clients by gRPC and HTTP.
 
+#![allow(clippy::disallowed_methods, reason = "it is an independent client")]
+
 mod action_cache;
 mod asset;
 mod bad_inputs;

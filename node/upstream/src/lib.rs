@@ -11,6 +11,8 @@
 //! checked here, but by `service::read_through`. Requests are built from scratch, so no header of a
 //! client reaches an upstream.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod address;
 mod blob_stream;
 mod blobs;

@@ -72,7 +72,7 @@ pub struct Lease {
     /// Seconds from now. Kept coarsely: a lease may last a few minutes longer.
     pub seconds: u32,
     /// Retention pass that keeps the blob until a later one has ended
-    /// ([`weir_replication::retention`]); 0 for none.
+    /// (`weir_replication::retention`); 0 for none.
     pub pass: u32,
 }
 

@@ -25,7 +25,7 @@ pub enum BlobKind {
     /// A record of the action cache: one version of an action's result. Its hash is made of
     /// its beginning and the hash of its bytes, see `Keyspace::hash_of`.
     ActionResult = 2,
-    /// The record that says which chunks a blob is stored as ([`weir_replication::chunking`]). Its hash is
+    /// The record that says which chunks a blob is stored as (`weir_replication::chunking`). Its hash is
     /// that of the blob, so it has the same owners. It carries its own checksum.
     ChunkList = 3,
 }

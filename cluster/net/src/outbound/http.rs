@@ -1,6 +1,8 @@
 //! The HTTP/1.1 client of buckets, downloads and identity providers. It follows no redirects and
 //! sets no timeout for a response, since each caller has its own rules for those.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use std::{
     error::Error,
     fmt, io,

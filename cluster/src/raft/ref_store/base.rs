@@ -106,7 +106,7 @@ impl Base {
 
     /// Reads all refs, slowly, to find damage before a client does.
     pub(super) fn verify(&self) -> io::Result<()> {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::start();
         self.scan(&[], |_, _| {
             throttle.rest();
             Ok(true)

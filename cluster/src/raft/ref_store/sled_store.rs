@@ -276,7 +276,7 @@ impl RowStore for SledRefStore {
     }
 
     fn compact(&self, head: &SnapshotHeader, refs: Reader) -> io::Result<()> {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::start();
         let mut writer = BaseWriter::create(&self.folder.path())?;
         for lot in refs {
             self.while_open(|| writer.extend(&lot?))?;

@@ -67,7 +67,7 @@ impl MachineState {
     }
 
     fn write_rows(&self, start: &SnapshotStart, writer: &mut Writer) -> Result<(), BuildError> {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::start();
         let mut after = None;
         loop {
             let page = match start.rows.refs_after(after.as_ref(), REFS_PER_FRAME) {

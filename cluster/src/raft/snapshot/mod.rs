@@ -235,7 +235,7 @@ impl Drop for TemporarySnapshot {
 
 /// Calls `next` until it returns none, with rests.
 fn while_some<T>(mut next: impl FnMut() -> io::Result<Option<T>>) -> io::Result<()> {
-    let mut throttle = Throttle::new();
+    let mut throttle = Throttle::start();
     while next()?.is_some() {
         throttle.rest();
     }

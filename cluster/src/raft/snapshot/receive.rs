@@ -58,7 +58,7 @@ impl Receiving {
     /// Writes the next bytes of the file, and fills the rows from the frames that
     /// are whole by now. An error of kind [`io::ErrorKind::InvalidData`] is damage.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let mut throttle = Throttle::new();
+        let mut throttle = Throttle::start();
         self.writer.append(bytes)?;
         let written = self.writer.len();
         if self.reader.is_none() && written >= PREFIX_BYTES {

@@ -1,8 +1,8 @@
 //! Stored records of the action cache, on one node: their fields, a scan of the local store,
 //! and recent events that explain a miss.
 //!
-//! Nothing here contacts another node, so the store and [`weir_replication::peer`] can use it. The replicated
-//! cache that reads and writes these records is [`weir_replication::action_cache`], above them.
+//! Nothing here contacts another node, so the store and `weir_replication::peer` can use it. The replicated
+//! cache that reads and writes these records is `weir_replication::action_cache`, above them.
 
 pub mod codec;
 mod events;

@@ -1,6 +1,6 @@
 //! Write quorum of one blob: the number of copies and of zones that make it durable.
 //!
-//! Pure. [`weir_replication::gateway::quorum`] counts acknowledgements against it.
+//! Pure. `weir_replication::gateway::quorum` counts acknowledgements against it.
 
 /// Acknowledgements that a write needs, and the distinct zones they must come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,6 +54,7 @@ impl ZoneSet {
         }
     }
 
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }

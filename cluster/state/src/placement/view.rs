@@ -26,7 +26,7 @@ pub struct View {
 }
 
 /// Nodes that may hold a blob, in the order that depends on agreement alone.
-/// [`weir_replication::gateway::read_order`] sorts them by distance.
+/// `weir_replication::gateway::read_order` sorts them by distance.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Holders {
     /// Owners in the current epoch.

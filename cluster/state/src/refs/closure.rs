@@ -3,6 +3,8 @@
 //! Callers read those themselves, since a client's read renews leases and that of retention must
 //! not. What the bytes mean is decided here.
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use weir_core::{Digest, Error};
 
 use super::{
@@ -17,14 +19,14 @@ pub type Closure = Vec<(Digest, ArtifactParts)>;
 #[derive(Clone, Debug)]
 pub enum Unreadable {
     Missing(Digest),
-    Corrupt { manifest: Digest, cause: Error },
+    Corrupt { manifest: Digest, cause: Box<Error> },
 }
 
 impl From<Unreadable> for Error {
     fn from(unreadable: Unreadable) -> Self {
         match unreadable {
             Unreadable::Missing(manifest) => Self::NotFound(manifest),
-            Unreadable::Corrupt { cause, .. } => cause,
+            Unreadable::Corrupt { cause, .. } => *cause,
         }
     }
 }
@@ -36,7 +38,10 @@ pub fn listed(
     parts: ArtifactParts,
 ) -> Result<Closure, Unreadable> {
     let bytes = bytes.ok_or(Unreadable::Missing(manifest))?;
-    manifest::decode_parts(bytes, parts).map_err(|cause| Unreadable::Corrupt { manifest, cause })
+    manifest::decode_parts(bytes, parts).map_err(|cause| Unreadable::Corrupt {
+        manifest,
+        cause: Box::new(cause),
+    })
 }
 
 /// The blobs that a ref needs for these parts: those listed, its target and its manifest, whose

@@ -6,6 +6,8 @@
 //! for each digest, ascending and without repeats: hash [32], size u64, parts u8
 //! ```
 
+#![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
+
 use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 use weir_core::{Digest, Error, Keyspace, types::digest};

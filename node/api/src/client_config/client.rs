@@ -50,7 +50,7 @@ pub enum OtherServer {
 pub struct Client {
     /// `http://` or `https://`, a host and a port.
     pub url: String,
-    /// `true` if the client needs the file [`CA`] to trust the server.
+    /// `true` if the client needs the file `CA` to trust the server.
     pub private_ca: bool,
     pub role: Role,
     pub auth: Auth,

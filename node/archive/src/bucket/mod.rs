@@ -1,7 +1,7 @@
 //! The objects below the archive's prefix in an S3-compatible bucket.
 //!
-//! `object_store` signs requests and parses responses. [`transport`] sends them, and explains
-//! failures; [`credentials`] supplies the keys.
+//! `object_store` signs requests and parses responses. `transport` sends them, and explains
+//! failures; `credentials` supplies the keys.
 
 mod credentials;
 mod location;

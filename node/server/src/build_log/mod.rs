@@ -2,7 +2,7 @@
 //!
 //! Calls belong to one build if they have the same instance, identity and invocation id. Without
 //! an id the address stands in for it, and a build ends with a pause or with the probe that
-//! BuildStream sends when it starts. [`merge`] joins the parts that different nodes have seen.
+//! BuildStream sends when it starts. [`merge()`] joins the parts that different nodes have seen.
 //!
 //! Nothing depends on the log. It is bounded, drops the clients that were idle longest, and is
 //! saved now and then, so a crash loses its end.

@@ -6,7 +6,7 @@
 //!                 └────────────── redirect ─────────────┘
 //! ```
 //!
-//! A connection goes only to an address that [`guard`] has accepted. No error and no log line has
+//! A connection goes only to an address that `guard` has accepted. No error and no log line has
 //! the value of a header, or the user information or query of a URL.
 
 use std::{sync::Arc, time::Duration};

@@ -148,6 +148,7 @@ impl Messages {
 
 /// Finds data that end a message of `len` bytes, in the first bytes of it. Returns the offsets of
 /// their field and of their first byte.
+#[expect(clippy::disallowed_methods, reason = "it parses an incomplete message")]
 fn find_data(first: &[u8], len: usize) -> Option<(usize, usize)> {
     let mut rest = first;
     loop {

@@ -22,7 +22,7 @@
 //!
 //! A slow client loses its memory when others have waited long for it ([`contention`]).
 //!
-//! Each byte of a request counts [`COPIES`] times: it is also sent to other nodes, and as
+//! Each byte of a request counts `COPIES` times: it is also sent to other nodes, and as
 //! many bytes are received from them.
 
 use std::{sync::Arc, time::Duration};
