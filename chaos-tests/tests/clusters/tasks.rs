@@ -34,15 +34,9 @@ mod slow {
     #[test]
     fn status_lists_tasks_with_their_last_run_and_error() {
         Trial::run("tasks", LIMIT, |trial| {
-            let own = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-            let pem = own.cert.pem() + &own.signing_key.serialize_pem();
-            let file = trial.dir().join("server.pem");
-            fs::write(&file, &pem)?;
-            let mut options = one_node(false);
-            options
-                .settings
-                .push(format!("tls.certificate={}", file.display()));
-            let fleet = Fleet::on_loopback(trial, options)?;
+            let fleet = Fleet::on_loopback(trial, one_node(true))?;
+            let file = fleet.certificate("localhost.pem");
+            let pem = fs::read(&file)?;
             for name in ["repair", "member-reports", "membership"] {
                 wait_for_task(&fleet, name, |task| task["last_run_ms"].is_u64())?;
             }
@@ -52,7 +46,10 @@ mod slow {
             ensure!(failed["failures"] == 1, "{failed}");
             let table = ask(&fleet, 0, &["status", "--tasks"])?;
             let row = table.lines().find(|row| row.starts_with("tls-reload"));
-            ensure!(row.is_some_and(|row| row.contains("server.pem")), "{table}");
+            ensure!(
+                row.is_some_and(|row| row.contains("localhost.pem")),
+                "{table}"
+            );
 
             fs::write(&file, &pem)?;
             let fixed = wait_for_task(&fleet, "tls-reload", |task| task["failing"] == false)?;
