@@ -250,11 +250,10 @@ fn snapshot(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-
     mod slow {
         #[test]
         fn kept_inputs_and_changes_of_them_break_nothing() {
-            super::super::check_kept(super::super::TARGETS);
+            crate::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }
     }
 }

@@ -329,11 +329,10 @@ fn open(disk: &SimDisk) -> Result<Arc<LocalStore>, OpenError> {
 
 #[cfg(test)]
 mod tests {
-
     mod slow {
         #[test]
         fn kept_inputs_and_changes_of_them_break_nothing() {
-            weir_cluster::fuzzing::check_kept(super::super::TARGETS);
+            weir_cluster::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }
     }
 }

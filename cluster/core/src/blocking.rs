@@ -18,11 +18,10 @@ use tokio::{
     task::JoinError,
 };
 
-use crate::throttle::DutyCycle;
+use crate::{task::spawn_blocking, throttle::DutyCycle};
 
 #[cfg(feature = "testing")]
 use crate::entropy;
-use crate::task::spawn_blocking;
 
 /// A third of the usual share of a contended CPU. Less would starve uploads on a machine that also
 /// runs builds.

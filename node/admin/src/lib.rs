@@ -10,6 +10,8 @@
 //!   unless the caller says that the blob may be lost;
 //! - reading the status changes nothing, and costs one small message for each
 //!   member at most.
+//!
+//! Internal to Weir, except for what `weir_node` exports.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -39,6 +41,8 @@ use tonic::{
     service::{Routes, interceptor::InterceptedService},
 };
 use weir_api::browse::builds::BuildLogs;
+use weir_archive::Archive;
+use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
 use weir_proto::cluster::{
     admin_server::AdminServer, build_logs_server::BuildLogsServer,
@@ -52,33 +56,29 @@ use weir_replication::{
     },
     retention::RetentionAdmin,
 };
-use weir_service::grpc_status::from_error;
+use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
+use weir_service::{
+    grpc_status::from_error, read_through::Transfers, removals::RemovalLog,
+    result_finder::ResultFinder,
+};
 use weir_state::{consensus::Consensus, placement::view::View};
+use weir_upstream::UpstreamClients;
 
+pub use crate::refs::{filter::pin_label, keys as artifact_keys};
 use crate::{
     cluster_handle::ClusterHandle,
     configuration::Configuration,
     dashboard::search::Searcher,
     members::{Members, rotate_ca::members::CaRotationService},
-    monitor::{Monitor, build_logs::BuildLogsService},
+    monitor::{
+        Monitor, build_logs::BuildLogsService, history::History, links::Links,
+        member_reports::Poller, tracker::Tracker,
+    },
     purges::Purges,
-    refs::Refs,
+    refs::{Refs, pins::PinsService},
     results::Results,
-    sources::Sources,
-};
-
-pub use crate::refs::filter::pin_label;
-pub use crate::refs::keys as artifact_keys;
-use weir_archive::Archive;
-use weir_auth::tls::NodeCa;
-use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
-use weir_service::{read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder};
-use weir_upstream::UpstreamClients;
-
-use crate::{
-    monitor::{history::History, links::Links, member_reports::Poller, tracker::Tracker},
-    refs::pins::PinsService,
     service::AdminService,
+    sources::Sources,
     status::ClusterStatus,
 };
 

@@ -19,8 +19,7 @@ use weir_state::{
     },
 };
 
-use crate::cluster_handle::ClusterHandle;
-use crate::to_status;
+use crate::{cluster_handle::ClusterHandle, to_status};
 
 /// Results of the action cache.
 pub(crate) struct Results {

@@ -17,14 +17,15 @@ use futures::{StreamExt, TryStreamExt, executor::block_on, stream};
 use sha2::{Digest, Sha256};
 use weir_core::task::spawn_blocking;
 use weir_proto::cluster::RefRow;
-use weir_state::{Ref, RefKey, consensus::Consensus};
-
-pub use self::names::Backup;
-pub(super) use self::names::last_of_refs;
-pub use self::names::split_url;
 use weir_service::spool::{Spool, SpoolFile};
-use weir_state::refs::rows::{ref_of_row, row as row_of_ref};
+use weir_state::{
+    Ref, RefKey,
+    consensus::Consensus,
+    refs::rows::{ref_of_row, row as row_of_ref},
+};
 
+pub(super) use self::names::last_of_refs;
+pub use self::names::{Backup, split_url};
 use super::bucket::{Bucket, BucketError, ObjectStream};
 use crate::backup_format::{self, Head, Writer};
 

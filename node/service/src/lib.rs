@@ -1,11 +1,11 @@
 //! Services of the client port (blobs, refs, pushes), apart from the protocols that call them.
 //!
-//! Promises: OK means durable; every call is bounded by [`ApiConfig`]; each function takes
-//! a [`Caller`](weir_server::listen::caller::Caller), whose instance name was checked, and answers
+//! Guarantees: OK means durable; every call is bounded by [`ApiConfig`]; each function takes
+//! a [`Caller`](weir_server::listen::caller::Caller), whose instance name was checked, and fails
 //! with a typed [`Error`].
 //!
-//! Nothing here names a protocol, chooses a node or touches a disk: bytes go through a
-//! [`BlobStore`], refs through a [`Consensus`].
+//! No service chooses a node: bytes go through a [`BlobStore`], refs through a [`Consensus`]. Only
+//! [`grpc_status`] names a protocol of the client port.
 //!
 //! ```text
 //! action_results, values ─────────────────────────┼─► ActionCache
@@ -16,6 +16,8 @@
 //!
 //! on a miss: mirror, archived_refs ─ jobs ─ read_through ─► sources
 //! ```
+//!
+//! Internal to Weir, except for what `weir_node` exports.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -8,9 +8,17 @@ use std::{process::ExitCode, time::Duration};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use tonic::{Code, Response, Streaming};
+use weir_admin::{
+    sources::archive::{from_message, to_message},
+    status::ArchiveStatus,
+};
+use weir_archive::bucket::Location;
 use weir_core::types::{
     printable::printable,
-    units::{parse_bytes, parse_seconds},
+    units::{
+        display::{bytes_text, duration_text, time_text},
+        parse_bytes, parse_seconds,
+    },
 };
 use weir_proto::cluster::{
     ArchiveUpdate, GetArchiveRequest, RemoveArchiveRequest, SetArchiveRequest, SyncArchiveRequest,
@@ -18,13 +26,6 @@ use weir_proto::cluster::{
 use weir_state::archive::{ArchiveConfig, ArchiveId};
 
 pub(super) use self::bucket_args::BucketArgs;
-use weir_admin::{
-    sources::archive::{from_message, to_message},
-    status::ArchiveStatus,
-};
-use weir_archive::bucket::Location;
-use weir_core::types::units::display::{bytes_text, duration_text, time_text};
-
 use super::{
     NodeArgs, Output,
     admin_client::{self, Client},

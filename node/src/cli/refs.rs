@@ -13,15 +13,14 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use weir_core::clock::unix_now;
+use weir_state::refs::rows::pins_of_row;
 
 use self::output::Lines;
 pub(super) use self::{
     output::{document, line},
     selection::{Empty, Selection},
 };
-use weir_core::clock::unix_now;
-use weir_state::refs::rows::pins_of_row;
-
 use super::{admin_client, block_on, export, say, terminal::note};
 
 /// List, inspect, pin and remove refs: the names of artifacts, sources and other results

@@ -8,8 +8,10 @@
 //! ```
 //!
 //! Every response is checked against its request, and bounded in size and time. Hashes are not
-//! checked here, but by `service::read_through`. Requests are built from scratch, so no header of a
+//! checked here, but by `weir_service::read_through`. Requests are built from scratch, so no header of a
 //! client reaches an upstream.
+//!
+//! Internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -31,16 +33,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use weir_state::ClusterState;
-
-pub use self::address::Address;
-pub use self::check::CheckError;
-pub use self::check::check;
-pub use self::client::Client;
-pub use self::client::Counts;
-use self::instance::RemoteInstance;
 use weir_server::listen::caller::Caller;
 use weir_service::sources::{UpstreamCache, Upstreams};
+use weir_state::ClusterState;
+
+use self::instance::RemoteInstance;
+pub use self::{
+    address::Address,
+    check::{CheckError, check},
+    client::{Client, Counts},
+};
 
 /// This node's connections to the upstreams of the cluster.
 pub struct UpstreamClients {

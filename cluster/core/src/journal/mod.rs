@@ -58,13 +58,13 @@ use std::{
 
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
+use writer::{Command, Writer};
 
+use crate::disk::{Disk, DiskFile};
 pub use record::{FIRST_MARK, Position, Record};
 
 #[doc(hidden)]
 pub use crate::disk;
-use crate::disk::{Disk, DiskFile};
-use writer::{Command, Writer};
 
 /// Largest payload. The log's largest entry (one client message) is far below.
 pub const MAX_PAYLOAD_BYTES: usize = 32 << 20;

@@ -9,8 +9,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
 use super::{FIRST_MARK, Journal, JournalConfig, JournalError, Position, Record};
-use crate::disk::{Disk, RealDisk};
-use crate::testing::{Keep, SimDisk};
+use crate::{
+    disk::{Disk, RealDisk},
+    testing::{Keep, SimDisk},
+};
 
 const DIR: &str = "raft/log";
 

@@ -32,12 +32,9 @@ use tokio::{
     time::timeout,
 };
 
-pub use self::config::OutboundConfig;
-pub use self::proxy::Proxy;
 use self::proxy::ProxyRules;
-pub use self::tls::TlsClient;
-use crate::dial;
-use crate::pem::read_cas;
+pub use self::{config::OutboundConfig, proxy::Proxy, tls::TlsClient};
+use crate::{dial, pem::read_cas};
 
 pub const USER_AGENT: &str = concat!("weir/", env!("CARGO_PKG_VERSION"));
 

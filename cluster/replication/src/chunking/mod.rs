@@ -40,16 +40,16 @@ use std::{
 };
 
 use tokio::sync::{Semaphore, watch};
-
-pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
-use self::lists::ListCache;
-pub use weir_core::blob::{ChunkList, ListRecord};
 use weir_core::{
     BlobHash, Digest,
     blob::{ClusterBlobs, Lease},
     types::key::BlobKind,
 };
 use weir_state::{ClusterState, ClusterVersion};
+
+pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
+use self::lists::ListCache;
+pub use weir_core::blob::{ChunkList, ListRecord};
 
 /// Largest blob that is chunked. Its list takes about 50 MB of memory.
 const MAX_CHUNKED_BYTES: u64 = 256 << 30;

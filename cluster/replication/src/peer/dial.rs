@@ -12,16 +12,17 @@ use tokio_rustls::{
     rustls::{ClientConfig, pki_types::ServerName},
 };
 use tonic::codegen::StdError;
-use weir_net::resolver::Resolver;
+use weir_net::{
+    dial,
+    http2::{self, BETWEEN_NODES, Client, Http2Settings, TLS_BUFFER_BYTES, WindowBudget},
+    resolver::Resolver,
+};
+
+pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 
 #[doc(hidden)]
 #[allow(deprecated, reason = "they are only exported")]
 pub use self::deprecated::{by, endpoint};
-pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
-use weir_net::{
-    dial,
-    http2::{self, BETWEEN_NODES, Client, Http2Settings, TLS_BUFFER_BYTES, WindowBudget},
-};
 
 /// Interval of HTTP/2 keepalive pings on idle connections, and the time for their
 /// answer: a peer that vanished without a word is noticed within ten seconds.

@@ -35,19 +35,6 @@ pub use codec::check_in::check_in_answer;
 pub use codec::check_in::check_in_message;
 #[doc(hidden)]
 pub use codec::report::report_of;
-pub(crate) use epoch_fence::EpochFenced;
-pub use foreground::Foreground;
-pub use weir_core::report::Traffic;
-#[doc(hidden)]
-pub use weir_core::report::Usage;
-pub use weir_core::report::{
-    Census, CertificateReport, CompressionRatio, RepairReport, Report, ScrubReport, StoreUsage,
-    VolumeState,
-};
-
-#[doc(hidden)]
-pub use weir_net::http2;
-
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -64,6 +51,18 @@ use weir_state::{
     ResultFilter,
     action_records::{ResultEvent, ResultPage},
 };
+
+pub(crate) use epoch_fence::EpochFenced;
+pub use foreground::Foreground;
+#[doc(hidden)]
+pub use weir_core::report::Usage;
+pub use weir_core::report::{
+    Census, CertificateReport, CompressionRatio, RepairReport, Report, ScrubReport, StoreUsage,
+    Traffic, VolumeState,
+};
+
+#[doc(hidden)]
+pub use weir_net::http2;
 
 /// Client interface to the other nodes of the cluster.
 #[async_trait]

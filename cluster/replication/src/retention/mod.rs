@@ -64,10 +64,9 @@ use std::{
 };
 
 use tokio::{sync::mpsc, task::AbortHandle};
-use weir_core::background;
+use weir_core::{Digest, NodeId, background, blob::ClusterBlobs, clock::WallClock};
+use weir_state::{RefKey, consensus::Consensus};
 
-#[doc(hidden)]
-pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
 pub use self::{
     admin::{RetentionAdmin, report_damage},
     catch_up::{MarkCatchUp, Missed},
@@ -76,10 +75,11 @@ pub use self::{
     pass::closure_batch_len,
     source::RulesSource,
 };
-use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::WallClock};
-use weir_state::{RefKey, consensus::Consensus};
-
 use crate::peer::Peers;
+
+#[doc(hidden)]
+pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
+
 #[doc(hidden)]
 pub use weir_core::{blob::CopyStatus as Holding, clock::WallClock as Clock};
 

@@ -15,8 +15,12 @@ use weir_server::listen::caller::Connection;
 use weir_service::result_finder::ResultFinder;
 use weir_state::{Ref, RefKey, refs::artifact_name::normal_element};
 
-use crate::{cluster_handle::ClusterHandle, refs::Refs, results::Results};
-use crate::{refs, to_status};
+use crate::{
+    cluster_handle::ClusterHandle,
+    refs::{self, Refs},
+    results::Results,
+    to_status,
+};
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MAX_REFS: usize = 50;

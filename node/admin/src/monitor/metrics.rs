@@ -22,15 +22,13 @@ use prometheus_client::{
 };
 use weir_core::{
     NodeId,
+    clock::unix_now,
     report::{CertificateReport, Report, VolumeState},
 };
-
-pub(crate) use self::sources::upstreams_text;
-use weir_core::clock::unix_now;
 use weir_server::telemetry::metrics::Metrics;
 
+pub(crate) use self::sources::upstreams_text;
 use crate::monitor::member_reports::MemberReports;
-
 pub(crate) use prometheus_text::CONTENT_TYPE;
 
 /// Renders the page: this node as it is now, the cluster as of the latest reports.

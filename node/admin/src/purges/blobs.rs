@@ -30,7 +30,7 @@ use weir_replication::chunking::purge::ChunkSurvey;
 use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey};
 
 use crate::{
-    purges::{self, Purges, chunks as purge_chunks},
+    purges::{self, Purges, chunks},
     refs::{PAGE_REFS, REF_BATCH_SIZE, row},
     to_status,
 };
@@ -268,7 +268,7 @@ impl Run {
     }
 
     async fn send_chunks(&self, survey: &ChunkSurvey) {
-        if let Some(report) = purge_chunks::report(survey) {
+        if let Some(report) = chunks::report(survey) {
             self.send(Event::Chunks(report)).await;
         }
     }

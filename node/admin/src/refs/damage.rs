@@ -12,8 +12,7 @@ use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
 
-use crate::refs::Refs;
-use crate::to_status;
+use crate::{refs::Refs, to_status};
 
 /// Of the checks of damaged refs.
 const CHECKS: DutyCycle =

@@ -21,11 +21,9 @@ use weir_replication::retention::{RetentionAdmin, RulesSource};
 use weir_service::removals::RemovalLog;
 use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
 
-use crate::cluster_handle::ClusterHandle;
-pub(crate) use weir_state::refs::rows::row;
-
 use self::filter::Filter;
-use crate::{refs::pins::Actor, to_status};
+use crate::{cluster_handle::ClusterHandle, refs::pins::Actor, to_status};
+pub(crate) use weir_state::refs::rows::row;
 
 /// Refs that are read at once.
 pub(crate) const PAGE_REFS: usize = 2_000;

@@ -16,23 +16,20 @@ use futures::{
 use tonic::Status;
 use weir_core::{
     Digest,
-    types::{glob::Glob, printable::printable},
+    types::{glob::Glob, printable::printable, units::display::time_text},
 };
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
 use weir_state::{
     Command, NewPin, Pin, PinId, Ref,
     pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_NAME_BYTES, MAX_PIN_BYTES, MAX_PINS},
+    refs::rows::named_pin,
 };
 
-pub(crate) use self::service::PinsService;
 pub(crate) use self::{
     actor::{Actor, MAX_CONCURRENT_CLIENT_CALLS},
-    service::admit,
+    service::{PinsService, admit},
 };
-use weir_core::types::units::display::time_text;
-use weir_state::refs::rows::named_pin;
-
 use crate::{
     refs::{REF_BATCH_SIZE, Refs, Selected, Selection},
     to_status,

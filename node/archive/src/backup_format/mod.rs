@@ -6,13 +6,11 @@
 mod file;
 mod records;
 
-pub use self::file::Verified;
-pub use self::file::Writer;
 pub(crate) use self::file::scan;
-pub use self::records::BackupNode;
-pub use self::records::BackupPurge;
-pub use self::records::BackupRef;
-pub use self::records::Head;
+pub use self::{
+    file::{Verified, Writer},
+    records::{BackupNode, BackupPurge, BackupRef, Head},
+};
 
 /// Raised when an older program could read a backup wrongly.
 pub const VERSION: u32 = 1;

@@ -23,19 +23,15 @@ mod source;
 mod tests;
 mod warnings;
 
-pub use changes::AccessChanges;
-pub use decision::Denied;
-pub use decision::Permit;
-pub use decision::Verdict;
 use document::is_label;
-pub use document::token_hash;
-pub use document::{Access, DocumentError};
+use serde::Deserialize;
+
+pub use changes::AccessChanges;
+pub use decision::{Denied, Permit, Verdict};
+pub use document::{Access, DocumentError, token_hash};
 pub use identity::Identity;
 pub use isolation::SPACES;
-pub use source::AccessSource;
-pub use source::AppliedAccess;
-
-use serde::Deserialize;
+pub use source::{AccessSource, AppliedAccess};
 
 #[doc(hidden)]
 pub use Permission as Right;

@@ -39,14 +39,16 @@ use std::{
 use arc_swap::ArcSwap;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
+use pem_files::PemFiles;
 use rustls::{
     CipherSuite, ServerConfig,
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, UnixTime},
     server::danger::ClientCertVerifier,
 };
+use server_names::ServerCertificates;
 use tokio_util::sync::CancellationToken;
-use weir_core::report::CertificateReport;
+use weir_core::{clock::unix_now, report::CertificateReport};
 
 pub use between_nodes::NodeTls;
 pub use check::{TlsFindings, check};
@@ -60,10 +62,6 @@ pub use weir_net::pem::{TlsError, read_certificates};
 
 #[doc(hidden)]
 pub use self::config::{PeerTlsMode, TlsConfig};
-
-use pem_files::PemFiles;
-use server_names::ServerCertificates;
-use weir_core::clock::unix_now;
 
 /// The default algorithms of rustls, with AES-128 first: it takes a fifth less CPU than AES-256, at
 /// both ends, and the key exchange is no stronger.

@@ -24,15 +24,12 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use weir_core::Digest;
 
-pub use self::artifact::Artifact;
-pub use self::artifact::Part;
-pub use self::artifact::Target;
-pub use self::directory::Entry;
-pub use self::directory::Node;
-pub use self::directory::read_directory;
-pub use self::directory::resolve;
-pub use self::outputs::Outputs;
-pub use self::walk::Walk;
+pub use self::{
+    artifact::{Artifact, Part, Target},
+    directory::{Entry, Node, read_directory, resolve},
+    outputs::Outputs,
+    walk::Walk,
+};
 
 /// Limits of one call of [`Source::read`], except that a larger blob may be read alone.
 pub const BATCH_BYTES: u64 = 2 << 20;

@@ -20,10 +20,11 @@ use prost::Message;
 use weir_core::disk::{Disk, read_exact_at, replace_file};
 use weir_proto::cluster::{Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls};
 
-pub use self::merge::merge;
-pub use self::recorded::Class;
-pub use self::recorded::NAMES_PER_CLASS;
 use self::recorded::Recorded;
+pub use self::{
+    merge::merge,
+    recorded::{Class, NAMES_PER_CLASS},
+};
 use crate::listen::notes::Noted;
 
 const FILE: &str = "builds.pb";

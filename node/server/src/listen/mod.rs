@@ -47,6 +47,5 @@ pub mod via;
 mod wrong_protocol;
 
 pub use connections::ConnectionCounts;
-pub use port::GzipOffered;
-pub use port::{Port, PortSettings};
+pub use port::{GzipOffered, Port, PortSettings};
 pub use server::{Listener, RunningServer};

@@ -27,9 +27,6 @@ use weir_core::{
     Digest,
     blob::{BlobStore, SMALL_BLOB_BYTES},
 };
-
-use self::activity::Activity;
-pub(super) use self::store::ReadThrough;
 use weir_server::{
     config::ApiConfig,
     listen::{
@@ -38,6 +35,8 @@ use weir_server::{
     },
 };
 
+use self::activity::Activity;
+pub(super) use self::store::ReadThrough;
 use super::{
     closure_builder::missing,
     settings::ClusterSettings,

@@ -17,30 +17,30 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
+use weir_admin::sources::upstreams;
+use weir_archive::backup_format::{BackupNode, BackupPurge, Head, VERSION, Writer};
+use weir_core::{
+    clock::unix_now,
+    types::units::display::{duration_text, time_text},
+};
 use weir_proto::cluster::{
     DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, ListUpstreamsRequest, RefFilter,
     RefRow,
 };
-use weir_state::{refs::RefCounts, upstreams::Upstreams};
+use weir_state::{
+    refs::{RefCounts, rows::row as row_of_ref},
+    upstreams::Upstreams,
+};
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
-use weir_admin::sources::upstreams;
-
 use super::{
     NodeArgs, admin_client,
     archive::current_config,
     block_on, say,
     terminal::{ProgressLine, note, say_json},
 };
-pub(super) use weir_archive::backup_format::BackupRef;
-use weir_archive::backup_format::{BackupNode, BackupPurge, Head, VERSION, Writer};
-use weir_core::{
-    clock::unix_now,
-    types::units::display::{duration_text, time_text},
-};
-use weir_state::refs::rows::row as row_of_ref;
-
 use crate::data_dir::{DataDir, Salvaged};
+pub(super) use weir_archive::backup_format::BackupRef;
 
 /// The setting that has no effect after the beginning of a cluster.
 const ONLY_AT_FIRST: &str = "initial_nodes";

@@ -21,7 +21,7 @@ use tonic::{
     transport::{self, Channel},
 };
 use tower::Service;
-use weir_net::token::clean_token;
+use weir_net::{outbound::Proxy, token::clean_token};
 
 pub(super) use self::address::{Address, Endpoint, Scheme};
 use self::dial::{DialError, Stream};
@@ -29,8 +29,6 @@ pub use self::{
     credentials::CredentialArgs,
     dialer::{Dialer, DialerError},
 };
-use weir_net::outbound::Proxy;
-
 use super::terminal::warn_once;
 
 /// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
