@@ -80,13 +80,16 @@ fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
             ensure!(set(command, &edited)?.contains("nothing changes"));
             for before in ["\u{feff}", "\n", "# ours\n", rules] {
                 let error = set(command, &format!("{before}{copy}")).expect_err("it is stale");
-                ensure!(error.to_string().contains("# revision "), "{error}");
+                ensure!(
+                    error.to_string().contains("has the line `# revision "),
+                    "{error}"
+                );
             }
         }
         ask(&fleet, 0, &["access", "token", "colleague"])?;
         let said = set("access", &pulls.repeat(2))?;
         ensure!(said.contains("does not have them: colleague"), "{said}");
-        ensure!(said.contains("rule 2"), "{said}");
+        ensure!(said.contains("rule 2 never applies"), "{said}");
         Ok(())
     });
 }

@@ -100,7 +100,7 @@ mod slow {
             })?;
             client.upload(sample(2, 2 << 20))?;
             let log = node.output();
-            ensure!(log.contains("256 open files"), "{log}");
+            ensure!(log.contains("the limit of 256 open files"), "{log}");
             ensure!(!log.contains("Too many open files"), "{log}");
             Ok(())
         });

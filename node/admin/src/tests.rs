@@ -390,7 +390,7 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         said.starts_with("replicas: 3 -> 2, lease: 3h -> 1h"),
         "{said}"
     );
-    assert!(said.contains("3h 45m"), "{said}");
+    assert!(said.contains("up to 3h 45m to gain space"), "{said}");
     assert_eq!(cluster.state().settings.lease_seconds, 3_600);
     let labels = |weight| RelabelRequest {
         node: "n2".into(),

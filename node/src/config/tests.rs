@@ -81,7 +81,7 @@ fn every_fault_is_reported_with_its_line_and_key() {
         "{found:?}"
     );
     assert!(found[1].1.contains("expected one of"), "{found:?}");
-    assert!(found[6].1.contains("1 to 64"), "{found:?}");
+    assert!(found[6].1.contains("from 1 to 64"), "{found:?}");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn traces_go_to_a_url_with_a_port() {
         assert_eq!(faults_of(wrong), 1, "{wrong}");
     }
     let too_much = faults("[trace]\nsample_ratio = 1.5\n", &[]);
-    assert!(too_much[0].1.contains("0 to 1"), "{too_much:?}");
+    assert!(too_much[0].1.contains("from 0 to 1"), "{too_much:?}");
 }
 
 #[test]

@@ -78,6 +78,10 @@ mod slow {
             assert!(matches!(error, Error::NoQuorum(_)), "{error}");
             let error = last.barrier().await.unwrap_err();
             assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            assert!(
+                error.to_string().contains("cannot confirm a read"),
+                "{error}"
+            );
             // What was applied stays readable.
             assert!(last.applied_ref(&key).unwrap().is_some());
         });

@@ -249,6 +249,7 @@ mod long {
             until("it is refused", async || process.barred().is_some()).await;
             let why = process.barred().expect("it is");
             assert!(matches!(why, Barred::Outdated { .. }), "{why}");
+            assert!(why.to_string().contains("is unknown to it"), "{why}");
             process.end(false);
             cluster.network.close(0);
             cluster.agree(set_ref("after", 1).1).await;

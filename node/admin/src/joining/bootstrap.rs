@@ -166,7 +166,7 @@ mod tests {
         for name in ["b:1", "b:1", "d:1"] {
             let wait = ask(name, &secret).await;
             assert!(matches!(wait, JoinError::Unavailable(_)), "{wait}");
-            assert!(wait.to_string().contains("c:1"), "{wait}");
+            assert!(wait.to_string().contains("once c:1 have started"), "{wait}");
         }
         let soon = Duration::from_millis(50);
         let early = tokio::time::timeout(soon, bootstrap.complete()).await;

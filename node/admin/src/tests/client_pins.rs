@@ -230,7 +230,7 @@ mod slow {
         let mut ci = Caller::client(&cluster, "ci");
         for number in 0..=MAX_CLIENT_PINS {
             let outcomes = ci.pin(pin("*", &number.to_string(), 0)).await.unwrap();
-            let is_refused = outcomes[0].failure.contains("300 pins");
+            let is_refused = outcomes[0].failure.contains("limit of 300 pins");
             assert_eq!(is_refused, number == MAX_CLIENT_PINS, "{number}");
         }
         assert_eq!(

@@ -77,6 +77,8 @@ fn a_refusal_names_the_file_and_what_it_should_hold() {
     assert_eq!(files.fault(), ("key.pem".into(), "the certificate's key"));
     files.put("key.pem", "no key\n");
     assert_eq!(files.fault(), ("key.pem".into(), "a private key"));
+    let none = files.load().unwrap_err().to_string();
+    assert!(none.contains("there is none"), "{none}");
     files.config.key = None;
     assert_eq!(files.fault(), ("cert.pem".into(), "a private key"));
     let Issued { certificate, key } = files.leaf();

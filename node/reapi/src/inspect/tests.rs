@@ -171,7 +171,7 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
     let paths: Vec<_> = causes.iter().map(|it| it.path.join(" ")).collect();
     assert_eq!(paths, ["data.bst", "gone.bst", "lib.bst gcc.bst"]);
     assert!(causes[0].files_differ && causes[0].verdict().unwrap().contains("sources"));
-    assert!(causes[1].verdict().unwrap().contains("os/gone/1"));
+    assert!(causes[1].verdict().unwrap().contains("os/gone/1 is not in"));
     let flags = &causes[2].differences[0];
     assert_eq!((flags.kind, &*flags.name), ("variable", "flags"));
     assert_eq!(

@@ -70,7 +70,7 @@ async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
     store.clock.advance(3_600 + 1_200);
     let why = fill(&store, 1_000).await;
     // They were granted for 3 h and a quarter more.
-    assert!(why.contains("2h 2"), "{why}");
+    assert!(why.contains("the next ends in 2h 2"), "{why}");
     store.clock.advance(2 * 3_600 + 1_800);
     put_bytes(&*store, sample(2_000, 20_000)).await.unwrap();
 }

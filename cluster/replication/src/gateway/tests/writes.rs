@@ -342,7 +342,10 @@ async fn an_old_epoch_is_retried_under_the_new_one() {
     let bytes = sample(14, 3000);
     let digest = Digest::of(&bytes);
     let error = upload(network.gateway(1), &bytes).await.unwrap_err();
-    assert!(error.to_string().contains("epoch 1"), "{error}");
+    assert!(
+        error.to_string().contains("epoch 1 is out of date"),
+        "{error}"
+    );
     let (outcome, ()) = tokio::join!(upload(network.gateway(1), &bytes), async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         network.show(1, &newer);

@@ -96,7 +96,7 @@ mod slow {
             assert!(matches!(read[..], [Err(Error::NotFound(_))]), "{read:?}");
         }
         let weaker = format!("{:?}", cluster.view().degraded_promises());
-        assert!(weaker.contains("epoch 1"), "{weaker}");
+        assert!(weaker.contains("1 owner of epoch 1 left"), "{weaker}");
         let nodes = vec![id(4)];
         cluster.propose(Command::Activate { nodes }).await;
         cluster.settle().await;

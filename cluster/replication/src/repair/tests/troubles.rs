@@ -170,7 +170,10 @@ mod slow {
             tokio::time::sleep(INTERVAL * 20).await;
             assert_eq!(cluster.state().epochs.len(), 2);
             let report = cluster.report(5);
-            assert!(report.trouble.contains("node n4"), "{report:?}");
+            assert!(
+                report.trouble.contains("node n4 does not list"),
+                "{report:?}"
+            );
             match removed {
                 true => cluster.remove(4, true).await,
                 false => cluster.revive(4),
